@@ -312,7 +312,9 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
         wait_until_empty(cluster, node, args.remove).await?;
         tell(match args.remove {
             true => format!("{node} has left the cluster"),
-            false => format!("{node} is empty. Remove it with:  clusterkit drain {node} --remove"),
+            false => format!(
+                "{node} is empty. Stop its process for good, and then run:  clusterkit remove {node}"
+            ),
         });
     }
     Ok(Answer::Yes)

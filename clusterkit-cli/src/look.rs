@@ -24,7 +24,7 @@ use crate::args::{
     EventsArgs, ExplainArgs, LocateArgs, NodesArgs, OperationsArgs, OperationsCommand,
     PartitionsArgs, StatusArgs,
 };
-use crate::clock::{POLL, Stopwatch, human, local, since};
+use crate::clock::{POLL, Stopwatch, human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::common::Format;
 use crate::failure::{Answer, Failure};
@@ -170,6 +170,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
         if term.is_term() {
             // A terminal that cannot go back shows the pictures one below the other.
             let _ = term.clear_last_lines(lines);
+            let shown = fitted(&shown, term.size());
             lines = shown.lines().count();
             say(&shown);
         } else {
@@ -181,13 +182,20 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
             if key != told {
                 match &status {
                     Ok(it) if cluster.format == Format::Json => cluster.show(it, headline),
-                    _ => say(&shown),
+                    _ => say(format_args!("{}  {shown}", local(&stamp()))),
                 }
                 told = key;
             }
         }
         sleep(POLL * 2).await;
     }
+}
+
+/// Returns the part of `text` that a terminal with so many rows and columns shows, without its last row.
+fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
+    let lines = text.lines().take(usize::from(rows).saturating_sub(1));
+    let cut = lines.map(|line| console::truncate_str(line, columns.into(), "…"));
+    cut.collect::<Vec<_>>().join("\n")
 }
 
 async fn nodes_now(cluster: &Cluster) -> Result<String, Failure> {
@@ -433,9 +441,10 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
         cluster.show(&found, |it| {
             let rows = it.plans.iter().map(|plan| {
                 let by = plan.trigger_node.as_ref().map(ToString::to_string);
+                let trigger = serde_json::json!(plan.trigger);
                 vec![
                     local(&plan.at),
-                    format!("{:?}", plan.trigger),
+                    trigger.as_str().unwrap_or_default().replace('_', " "),
                     by.unwrap_or_default(),
                     plan.copies.to_string(),
                     plan.minimum.map_or_else(String::new, |it| it.to_string()),

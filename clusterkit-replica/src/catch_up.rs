@@ -13,7 +13,9 @@ use clusterkit::{
     Answerer, ChangeStage, ClusterKit, Copying, Epoch, Event, EventsMissed, HealthChange, HookKind,
     HookResult, NodeJoined, NodeLeft, NodeRejoined, Options, PartitionChange, PartitionId,
     PartitionLost, RaftId, RebalanceCompleted, RebalanceStarted, StageId, StartError, Subscriber,
+    UnixMillis,
 };
+use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 
 use crate::copy::{NotFollowed, Reply};
@@ -27,6 +29,9 @@ use crate::store::{PAGE_BYTES, Store, StoreError};
 /// How long the primary may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
+/// How long a node may take to ask for the next part.
+const GIVEN_UP: Duration = Duration::from_secs(30);
+
 /// The pause before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -34,7 +39,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// How many nodes may copy from this one at the same time, for all partitions together.
-const SENDINGS_MAX: usize = 16;
+const SENDINGS_MAX: usize = 32;
+
+/// How long a copy waits for operations or its admission before it asks again. The primary may have given it up.
+const ASK_AFTER: Duration = Duration::from_secs(10);
+
+const REPLACED: &str = "another node has become the primary";
 
 impl<S: Store> Engine<S> {
     /// Starts the node whose copies these are.
@@ -73,15 +83,15 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         stage: StageId,
     ) -> Result<Epoch, StoreError> {
-        let view = self.running().log_view();
-        let primary = view.state.partition(partition).and_then(|it| it.primary);
-        let primary = primary.ok_or("the partition has no primary")?;
+        let primary = self
+            .primary(partition)
+            .ok_or("the partition has no primary")?;
         let ends = self.with(partition, |held| {
             (!held.is_partial).then(|| held.copy.ends())
         });
         let mut ends = match ends.flatten() {
             Some(ends) => ends,
-            None => self.take_all(primary, partition, Some(stage)).await?,
+            None => self.take_turn(primary, partition, stage).await?,
         };
         let epoch = loop {
             // The primary counts this log as durable.
@@ -96,24 +106,43 @@ impl<S: Store> Engine<S> {
             match self.ask(primary, &request, ANSWER_LIMIT).await? {
                 Response::Following(epoch) => break epoch,
                 Response::NotFollowed(NotFollowed::NeedsData) => {
-                    ends = self.take_all(primary, partition, Some(stage)).await?;
+                    ends = self.take_turn(primary, partition, stage).await?;
                 }
                 Response::NotFollowed(reason) => return Err(reason.into()),
                 other => return Err(format!("unexpected answer: {other:?}").into()),
             }
         };
-        loop {
+        let mut advanced_at = self.now();
+        while self.now().saturating_since(advanced_at) < ASK_AFTER {
             let admitted = self.wait_for(partition, LOOK_EVERY, |held| {
                 held.copy.is_admitted(stage, epoch).then_some(())
             });
             if admitted.await.is_some() {
                 return Ok(epoch);
             }
-            let present = self.with(partition, |held| held.copy.epoch());
-            if present != Some(epoch) {
-                return Err("another node has become the primary".into());
+            let present = self.with(partition, |held| {
+                (held.copy.epoch() == epoch).then(|| held.copy.ends())
+            });
+            let present = present.flatten().ok_or(REPLACED)?;
+            if present != ends {
+                (ends, advanced_at) = (present, self.now());
             }
         }
+        Err("the primary has not admitted it".into())
+    }
+
+    /// As [`Self::take_all`], from the primary, as soon as few other partitions are being copied.
+    async fn take_turn(
+        self: &Arc<Self>,
+        primary: RaftId,
+        partition: PartitionId,
+        stage: StageId,
+    ) -> Result<(Position, Position), StoreError> {
+        let _turn = self.turns.acquire().await?;
+        if self.primary(partition) != Some(primary) {
+            return Err(REPLACED.into());
+        }
+        self.take_all(primary, partition, Some(stage)).await
     }
 
     /// Replaces the data of `partition` by that of the member `from`: the primary, if this node copies under `stage`.
@@ -134,6 +163,7 @@ impl<S: Store> Engine<S> {
             match self.ask(from, &request, ANSWER_LIMIT).await? {
                 Response::Part {
                     position,
+                    time,
                     bytes,
                     ends_page,
                     is_last,
@@ -159,8 +189,9 @@ impl<S: Store> Engine<S> {
                     if is_last {
                         self.with(partition, |held| {
                             held.copy.restart_at(position);
+                            held.copy.begins_at(time);
                             held.is_partial = false;
-                            self.save(Change::Data(partition, position, pages));
+                            self.save(Change::Data(partition, position, time, pages));
                         });
                         return Ok((position, position));
                     }
@@ -181,8 +212,17 @@ impl<S: Store> Engine<S> {
     ) -> Result<(), StoreError> {
         held.is_partial = is_partial;
         held.copy.restart_at(Position::default());
-        self.save(Change::Data(partition, Position::default(), Vec::new()));
+        let nothing = (Position::default(), UnixMillis::default());
+        self.save(Change::Data(partition, nothing.0, nothing.1, Vec::new()));
         self.store.clear(partition)
+    }
+
+    /// Returns whether another node can begin to copy from this one.
+    fn has_room(&self, key: (PartitionId, RaftId), now: Instant) -> bool {
+        let mut sendings = self.sendings.lock().unwrap_or_else(PoisonError::into_inner);
+        // A node that does not ask any more has given up.
+        sendings.retain(|_, it| now.saturating_since(it.asked_at) < GIVEN_UP);
+        sendings.len() < SENDINGS_MAX || sendings.contains_key(&key)
     }
 
     /// Returns a part of the data of `partition` for the node `to`.
@@ -192,8 +232,11 @@ impl<S: Store> Engine<S> {
         (partition, stage, part): (PartitionId, Option<StageId>, u32),
     ) -> Response {
         let key = (partition, to);
+        let now = self.now();
         if part == 0 {
-            let now = self.now();
+            if !self.has_room(key, now) {
+                return Response::Busy;
+            }
             let begun = self.with(partition, |held| {
                 if held.is_partial {
                     return Err(NotFollowed::NeedsData);
@@ -203,9 +246,9 @@ impl<S: Store> Engine<S> {
                     Some(stage) => held.copy.pin(to, stage, now)?,
                     None => held.copy.applied(),
                 };
-                Ok((position, self.store.snapshot(partition)))
+                Ok((position, held.copy.time(), self.store.snapshot(partition)))
             });
-            let (position, mut snapshot) = match begun {
+            let (position, time, mut snapshot) = match begun {
                 Some(Ok(begun)) => begun,
                 Some(Err(reason)) => return Response::NotFollowed(reason),
                 None => return Response::NotFollowed(NotFollowed::NotPrimary),
@@ -226,21 +269,18 @@ impl<S: Store> Engine<S> {
                     }
                 }
             }
+            let sending = Sending {
+                stage,
+                position,
+                time,
+                asked_at: now,
+                parts,
+                next: 0,
+            };
             let mut sendings = self.sendings.lock().unwrap_or_else(PoisonError::into_inner);
-            if sendings.len() >= SENDINGS_MAX && !sendings.contains_key(&key) {
-                // The oldest ones may have been given up.
-                sendings.pop_first();
-            }
-            let next = 0;
-            sendings.insert(
-                key,
-                Sending {
-                    stage,
-                    position,
-                    parts,
-                    next,
-                },
-            );
+            sendings.insert(key, sending);
+        } else if stage.is_some() {
+            self.peek(partition, |held| held.copy.pin_longer(to, now));
         }
         let mut sendings = self.sendings.lock().unwrap_or_else(PoisonError::into_inner);
         let known = sendings.get_mut(&key);
@@ -248,7 +288,8 @@ impl<S: Store> Engine<S> {
             return Response::Busy;
         };
         sending.next += 1;
-        let position = sending.position;
+        sending.asked_at = now;
+        let (position, time) = (sending.position, sending.time);
         let (bytes, ends_page) = sending.parts.pop_front().unwrap_or_default();
         let is_last = sending.parts.is_empty();
         if is_last {
@@ -256,6 +297,7 @@ impl<S: Store> Engine<S> {
         }
         Response::Part {
             position,
+            time,
             bytes,
             ends_page,
             is_last,

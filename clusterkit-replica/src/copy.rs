@@ -42,8 +42,11 @@ use planted::{Bug, is_on};
 /// How long a required copy may stay behind before the cluster is told.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// How long the primary keeps its log for a node that copies its data.
+/// How long the primary keeps its log for a node that copies its data, after each part.
 const PINNED: Duration = Duration::from_secs(60);
+
+/// The longest log that the primary keeps for copies that may not be promoted, in bytes.
+const KEPT_BYTES: usize = 256 << 20;
 
 /// What the log of the cluster says about the partition.
 #[derive(Clone, Debug, Default)]
@@ -354,6 +357,16 @@ impl Copy {
         self.applied
     }
 
+    /// Returns the time that the next operation has at least.
+    pub(crate) fn time(&self) -> UnixMillis {
+        self.log.time()
+    }
+
+    /// Takes the news that an operation in the data has this time.
+    pub(crate) fn begins_at(&mut self, time: UnixMillis) {
+        self.log.begins_at(time);
+    }
+
     /// Returns the epoch of the partition.
     pub(crate) const fn epoch(&self) -> Epoch {
         self.record.epoch
@@ -558,11 +571,18 @@ impl Copy {
     }
 
     /// Drops the part of the log that no other copy needs.
-    fn trim(&mut self, now: Instant) {
+    pub(crate) fn trim(&mut self, now: Instant) {
         let Some(primacy) = &mut self.primacy else {
             return;
         };
         primacy.pinned.retain(|_, (_, until)| now < *until);
+        if self.log.size() > KEPT_BYTES {
+            // The others must copy everything again.
+            let complete = &self.record.complete;
+            let others = &mut primacy.others;
+            others.retain(|node, progress| progress.is_admitted || complete.contains(node));
+            primacy.pinned.clear();
+        }
         let held = primacy.others.values().map(|progress| progress.next - 1);
         let pinned = primacy.pinned.values().map(|(seq, _)| *seq);
         let needed = held.chain(pinned).fold(self.applied.seq, u64::min);
@@ -654,6 +674,14 @@ impl Copy {
             .pinned
             .insert(node, (self.applied.seq, now + PINNED));
         Ok(self.applied)
+    }
+
+    /// Goes on keeping the log for `node`, which still copies the data.
+    pub(crate) fn pin_longer(&mut self, node: RaftId, now: Instant) {
+        let pinned = self.primacy.as_mut().map(|it| &mut it.pinned);
+        if let Some((_, until)) = pinned.and_then(|it| it.get_mut(&node)) {
+            *until = now + PINNED;
+        }
     }
 
     /// Begins anew with the data up to `applied`, without a log.

@@ -8,12 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
-use clusterkit::{Execution, PartitionId, ProgramStore, describe};
+use clusterkit::{Execution, PartitionId, ProgramStore, UnixMillis, describe};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -33,10 +34,10 @@ const KEPT_BYTES: u64 = 8 << 20;
 pub(crate) enum Change {
     /// The log has these entries after this number, and no others.
     Log(PartitionId, u64, Vec<Entry>),
-    /// The copy has this data, as of this position, and no log.
-    Data(PartitionId, Position, Vec<Bytes>),
+    /// The copy has this data, as of this position, and no log. No later operation has an earlier time than this one.
+    Data(PartitionId, Position, UnixMillis, Vec<Bytes>),
     /// As `Data`, but only the second file needs it: the first has the changes that led to this data.
-    Again(PartitionId, Position, Vec<Bytes>),
+    Again(PartitionId, Position, UnixMillis, Vec<Bytes>),
     Owner(Owner),
 }
 
@@ -52,6 +53,7 @@ pub(crate) struct Owner {
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
     pub(crate) position: Position,
+    pub(crate) time: UnixMillis,
     /// The pages of the snapshot.
     pub(crate) pages: Vec<Bytes>,
     pub(crate) entries: Vec<Entry>,
@@ -98,10 +100,11 @@ impl Content {
                 copy.entries.truncate(usize::try_from(kept).unwrap_or(0));
                 copy.entries.extend(entries);
             }
-            Change::Data(partition, position, pages)
-            | Change::Again(partition, position, pages) => {
+            Change::Data(partition, position, time, pages)
+            | Change::Again(partition, position, time, pages) => {
                 let copy = Stored {
                     position,
+                    time,
                     pages,
                     entries: Vec::new(),
                 };
@@ -228,18 +231,14 @@ impl Disk {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a change to the next record. Call it while the copy is locked, so that its changes stay in order.
-    pub(crate) fn submit(&self, change: Change) {
+    /// Adds a change to the next record. Call it while the copy is locked, so that its changes stay in order. When the
+    /// change is durable, the partition in `mark` learns its mark.
+    pub(crate) fn submit(&self, change: Change, mark: Option<(PartitionId, Mark)>) {
         let mut waiting = self.waiting();
         waiting.changes.push(change);
+        waiting.marks.extend(mark);
         waiting.count += 1;
         self.news.notify_one();
-    }
-
-    /// As [`Self::submit`]. The copy learns `mark` when the change is durable.
-    pub(crate) fn submit_marked(&self, partition: PartitionId, change: Change, mark: Mark) {
-        self.waiting().marks.insert(partition, mark);
-        self.submit(change);
     }
 
     /// Returns why no further change will be durable, if the disk has failed.
@@ -368,12 +367,18 @@ impl<S: Store> Engine<S> {
         while added < PAGE_BYTES
             && let Some(partition) = lacking.pop_first()
         {
-            match self.add_again(disk, partition) {
+            // A panic of the program must not end this task.
+            let again = catch_unwind(AssertUnwindSafe(|| self.add_again(disk, partition)));
+            match again.unwrap_or_else(|_| Err("the program panicked".into())) {
                 Ok(bytes) => added += bytes,
                 Err(error) => {
-                    tracing::warn!(%partition, %error, "could not read the data for the disk");
-                    lacking.insert(partition);
-                    break;
+                    // The next attempt comes when the file has doubled.
+                    (anew.lacking, anew.data) = (None, journal.size());
+                    let error =
+                        format!("the store gave no snapshot of partition {partition}: {error}");
+                    return disk
+                        .run(move |file| Ok(file.journal.cancel_next(&error)?))
+                        .await;
                 }
             }
         }
@@ -399,7 +404,8 @@ impl<S: Store> Engine<S> {
                 }
             }
             let size = pages.iter().map(Bytes::len).sum();
-            disk.submit(Change::Again(partition, applied, pages));
+            let again = Change::Again(partition, applied, held.copy.time(), pages);
+            disk.submit(again, None);
             held.copy.save_log_again();
             Ok(size)
         });
@@ -409,8 +415,8 @@ impl<S: Store> Engine<S> {
 
 #[cfg(test)]
 mod tests {
+    use clusterkit::Epoch;
     use clusterkit::disk::OsDirectory;
-    use clusterkit::{Epoch, UnixMillis};
 
     use super::*;
 
@@ -462,8 +468,8 @@ mod tests {
         assert_eq!(copies[&P].entries, entries(&["a", "d"]));
         assert_eq!(copies[&Q].entries, entries(&["x"]));
         let page = Bytes::from_static(b"all of it");
-        let data = Change::Data(P, at(2), vec![page.clone()]);
-        let gone = Change::Data(Q, at(0), Vec::new());
+        let data = Change::Data(P, at(2), UnixMillis(1), vec![page.clone()]);
+        let gone = Change::Data(Q, at(0), UnixMillis(0), Vec::new());
         disk.file.write(&[data, log(P, 2, &["e"]), gone]).unwrap();
         disk.close();
         let copies = place.open().1;
@@ -484,10 +490,13 @@ mod tests {
         disk.file.begin_next().unwrap();
         disk.file.write(&[log(P, 2, &["c"])]).unwrap();
         let page = Bytes::from_static(b"a and b");
-        let again = Change::Again(P, at(2), vec![page.clone()]);
+        let again = Change::Again(P, at(2), UnixMillis(1), vec![page.clone()]);
         disk.file.write(&[again, log(P, 2, &["c", "d"])]).unwrap();
         disk.file
-            .write(&[Change::Again(Q, at(0), Vec::new()), log(Q, 0, &["x"])])
+            .write(&[
+                Change::Again(Q, at(0), UnixMillis(0), Vec::new()),
+                log(Q, 0, &["x"]),
+            ])
             .unwrap();
         let copy = disk.file.journal.path().with_extension("copy");
         std::fs::copy(disk.file.journal.path(), &copy).unwrap();

@@ -4,6 +4,7 @@
 //! has been committed. `links` sends operations to other nodes, `catch_up` makes copies.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use bytes::Bytes;
 use clusterkit::{ClusterKit, Epoch, NoToken, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::ack::Ack;
 use crate::copy::{Copy, Record};
@@ -30,6 +31,9 @@ pub(crate) const OPERATION_MAX_BYTES: usize = 1 << 20;
 /// The operations of one partition that may be under way, in bytes.
 const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
 
+/// How many partitions a node copies at the same time.
+const TURNS: usize = 8;
+
 /// How long a write or a read waits at most.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -41,6 +45,8 @@ pub(crate) struct Engine<S: Store> {
     starting: Notify,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
     pub(crate) sendings: Mutex<BTreeMap<(PartitionId, RaftId), Sending>>,
+    /// The copies that this node may make at the same time.
+    pub(crate) turns: Semaphore,
     /// The partitions whose primary is this node.
     primaries: Mutex<BTreeSet<PartitionId>>,
     /// The partitions whose primary this node is to be, after a comparison with the other members.
@@ -89,6 +95,7 @@ impl<S: Store> Engine<S> {
             starting: Notify::new(),
             outboxes: Mutex::default(),
             sendings: Mutex::default(),
+            turns: Semaphore::new(TURNS),
             primaries: Mutex::default(),
             unproven: Outbox::default(),
             warned: Mutex::default(),
@@ -102,7 +109,9 @@ impl<S: Store> Engine<S> {
             Some(_) => {
                 let stored = copies.remove(&PartitionId(number));
                 let stored = stored.unwrap_or_default();
-                Copy::on_disk(stored.position, stored.entries)
+                let mut copy = Copy::on_disk(stored.position, stored.entries);
+                copy.begins_at(stored.time);
+                copy
             }
             None => Copy::default(),
         };
@@ -145,6 +154,12 @@ impl<S: Store> Engine<S> {
         (0..count).map(PartitionId::from_index)
     }
 
+    /// Returns the primary of `partition`, as the log of the cluster says now.
+    pub(crate) fn primary(&self, partition: PartitionId) -> Option<RaftId> {
+        let view = self.running().log_view();
+        view.state.partition(partition)?.primary
+    }
+
     /// Returns the partitions whose primary is this node.
     pub(crate) fn primaries(&self) -> BTreeSet<PartitionId> {
         let primaries = self
@@ -172,7 +187,8 @@ impl<S: Store> Engine<S> {
         if let Some(disk) = &self.disk
             && let Some((after, entries, mark)) = held.copy.unsaved()
         {
-            disk.submit_marked(partition, Change::Log(partition, after, entries), mark);
+            let change = Change::Log(partition, after, entries);
+            disk.submit(change, Some((partition, mark)));
         }
         let is_primary = held.copy.is_primary();
         if is_primary != was_primary {
@@ -202,7 +218,7 @@ impl<S: Store> Engine<S> {
     /// Keeps `change` on the disk. Call it while the copy is locked.
     pub(crate) fn save(&self, change: Change) {
         if let Some(disk) = &self.disk {
-            disk.submit(change);
+            disk.submit(change, None);
         }
     }
 
@@ -249,18 +265,23 @@ impl<S: Store> Engine<S> {
     fn apply_committed(&self, partition: PartitionId, held: &mut Held<S::Answer>) {
         while let Some((position, Entry(_, time, op))) = held.copy.next_to_apply() {
             let Some(op) = op else { continue };
-            match codec::decode("operation", &op) {
-                Ok(op) => {
-                    let answer = self.store.apply(partition, Write::new(position, time, op));
-                    if let Some(waiting) = held.waiting.remove(&position.seq) {
-                        // The writer may have stopped waiting.
-                        let _ = waiting.send(answer);
-                    }
-                }
+            let waiting = held.waiting.remove(&position.seq);
+            let op = match codec::decode("operation", &op) {
+                Ok(op) => op,
                 // All copies run this code, so all of them skip it.
                 Err(error) => {
                     tracing::error!(%partition, %position, %error, "skipped an operation that cannot be read");
+                    continue;
                 }
+            };
+            let write = Write::new(position, time, op);
+            match catch_unwind(AssertUnwindSafe(|| self.store.apply(partition, write))) {
+                // The writer may have stopped waiting.
+                Ok(answer) => drop(waiting.map(|waiting| waiting.send(answer))),
+                Err(_) => tracing::error!(
+                    %partition, %position,
+                    "the program panicked when it applied an operation: what it had changed by then stays, on every copy"
+                ),
             }
         }
         let has_failed = || self.disk.as_ref().is_some_and(|it| it.failure().is_some());

@@ -7,6 +7,7 @@
 //! which damage comes from a crash: the sectors of the last record that were not written are zeros. Other damage is an
 //! error.
 
+use std::fmt::Display;
 use std::io;
 use std::iter;
 use std::path::PathBuf;
@@ -24,6 +25,9 @@ pub(crate) const FILE: &str = "replica.log";
 
 /// The name of the second file.
 const NEXT: &str = "replica.log.new";
+
+/// The name of the file of earlier builds, which this one cannot read.
+const FORMER: &str = "replica.redb";
 
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
@@ -173,21 +177,28 @@ impl Tail {
 
     /// Returns whether the bytes after the last whole record can be what a crash left of the next one.
     fn ends_with_crash(&self) -> io::Result<bool> {
-        let rest = self.length.saturating_sub(self.end);
-        let mut rest = vec![0; usize::try_from(rest).map_err(io::Error::other)?];
-        if !rest.is_empty() {
-            self.file.read(self.end, &mut rest)?;
-        }
-        let mut heads = rest.chunks_exact(HEAD).filter_map(Head::read);
-        if heads.any(|head| head.number > self.number) {
-            return Ok(false);
-        }
-        let length = Head::read(&rest).map_or(HEAD, |head| {
-            usize::try_from(head.length).map_or(usize::MAX, |length| length.saturating_add(HEAD))
-        });
-        let Some(record) = rest.get(..length) else {
-            return Ok(true);
+        let read = |at: u64, max: u64| {
+            let length = max.min(self.length.saturating_sub(at));
+            let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+            if !bytes.is_empty() {
+                self.file.read(at, &mut bytes)?;
+            }
+            io::Result::Ok(bytes)
         };
+        for at in (self.end..self.length).step_by(ZEROS) {
+            let bytes = read(at, ZEROS as u64)?;
+            let mut heads = bytes.chunks_exact(HEAD).filter_map(Head::read);
+            if heads.any(|head| head.number > self.number) {
+                return Ok(false);
+            }
+        }
+        let head = Head::read(&read(self.end, HEAD as u64)?);
+        let length = head.map_or(0, |head| head.length) + HEAD as u64;
+        let record = read(self.end, length)?;
+        let length = usize::try_from(length).map_err(io::Error::other)?;
+        if record.len() < length {
+            return Ok(true);
+        }
         let first = SECTOR - usize::try_from(self.end % SECTOR as u64).map_err(io::Error::other)?;
         let (first, others) = record.split_at(first.min(length));
         let mut sectors = iter::once(first).chain(others.chunks(SECTOR));
@@ -208,7 +219,15 @@ impl Journal {
             detail,
         };
         let lock = lock(&**directory, LOCK)?;
+        // A process that did not complete it may have left the disk full.
+        directory.remove(NEXT).map_err(failed)?;
         let present = match directory.open(FILE).map_err(failed)? {
+            None if directory.open(FORMER).map_err(failed)?.is_some() => {
+                return Err(failed(io::Error::other(format!(
+                    "an earlier build kept the partitions in {FORMER}, which this build cannot read: if other nodes \
+                     that run have all copies, delete {FORMER}, and this node copies them"
+                ))));
+            }
             None => {
                 let new = Tail::create(&**directory).map_err(failed)?;
                 new.publish(&**directory).map_err(failed)?;
@@ -241,7 +260,8 @@ impl Journal {
                     length,
                 };
                 while let Some(record) = tail.read().map_err(failed)? {
-                    take(&record).map_err(damaged)?;
+                    // Its checksum is right: another build has written it, which can still read it.
+                    take(&record).map_err(|error| failed(io::Error::other(error)))?;
                 }
                 if !tail.ends_with_crash().map_err(failed)? {
                     return Err(damaged(format!(
@@ -282,7 +302,14 @@ impl Journal {
     pub(crate) fn add(&self, record: &[u8], for_next: &[u8]) -> Result<(), StorageError> {
         self.with(|files| {
             if let Some(next) = &mut files.next {
-                next.add(for_next)?;
+                let mut added = next.add(for_next);
+                if for_next.len() > record.len() {
+                    // Not all at once at the end, when everything waits for it.
+                    added = added.and_then(|()| next.file.sync());
+                }
+                if let Err(error) = added {
+                    self.drop_next(files, &error)?;
+                }
             }
             if record.is_empty() {
                 return Ok(());
@@ -295,9 +322,21 @@ impl Journal {
     /// Begins a second file with `record`.
     pub(crate) fn begin_next(&self, record: &[u8]) -> Result<(), StorageError> {
         self.with(|files| {
-            let next = files.next.insert(Tail::create(&*self.directory)?);
-            next.add(record)
+            let next = Tail::create(&*self.directory);
+            let begun = next.and_then(|next| files.next.insert(next).add(record));
+            begun.or_else(|error| self.drop_next(files, &error))
         })
+    }
+
+    /// Deletes the second file, which cannot be completed because of `error`.
+    pub(crate) fn cancel_next(&self, error: &dyn Display) -> Result<(), StorageError> {
+        self.with(|files| self.drop_next(files, error))
+    }
+
+    fn drop_next(&self, files: &mut Files, error: &dyn Display) -> io::Result<()> {
+        tracing::warn!(%error, "could not write the file with the partitions anew: it grows for now");
+        files.next = None;
+        self.directory.remove(NEXT).map(drop)
     }
 
     /// Lets the second file take the place of the present one.
@@ -340,6 +379,8 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
+    use clusterkit_sim::disk::SimDisk;
+    use clusterkit_sim::{Rng, Unsynced};
     use std::fs;
 
     use clusterkit::disk::OsDirectory;
@@ -474,6 +515,69 @@ mod tests {
             place.open(),
             Err(StorageError::NewerFormat { found: 2, .. })
         ));
+    }
+
+    /// Adds records, and replaces the file meanwhile. `found` gets what was acknowledged.
+    fn write_anew(directory: &Arc<dyn Directory>, found: &mut Vec<u8>) -> Result<(), StorageError> {
+        let journal = Journal::open(directory, |record| {
+            found.push(record[0]);
+            Ok(())
+        })?;
+        let mut add = |journal: &Journal, number: u8| {
+            journal.add(&[number; 600], &[number; 600])?;
+            found.push(number);
+            Ok::<_, StorageError>(())
+        };
+        add(&journal, 1)?;
+        add(&journal, 2)?;
+        journal.begin_next(&[1; 600])?;
+        journal.add(&[], &[2; 900])?;
+        add(&journal, 3)?;
+        journal.finish_next()?;
+        add(&journal, 4)
+    }
+
+    #[test]
+    fn the_data_of_an_earlier_build_is_not_taken_for_an_empty_disk() {
+        let directory = SimDisk::new("disk", Rng::new(1)).directory();
+        drop(directory.create(FORMER).unwrap());
+        let refused = Journal::open(&directory, |_| Ok(())).unwrap_err();
+        let refused = clusterkit::describe(&refused);
+        assert!(refused.contains("delete replica.redb"), "{refused}");
+        directory.remove(FORMER).unwrap();
+        Journal::open(&directory, |_| Ok(())).unwrap();
+    }
+
+    #[test]
+    fn a_crash_at_any_operation_loses_nothing_that_was_acknowledged() {
+        for unsynced in [Unsynced::Kept, Unsynced::Lost, Unsynced::Torn] {
+            let mut crashes = 0;
+            loop {
+                let disk = SimDisk::new("disk", Rng::new(crashes));
+                let directory = disk.directory();
+                let mut sure = Vec::new();
+                disk.crash_after(crashes);
+                let ended = write_anew(&directory, &mut sure);
+                let died = disk.is_dead();
+                assert!(ended.is_ok() || died, "{ended:?}");
+                disk.crash(unsynced);
+                let mut found = Vec::new();
+                let opened = Journal::open(&disk.directory(), |record| {
+                    found.push(record[0]);
+                    Ok(())
+                });
+                opened.unwrap();
+                assert!(
+                    found.starts_with(&sure),
+                    "{unsynced:?} after {crashes}: {found:?}, not {sure:?}"
+                );
+                crashes += 1;
+                if !died {
+                    break;
+                }
+            }
+            assert!(crashes > 20, "{crashes}");
+        }
     }
 
     #[test]

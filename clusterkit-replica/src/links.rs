@@ -113,6 +113,7 @@ impl<S: Store> Engine<S> {
             let mut stuck = Vec::new();
             for partition in self.primaries() {
                 let found = self.peek(partition, |held| {
+                    held.copy.trim(now);
                     let copies = held.copy.stuck(&silent_since, now).into_iter();
                     stuck.extend(copies.map(|(epoch, node)| (partition, epoch, node)));
                     held.copy.untold().collect::<Vec<_>>()

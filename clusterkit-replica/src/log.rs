@@ -33,6 +33,8 @@ pub(crate) struct Log {
     bytes: usize,
     /// The last entry that [`Self::unsaved`] has returned.
     saved: u64,
+    /// No later entry has an earlier time.
+    time: UnixMillis,
 }
 
 impl Log {
@@ -63,15 +65,26 @@ impl Log {
         Position { epoch, seq }
     }
 
+    /// Returns the size of all entries.
+    pub(crate) const fn size(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the size of the entries after `seq`.
     pub(crate) fn size_after(&self, seq: u64) -> usize {
         let from = self.index(seq + 1).unwrap_or(0);
         self.entries.iter().skip(from).map(Entry::size).sum()
     }
 
-    /// Returns the time of the last entry.
+    /// Returns the time that the next entry has at least.
     pub(crate) fn time(&self) -> UnixMillis {
-        self.entries.back().map_or(UnixMillis(0), |entry| entry.1)
+        let last = self.entries.back().map(|entry| entry.1);
+        last.unwrap_or_default().max(self.time)
+    }
+
+    /// Takes the news that an operation before this log has this time.
+    pub(crate) fn begins_at(&mut self, time: UnixMillis) {
+        self.time = self.time.max(time);
     }
 
     fn index(&self, seq: u64) -> Option<usize> {
@@ -128,6 +141,7 @@ impl Log {
                 return;
             };
             self.bytes -= entry.size();
+            self.begins_at(entry.1);
             let seq = self.base.seq + 1;
             self.base = Position {
                 epoch: entry.0,

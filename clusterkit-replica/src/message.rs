@@ -1,7 +1,7 @@
 //! The messages between the copies of a partition.
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, StageId};
+use clusterkit::{Epoch, PartitionId, StageId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::copy::{Append, NotFollowed, Reply};
@@ -47,6 +47,9 @@ pub(crate) enum Response {
     /// A part of the data as of `position`.
     Part {
         position: Position,
+        /// No later operation has an earlier time.
+        #[serde(default)]
+        time: UnixMillis,
         bytes: Bytes,
         /// Whether a page of the snapshot ends with this part.
         ends_page: bool,

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, StageId};
+use clusterkit::{PartitionId, StageId, UnixMillis};
 use clusterkit_core::time::Instant;
 use tokio::sync::Notify;
 
@@ -84,6 +84,9 @@ impl Outbox {
 pub(crate) struct Sending {
     pub(crate) stage: Option<StageId>,
     pub(crate) position: Position,
+    pub(crate) time: UnixMillis,
+    /// When the node asked last.
+    pub(crate) asked_at: Instant,
     /// The parts that are not sent yet, and whether a page of the snapshot ends with each.
     pub(crate) parts: VecDeque<(Bytes, bool)>,
     pub(crate) next: u32,

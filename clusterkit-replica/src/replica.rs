@@ -269,12 +269,14 @@ impl<S: Store> Replica<S> {
         };
         // The node may not have seen yet that it has a copy.
         self.0.with(partition, |_| ());
+        let mut read = Some(read);
         let found = self.0.wait_for(partition, WAIT_MAX, |held| {
             let has_all = !held.is_partial && held.copy.takes_part();
-            (has_all && held.copy.applied() >= position).then_some(())
+            // The copy cannot be deleted between the two.
+            let read = read.take_if(|_| has_all && held.copy.applied() >= position)?;
+            Some(self.0.store.view(partition, read))
         });
-        found.await.ok_or(Error::TooOld { partition })?;
-        Ok(self.0.store.view(partition, read))
+        found.await.ok_or(Error::TooOld { partition })
     }
 
     async fn read_latest<T>(
@@ -306,9 +308,7 @@ impl<S: Store> Replica<S> {
         }
         let asking = async {
             loop {
-                let view = self.cluster().log_view();
-                let primary = view.state.partition(partition).and_then(|it| it.primary);
-                if let Some(primary) = primary {
+                if let Some(primary) = self.0.primary(partition) {
                     let request = Request::Newest(partition);
                     if let Ok(Response::Newest(position)) =
                         self.0.ask(primary, &request, WAIT_MAX).await

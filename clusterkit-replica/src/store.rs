@@ -22,7 +22,9 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 /// The data of one partition in memory.
 ///
 /// [`Self::apply`] must be deterministic, because every copy runs it: it may use only the present data and the
-/// operation. It must read no clock ([`Write::time`] is the time), draw no random number and look at no other data.
+/// operation. It must read no clock ([`Write::time`] is the time), draw no random number and look at no other data. If it
+/// panics, the data keeps what it had changed by then, on every copy, and the writer gets
+/// [`Error::Unknown`](crate::Error::Unknown).
 pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static {
     /// A change of the data.
     type Op: Serialize + DeserializeOwned + Send + 'static;

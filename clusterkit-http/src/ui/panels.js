@@ -31,8 +31,9 @@ export async function node(cluster, { node: id }, { leader, voters }, act) {
   const node = cluster.nodes.find(node => node.id === id);
   if (!node) throw new Error(`${id} is not in the cluster`);
   const isUp = node.status !== "down";
-  const [{ present }, { risks }] = await Promise.all([call("GET", `/v1/explain?node=${encodeURIComponent(id)}`),
-    isUp ? call("GET", `/v1/may-stop?nodes=${encodeURIComponent(id)}`) : { risks: [] }]);
+  // Without a leader, the answer whether a node may stop would only come when there is one again.
+  const mayStop = leader ? call("GET", `/v1/may-stop?nodes=${encodeURIComponent(id)}`) : { risks: [{ text: "the cluster has no leader" }] };
+  const [{ present }, { risks }] = await Promise.all([call("GET", `/v1/explain?node=${encodeURIComponent(id)}`), isUp ? mayStop : { risks: [] }]);
   const share = present.reasons.find(it => it.reason === "share" && it.node === id);
   const role = id === leader ? "leader" : voters.includes(id) ? "voter" : "follows the log";
   const facts = { Status: `${node.status} since ${time(node.status_since)}`, Role: role, Primary: `of ${count(node.primaries, "partition")}`,

@@ -76,6 +76,7 @@ fn answers_of_every_level_are_read() {
         Response::Following(Epoch(11)),
         Response::Part {
             position: AT,
+            time: UnixMillis(1_767_607_200_000),
             bytes: Bytes::from_static(b"page"),
             ends_page: true,
             is_last: false,
@@ -95,8 +96,8 @@ fn answers_of_every_level_are_read() {
 fn files_of_every_level_are_read() {
     let changes = [
         Change::Log(P, 499, entries()),
-        Change::Data(P, AT, vec![Bytes::from_static(b"page")]),
-        Change::Again(P, AT, vec![Bytes::from_static(b"page")]),
+        Change::Data(P, AT, UnixMillis(7), vec![Bytes::from_static(b"page")]),
+        Change::Again(P, AT, UnixMillis(7), vec![Bytes::from_static(b"page")]),
         Change::Owner(Owner {
             cluster: Some("prod".into()),
             label: Some("n1".into()),

@@ -1,0 +1,141 @@
+//! A store of the program's own, whose data has several pages; and the limits of operations.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::vec;
+
+use bytes::Bytes;
+use clusterkit_replica::{
+    Error, Fresh, Options, PartitionId, Replica, Snapshot, Store, StoreError, Write,
+};
+use futures_util::future::join_all;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Keeps each text twice. A snapshot has one page for each of them.
+#[derive(Default)]
+struct Texts(Mutex<BTreeMap<PartitionId, Vec<String>>>);
+
+impl Texts {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Vec<String>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Store for Texts {
+    type Op = String;
+    type Answer = usize;
+    type View = [String];
+
+    fn apply(&self, partition: PartitionId, write: Write<String>) -> usize {
+        assert_ne!(write.op, "panic", "the test asks for it");
+        let mut all = self.all();
+        let texts = all.entry(partition).or_default();
+        texts.push(write.op.repeat(2));
+        texts.len()
+    }
+
+    fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&[String]) -> T) -> T {
+        read(self.all().get(&partition).map_or(&[], Vec::as_slice))
+    }
+
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
+        let texts = self.all().get(&partition).cloned();
+        Box::new(Pages(texts.unwrap_or_default().into_iter()))
+    }
+
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        let text = String::from_utf8(page.into())?;
+        self.all().entry(partition).or_default().push(text);
+        Ok(())
+    }
+
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
+        self.all().remove(&partition);
+        Ok(())
+    }
+}
+
+struct Pages(vec::IntoIter<String>);
+
+impl Snapshot for Pages {
+    fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.0.next().map(Bytes::from))
+    }
+}
+
+async fn start(id: u32, seed: Option<&Replica<Texts>>, directory: &Path) -> Replica<Texts> {
+    let mut options = Options::new(format!("node-{id}"), "127.0.0.1:0")
+        .data_dir(directory.join(id.to_string()))
+        .partitions(1);
+    if let Some(seed) = seed {
+        options = options.join(seed.cluster().address());
+    }
+    let node = Replica::start(options, Texts::default()).await.unwrap();
+    node.cluster().wait_ready(LIMIT).await.unwrap();
+    node
+}
+
+fn text(number: u32) -> String {
+    format!("{number},").repeat(400_000)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_of_several_pages_is_copied_and_kept() {
+    let directory = tempfile::tempdir().unwrap();
+    let one = start(1, None, directory.path()).await;
+    let partition = one.partition(b"any");
+    for number in 0..4 {
+        one.write(partition, text(number)).await.unwrap();
+    }
+    let expected: Vec<String> = (0..4).map(|number| text(number).repeat(2)).collect();
+    let two = start(2, Some(&one), directory.path()).await;
+    one.cluster().wait_settled(LIMIT).await.unwrap();
+    for node in [&one, &two] {
+        for fresh in [Fresh::Within(Duration::ZERO), Fresh::Within(LIMIT)] {
+            let read = node.read(partition, fresh, |texts| texts == expected);
+            assert!(read.await.unwrap(), "{fresh:?}");
+        }
+    }
+    one.shutdown().await;
+    two.shutdown().await;
+    let two = start(2, None, directory.path());
+    let (one, two) = tokio::join!(start(1, None, directory.path()), two);
+    for node in [&one, &two] {
+        let read = node.read(partition, Fresh::Within(Duration::ZERO), |texts| {
+            texts == expected
+        });
+        assert!(read.await.unwrap());
+    }
+    one.shutdown().await;
+    two.shutdown().await;
+}
+
+#[tokio::test]
+async fn too_much_at_once_is_refused_and_a_panic_costs_one_operation() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = start(1, None, directory.path()).await;
+    let partition = node.partition(b"any");
+    let refused = node.write(partition, text(0).repeat(2)).await.unwrap_err();
+    assert!(
+        matches!(refused, Error::TooLarge { bytes, limit } if bytes > limit),
+        "{refused:?}"
+    );
+    let writes = join_all((0..12).map(|number| node.write(partition, text(number)))).await;
+    let busy = writes
+        .iter()
+        .filter(|it| matches!(it, Err(Error::Busy { .. })));
+    let busy = busy.count();
+    let written = writes.iter().filter(|it| it.is_ok()).count();
+    assert!(
+        busy > 0 && busy + written == 12,
+        "{busy} busy, {written} written"
+    );
+    let unknown = node.write(partition, String::from("panic")).await;
+    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    let next = node.write(partition, String::from("next")).await.unwrap();
+    assert_eq!(next.answer, written + 1);
+    node.shutdown().await;
+}
