@@ -46,7 +46,7 @@ use start::Agenda;
 use window::Windows;
 
 pub(crate) use deadlines::retry_delay;
-pub use decision::Decision;
+pub use decision::LeaderDecision;
 pub use failover::promotions_without;
 pub(crate) use request::compute;
 pub use request::{PlanRequest, fair_shares, plan_request};
@@ -328,8 +328,13 @@ impl Coordinator {
     }
 
     /// Returns what the leader has to propose on `state`.
-    pub fn decide(&mut self, state: &ClusterState, now: Instant, wall: UnixMillis) -> Decision {
-        let mut decision = Decision {
+    pub fn decide(
+        &mut self,
+        state: &ClusterState,
+        now: Instant,
+        wall: UnixMillis,
+    ) -> LeaderDecision {
+        let mut decision = LeaderDecision {
             commands: Vec::new(),
             plan: None,
             next: Instant::FAR_FUTURE,
@@ -418,7 +423,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let Some(plan) = state.plan() else { return };
         if state.plan_basis() != state.planned_basis() {
@@ -447,7 +452,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let basis = state.plan_basis();
         let first = state.planned_basis() == 0 && !state.is_placed();
@@ -533,7 +538,7 @@ fn is_steady(state: &ClusterState) -> bool {
 }
 
 /// Proposes to end handover and restart intents that have expired.
-fn expire(state: &ClusterState, now: Instant, wall: UnixMillis, decision: &mut Decision) {
+fn expire(state: &ClusterState, now: Instant, wall: UnixMillis, decision: &mut LeaderDecision) {
     let until = state.intents().filter_map(|(_, intended)| intended.until);
     let Some(first) = until.min() else { return };
     if first <= wall {
@@ -544,7 +549,7 @@ fn expire(state: &ClusterState, now: Instant, wall: UnixMillis, decision: &mut D
 }
 
 /// Cancels moves to nodes that are not live.
-fn revert(state: &ClusterState, wall: UnixMillis, decision: &mut Decision) {
+fn revert(state: &ClusterState, wall: UnixMillis, decision: &mut LeaderDecision) {
     let stages = migrating(state, |_, partition| {
         partition
             .joining()
@@ -562,7 +567,7 @@ fn revert(state: &ClusterState, wall: UnixMillis, decision: &mut Decision) {
 
 /// Switches moves whose copies are complete, unless the switch would reduce the number of live
 /// copies.
-fn switch(state: &ClusterState, wall: UnixMillis, decision: &mut Decision) {
+fn switch(state: &ClusterState, wall: UnixMillis, decision: &mut LeaderDecision) {
     let stages = migrating(state, |id, _| state.can_switch(id));
     if !stages.is_empty() {
         decision.commands.push(Command::Switch { stages, at: wall });

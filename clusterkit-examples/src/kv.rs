@@ -222,7 +222,7 @@ fn router(kv: Kv) -> Router {
 /// Where values are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[non_exhaustive]
-pub enum Store {
+pub enum Medium {
     /// In memory, on several nodes.
     Memory,
     /// On the disks of several nodes.
@@ -246,7 +246,7 @@ impl KvNode {
         mut options: Options,
         listen: &str,
         advertise: Option<String>,
-        store: Store,
+        store: Medium,
     ) -> anyhow::Result<Self> {
         let (settings, mut server) = (options.validate()?, None);
         if !settings.is_secured() {
@@ -258,8 +258,8 @@ impl KvNode {
             server = Some((bound, address));
         }
         let kv = match store {
-            Store::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
-            Store::Disk => Replica::start(options, InMemory::default()).await?,
+            Medium::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
+            Medium::Disk => Replica::start(options, InMemory::default()).await?,
         };
         // Nodes pass requests on over the port of the cluster, which may be encrypted.
         kv.cluster().serve(router(kv.clone()));

@@ -18,7 +18,7 @@ use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::PeerHandler;
 
 use crate::Durations;
-use crate::api::compat::{JoinDocument, JoinReply};
+use crate::api::compat::{JoinDocument, JoinReplyDocument};
 use crate::api::v1::{
     ExplainDocument, PlansDocument, RebalanceDocument, RotationRequest, StatusDocument,
     TokenRequest,
@@ -32,7 +32,7 @@ use crate::server::{Handler, Request};
     clippy::exhaustive_structs,
     reason = "built by the embedding crate; peers check only these ids"
 )]
-pub struct Identity {
+pub struct PeerIdentity {
     /// The cluster of this node; `None` before the node has joined or formed one.
     pub cluster: Option<ClusterId>,
     /// The Raft id of this node; `None` before the node has joined a cluster.
@@ -157,7 +157,7 @@ pub trait Backend: Send + Sync + 'static {
     fn peer(&self) -> Arc<dyn PeerHandler>;
 
     /// Returns the ids of this node. Must be cheap, because it is called for every peer request.
-    fn identity(&self) -> Identity;
+    fn identity(&self) -> PeerIdentity;
 
     /// Returns information about this process.
     fn info(&self) -> NodeInfo;
@@ -200,7 +200,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Before the backend proposes anything, it must call the node at the announced address (`Identify`). If
     /// no node or another node answers, it must refuse with `address_unverified`. Otherwise a single join
     /// with a wrong address could break the quorum.
-    async fn join(&self, join: JoinDocument) -> Result<JoinReply, Problem>;
+    async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem>;
 
     /// Starts a drain of `node` (`on`), or cancels it. With `leave`, the node leaves when it has no data.
     async fn drain(

@@ -12,7 +12,7 @@ use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 use crate::api::ProblemCode;
-use crate::backend::Identity;
+use crate::backend::PeerIdentity;
 use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::headers;
 use crate::net::{Expect, Network, TcpNetwork};
@@ -39,7 +39,7 @@ pub struct HttpTransport {
     forwarded: HttpClient,
     /// For messages of the program, which may be large and many.
     program: HttpClient,
-    identity: Arc<RwLock<Identity>>,
+    identity: Arc<RwLock<PeerIdentity>>,
 }
 
 impl HttpTransport {
@@ -67,7 +67,7 @@ impl HttpTransport {
             .identity
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        *identity = Identity {
+        *identity = PeerIdentity {
             cluster: Some(cluster),
             raft_id: Some(raft_id),
         };

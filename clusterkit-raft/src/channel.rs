@@ -18,7 +18,7 @@ use crate::transport::{PeerAddress, PeerError, PeerHandler, RpcKind, Transport, 
 /// A fault of a link, in one direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Fault {
+pub enum LinkFault {
     /// No connection can be made.
     Cut,
     /// Requests are lost: the peer never receives them, and the sender waits.
@@ -36,7 +36,7 @@ pub struct ChannelNetwork {
 #[derive(Default)]
 struct Inner {
     handlers: BTreeMap<String, Arc<dyn PeerHandler>>,
-    faults: BTreeMap<(String, String), Fault>,
+    faults: BTreeMap<(String, String), LinkFault>,
 }
 
 impl ChannelNetwork {
@@ -65,7 +65,7 @@ impl ChannelNetwork {
     }
 
     /// Breaks the link from `from` to `to`. Does not change the other direction.
-    pub fn break_link(&self, from: &str, to: &str, fault: Fault) {
+    pub fn break_link(&self, from: &str, to: &str, fault: LinkFault) {
         self.lock()
             .faults
             .insert((from.to_string(), to.to_string()), fault);
@@ -75,8 +75,8 @@ impl ChannelNetwork {
     pub fn partition(&self, one: &[&str], other: &[&str]) {
         for a in one {
             for b in other {
-                self.break_link(a, b, Fault::Cut);
-                self.break_link(b, a, Fault::Cut);
+                self.break_link(a, b, LinkFault::Cut);
+                self.break_link(b, a, LinkFault::Cut);
             }
         }
     }
@@ -129,13 +129,13 @@ impl Transport for ChannelTransport {
             source: Box::new(io::Error::from(io::ErrorKind::ConnectionRefused)),
         };
         match fault {
-            Some(Fault::Cut) => return Err(unreachable()),
-            Some(Fault::LoseRequests) => return std::future::pending().await,
-            Some(Fault::LoseReplies) | None => {}
+            Some(LinkFault::Cut) => return Err(unreachable()),
+            Some(LinkFault::LoseRequests) => return std::future::pending().await,
+            Some(LinkFault::LoseReplies) | None => {}
         }
         let handler = handler.ok_or_else(unreachable)?;
         let answer = handler.handle(&Proof::Plain, kind, body).await;
-        if fault == Some(Fault::LoseReplies) {
+        if fault == Some(LinkFault::LoseReplies) {
             return std::future::pending().await;
         }
         answer.map_err(|error: PeerError| TransportError::from_peer(to.clone(), error))

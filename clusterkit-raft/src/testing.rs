@@ -31,7 +31,7 @@ use crate::writer::Writer;
 /// A violation of the contract of [`Storage`], or of a file format.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Violation {
+pub enum StorageViolation {
     /// A call failed that must succeed.
     #[error("{step} failed")]
     Failed {
@@ -52,19 +52,19 @@ pub enum Violation {
     },
 }
 
-fn must<T>(step: &'static str, result: Result<T, StorageError>) -> Result<T, Violation> {
-    result.map_err(|source| Violation::Failed { step, source })
+fn must<T>(step: &'static str, result: Result<T, StorageError>) -> Result<T, StorageViolation> {
+    result.map_err(|source| StorageViolation::Failed { step, source })
 }
 
 fn same<T: PartialEq + std::fmt::Debug>(
     step: &'static str,
     found: &T,
     expected: &T,
-) -> Result<(), Violation> {
+) -> Result<(), StorageViolation> {
     if found == expected {
         return Ok(());
     }
-    Err(Violation::Unexpected {
+    Err(StorageViolation::Unexpected {
         step,
         expected: format!("{expected:?}"),
         found: format!("{found:?}"),
@@ -88,10 +88,10 @@ fn append(index: u64, text: &'static str) -> WriteOp {
 /// the same storage again, after it was closed.
 ///
 /// # Errors
-/// The first [`Violation`], which may contain an error of `open`.
+/// The first [`StorageViolation`], which may contain an error of `open`.
 pub fn check_storage<S: Storage>(
     mut open: impl FnMut() -> Result<S, StorageError>,
-) -> Result<(), Violation> {
+) -> Result<(), StorageViolation> {
     let storage = must("opening empty", open())?;
     same(
         "bounds of an empty log",
@@ -170,7 +170,7 @@ pub fn check_storage<S: Storage>(
     Ok(())
 }
 
-fn check_mixed(storage: &dyn Storage) -> Result<(), Violation> {
+fn check_mixed(storage: &dyn Storage) -> Result<(), StorageViolation> {
     same(
         "bounds",
         &must("bounds", storage.log_bounds())?,

@@ -18,7 +18,7 @@
 //! assert_eq!(delays, (0..3).map(|_| again.below(100)).collect::<Vec<_>>());
 //! ```
 //!
-//! The primary type is [`Outcome`], the result of one seed. A broken promise is a [`Violation`],
+//! The primary type is [`SeedOutcome`], the result of one seed. A broken promise is a [`Violation`],
 //! which is a value and never a panic, because a panic inside a simulated host could end the
 //! runtime.
 //!
@@ -30,7 +30,7 @@
 //!
 //! ```
 //! use clusterkit::ClusterKit;
-//! use clusterkit_sim::{Client, Process, Program, ProgramError, Simulation, Violation};
+//! use clusterkit_sim::{SimClient, Process, Program, ProgramError, Simulation, Violation};
 //!
 //! /// Stores a greeting in the cluster and waits until it is stopped.
 //! struct Greeter;
@@ -47,7 +47,7 @@
 //!         Ok(())
 //!     }
 //!
-//!     async fn verify(&self, client: Client) -> Result<(), Violation> {
+//!     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
 //!         // Ask the nodes over `client.network()` whether every greeting is stored.
 //!         assert!(!client.seeds().is_empty());
 //!         Ok(())
@@ -75,10 +75,10 @@ mod seed_lists;
 mod standing;
 mod trace;
 
-pub use full::{Client, Failure, Observer, Process, Program, ProgramError, Simulation, Totals};
-pub use outcome::{Level, MalformedOutcome, Outcome, Violation};
+pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
+pub use outcome::{Level, MalformedOutcome, SeedOutcome, Violation};
 pub use rng::Rng;
-pub use run::{Report, RunOptions};
+pub use run::{RunOptions, SeedReport};
 pub use schedule::{
     DuelConfig, Fault, FaultKind, FaultSchedule, MalformedSchedule, ScheduleConfig, ScheduledFault,
     Shrunk, Side, Unsynced,

@@ -1,4 +1,4 @@
-//! [`Outcome`]: the result of one seed, as a value and as one line of text.
+//! [`SeedOutcome`]: the result of one seed, as a value and as one line of text.
 //!
 //! Worker processes send their outcomes to the runner as these lines.
 
@@ -86,7 +86,7 @@ impl fmt::Display for Violation {
 /// The result of one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Outcome {
+pub struct SeedOutcome {
     /// The seed.
     pub seed: u64,
     /// The level it ran at.
@@ -99,7 +99,7 @@ pub struct Outcome {
     pub trace_hash: u64,
 }
 
-impl Outcome {
+impl SeedOutcome {
     /// Returns the outcome of `seed` at `level`.
     #[must_use]
     pub const fn new(
@@ -119,7 +119,7 @@ impl Outcome {
     }
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for SeedOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seed, level, hash) = (self.seed, self.level, self.trace_hash);
         let micros = self.virtual_time.as_micros();
@@ -144,7 +144,7 @@ impl fmt::Display for MalformedOutcome {
 
 impl std::error::Error for MalformedOutcome {}
 
-impl FromStr for Outcome {
+impl FromStr for SeedOutcome {
     type Err = MalformedOutcome;
 
     fn from_str(line: &str) -> Result<Self, Self::Err> {
@@ -183,7 +183,7 @@ mod tests {
             "lost-write at 2.500000 s: p3: 12 of n1"
         );
         for violation in [None, Some(violation)] {
-            let outcome = Outcome::new(7, Level::Core, violation, at * 3, 0xabc);
+            let outcome = SeedOutcome::new(7, Level::Core, violation, at * 3, 0xabc);
             assert_eq!(outcome.to_string().parse(), Ok(outcome));
         }
         for bad in [
@@ -193,7 +193,7 @@ mod tests {
             "outcome core 1 2 x",
             "said core 1 2 3",
         ] {
-            assert!(bad.parse::<Outcome>().is_err(), "{bad}");
+            assert!(bad.parse::<SeedOutcome>().is_err(), "{bad}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{FaultSchedule, Outcome, Trace};
+use crate::{FaultSchedule, SeedOutcome, Trace};
 
 /// How to run one seed. By default everything is drawn from the seed.
 #[derive(Clone, Debug, Default)]
@@ -26,19 +26,19 @@ pub struct RunOptions {
 /// The result of running one seed.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Report {
+pub struct SeedReport {
     /// The result in short.
-    pub outcome: Outcome,
+    pub outcome: SeedOutcome,
     /// The faults that were injected.
     pub faults: FaultSchedule,
     /// The trace. It has lines if [`RunOptions::trace`] asked for them.
     pub trace: Trace,
 }
 
-impl Report {
+impl SeedReport {
     /// Returns the report of a run.
     #[must_use]
-    pub const fn new(outcome: Outcome, faults: FaultSchedule, trace: Trace) -> Self {
+    pub const fn new(outcome: SeedOutcome, faults: FaultSchedule, trace: Trace) -> Self {
         Self {
             outcome,
             faults,

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use clusterkit_sim::{FaultSchedule, Level, Outcome, Violation};
+use clusterkit_sim::{FaultSchedule, Level, SeedOutcome, Violation};
 use console::style;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -129,7 +129,7 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     Ok(())
 }
 
-fn rule(outcome: &Outcome) -> &str {
+fn rule(outcome: &SeedOutcome) -> &str {
     outcome
         .violation
         .as_ref()
@@ -182,7 +182,7 @@ fn chunks(cli: &Cli) -> impl Iterator<Item = (u64, u64)> {
 }
 
 /// Shrinks the fault schedule of a violation and prints the command that repeats the run.
-fn explain(cli: &Cli, outcome: &Outcome) -> Result<(), String> {
+fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     let Some(violation) = &outcome.violation else {
         return Ok(());
     };
@@ -248,7 +248,7 @@ impl<'a> Pool<'a> {
     pub(crate) fn run(
         &self,
         ranges: Vec<(u64, u64)>,
-        mut each: impl FnMut(Outcome) -> bool,
+        mut each: impl FnMut(SeedOutcome) -> bool,
     ) -> Result<(), String> {
         let queue = Mutex::new(ranges.into_iter());
         let next = || queue.lock().ok().and_then(|mut queue| queue.next());
@@ -277,7 +277,7 @@ impl<'a> Pool<'a> {
 
     /// Runs `count` seeds from `from` on, with a new worker after each one that dies. Returns false
     /// if the receiver of the outcomes is closed.
-    fn work_off(&self, from: u64, count: u64, send: &Sender<Result<Outcome, String>>) -> bool {
+    fn work_off(&self, from: u64, count: u64, send: &Sender<Result<SeedOutcome, String>>) -> bool {
         let end = from + count;
         let mut at = from;
         while at < end {
@@ -291,7 +291,9 @@ impl<'a> Pool<'a> {
             let lines = lines_of(&mut worker);
             while at < end {
                 let outcome = match lines.recv_timeout(self.seed_max()) {
-                    Ok(line) => line.parse::<Outcome>().map_err(|error| error.to_string()),
+                    Ok(line) => line
+                        .parse::<SeedOutcome>()
+                        .map_err(|error| error.to_string()),
                     Err(RecvTimeoutError::Timeout) => {
                         Ok(self.died(at, &format!("no outcome within {:?}", self.seed_max())))
                     }
@@ -324,14 +326,16 @@ impl<'a> Pool<'a> {
         &self,
         seed: u64,
         faults: Option<&FaultSchedule>,
-    ) -> Result<Outcome, String> {
+    ) -> Result<SeedOutcome, String> {
         let mut worker = self.start(seed, 1, faults)?;
         let lines = lines_of(&mut worker);
         let line = lines.recv_timeout(self.seed_max());
         let _ = worker.kill();
         let _ = worker.wait();
         match line {
-            Ok(line) => line.parse::<Outcome>().map_err(|error| error.to_string()),
+            Ok(line) => line
+                .parse::<SeedOutcome>()
+                .map_err(|error| error.to_string()),
             Err(_) => Ok(self.died(seed, "the worker process ended without an outcome")),
         }
     }
@@ -341,9 +345,9 @@ impl<'a> Pool<'a> {
         SEED_MAX * (1 + self.cli.hours.unwrap_or(0))
     }
 
-    fn died(&self, seed: u64, how: &str) -> Outcome {
+    fn died(&self, seed: u64, how: &str) -> SeedOutcome {
         let violation = Violation::new("processes-live", how, Duration::ZERO);
-        Outcome::new(seed, self.cli.level(), Some(violation), Duration::ZERO, 0)
+        SeedOutcome::new(seed, self.cli.level(), Some(violation), Duration::ZERO, 0)
     }
 
     fn start(

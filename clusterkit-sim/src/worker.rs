@@ -5,12 +5,12 @@ use std::io::Read as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use clusterkit_sim::{FaultSchedule, Level, Outcome, Report, RunOptions, Violation};
+use clusterkit_sim::{FaultSchedule, Level, RunOptions, SeedOutcome, SeedReport, Violation};
 
 use crate::cli::Cli;
 
 /// Runs `seed` at `level`.
-fn run(level: Level, seed: u64, options: &RunOptions) -> Result<Report, String> {
+fn run(level: Level, seed: u64, options: &RunOptions) -> Result<SeedReport, String> {
     match level {
         Level::Core => Ok(clusterkit_sim::core_level::run(seed, options)),
         Level::Full => Ok(clusterkit_sim::full::run(seed, options)),
@@ -18,14 +18,14 @@ fn run(level: Level, seed: u64, options: &RunOptions) -> Result<Report, String> 
 }
 
 /// Runs `seed` and turns a panic into a violation.
-fn outcome(level: Level, seed: u64, options: &RunOptions) -> Result<Outcome, String> {
+fn outcome(level: Level, seed: u64, options: &RunOptions) -> Result<SeedOutcome, String> {
     let caught = catch_unwind(AssertUnwindSafe(|| run(level, seed, options)));
     match caught {
         Ok(report) => report.map(|report| report.outcome),
         Err(panic) => {
             let message = format!("panicked: {}", message(panic.as_ref()));
             let violation = Violation::new("nothing-panics", message, Duration::ZERO);
-            Ok(Outcome::new(
+            Ok(SeedOutcome::new(
                 seed,
                 level,
                 Some(violation),

@@ -21,13 +21,13 @@ use clusterkit_core::security::Standing;
 use clusterkit_core::status::{Status, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Durations;
-use clusterkit_http::api::compat::{JoinDocument, JoinReply as JoinDone};
+use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
 use clusterkit_http::api::v1::{
     ExplainDocument, MoveDocument, PlanDocument, PlansDocument, RebalanceDocument, RotationRequest,
     StatusDocument, TokenRequest,
 };
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::{Access, Backend, Figure, FigureValue, Identity, NodeInfo};
+use clusterkit_http::backend::{Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity};
 use clusterkit_http::server::{Handler, Request};
 use clusterkit_raft::transport::PeerHandler;
 
@@ -152,8 +152,8 @@ impl Backend for NodeBackend {
         Arc::<Peers>::clone(&self.peers)
     }
 
-    fn identity(&self) -> Identity {
-        Identity {
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
             cluster: self.inner.cluster(),
             raft_id: self.inner.raft_id(),
         }
@@ -280,7 +280,7 @@ impl Backend for NodeBackend {
         self.inner.settings.legacy_addresses
     }
 
-    async fn join(&self, join: JoinDocument) -> Result<JoinDone, Problem> {
+    async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
         let node = join.node;
         let id = NodeId::new(&node.id).map_err(|error| invalid(&error))?;
         // Earlier releases send the port inside `ip`, and then 0 beside it.
@@ -319,7 +319,7 @@ impl Backend for NodeBackend {
         match self.inner.admit(request).await {
             JoinReply::Admitted { cluster, .. } => {
                 let nodes = self.inner.view().state.nodes().len();
-                Ok(JoinDone::new(cluster.to_string(), nodes, node.id))
+                Ok(JoinReplyDocument::new(cluster.to_string(), nodes, node.id))
             }
             JoinReply::NotLeader { .. } => Err(Problem::new(
                 ProblemCode::NotLeader,

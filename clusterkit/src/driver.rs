@@ -17,8 +17,8 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, Ownership};
 use clusterkit_core::member::message::{Refusal, ReportReply};
 use clusterkit_core::member::{
-    Input, Member, MemberView, NoReply, Note, Output, Receiver, Reply, Request, RequestId, Status,
-    Ticket, Time,
+    Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
+    Receiver, RequestId, Ticket, Time,
 };
 use clusterkit_core::placement::Placement;
 use clusterkit_core::text::describe;
@@ -63,7 +63,7 @@ struct Driver<'a> {
     version: u64,
     work: TaskSet<Option<Input>>,
     /// Requests of other nodes that have no answer yet.
-    asked: BTreeMap<RequestId, oneshot::Sender<Reply>>,
+    asked: BTreeMap<RequestId, oneshot::Sender<PeerReply>>,
     next_request: u64,
     /// Senders of facts that have not taken effect yet.
     told: Vec<oneshot::Sender<()>>,
@@ -112,7 +112,7 @@ impl<'a> Driver<'a> {
             }
             if let Some(Ended::Done(Some(input))) = done {
                 if let Input::Replied { reply, .. } = &input
-                    && matches!(reply, Ok(Reply::Report(ReportReply::Counted { .. })))
+                    && matches!(reply, Ok(PeerReply::Report(ReportReply::Counted { .. })))
                     && let Some(leader) = control.view().leadership.leader
                 {
                     self.signs.note(leader, time.now);
@@ -163,7 +163,7 @@ impl<'a> Driver<'a> {
                 self.told.push(done);
             }
             Message::Ask(body, answer) => {
-                if let Request::Report(report) = &body {
+                if let PeerRequest::Report(report) = &body {
                     self.signs.note(report.node, time.now);
                 }
                 self.next_request += 1;
@@ -359,25 +359,25 @@ impl Inner {
     /// Publishes what other threads may use of the member.
     fn publish(&self, view: MemberView) {
         let phase = match &view.status {
-            Status::Announcing => Phase::Announcing,
-            Status::Member => Phase::Member,
-            Status::Left => Phase::Left,
+            Participation::Announcing => Phase::Announcing,
+            Participation::Member => Phase::Member,
+            Participation::Left => Phase::Left,
             // The other process continues the membership, so the log must stay.
-            Status::Superseded => Phase::Stopped,
-            Status::Refused(..) => Phase::Left,
+            Participation::Superseded => Phase::Stopped,
+            Participation::Refused(..) => Phase::Left,
         };
         if self.phase() < phase {
             match &view.status {
-                Status::Announcing | Status::Member => {}
-                Status::Left => tracing::warn!("this node is no member any more"),
-                Status::Superseded => {
+                Participation::Announcing | Participation::Member => {}
+                Participation::Left => tracing::warn!("this node is no member any more"),
+                Participation::Superseded => {
                     tracing::error!("a newer process of this node is running: stopping this one");
                 }
-                Status::Refused(Refusal::OlderFeatureLevel, reason) => tracing::error!(
+                Participation::Refused(Refusal::OlderFeatureLevel, reason) => tracing::error!(
                     %reason,
                     "this build is too old for the cluster: start a newer one"
                 ),
-                Status::Refused(_, reason) => {
+                Participation::Refused(_, reason) => {
                     tracing::error!(%reason, "this node is no member any more");
                 }
             }
@@ -400,7 +400,7 @@ impl Inner {
 
     /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
     /// wait already.
-    pub(crate) async fn ask_member(&self, request: Request) -> Option<Reply> {
+    pub(crate) async fn ask_member(&self, request: PeerRequest) -> Option<PeerReply> {
         let (answer, answered) = oneshot::channel();
         let asked = Message::Ask(request, answer);
         self.inbox.get()?.try_send(asked).ok()?;
@@ -421,30 +421,30 @@ impl Inner {
     pub(crate) async fn request(
         &self,
         to: &PeerAddress,
-        body: Request,
+        body: PeerRequest,
         limit: Duration,
-    ) -> Result<Reply, NoReply> {
+    ) -> Result<PeerReply, NoReply> {
         match body {
-            Request::Report(report) => {
+            PeerRequest::Report(report) => {
                 let begun_at = self.clock.now();
                 let sent = self.send(to, RpcKind::Heartbeat, &*report, limit);
                 let reply = sent.await?;
                 let took = self.clock.now().saturating_since(begun_at);
                 let peer = to.raft_id.map(|id| self.view().state.name_of(id));
                 self.measured.answered(&peer.unwrap_or_default(), took);
-                Ok(Reply::Report(reply))
+                Ok(PeerReply::Report(reply))
             }
-            Request::Probe(probe) => {
+            PeerRequest::Probe(probe) => {
                 let sent = self.send(to, RpcKind::Probe, &probe, limit);
-                sent.await.map(Reply::Probe)
+                sent.await.map(PeerReply::Probe)
             }
-            Request::Join(request) => {
+            PeerRequest::Join(request) => {
                 let sent = self.send(to, RpcKind::Join, &*request, limit);
-                sent.await.map(Reply::Join)
+                sent.await.map(PeerReply::Join)
             }
-            Request::Identify => {
+            PeerRequest::Identify => {
                 let who = self.identify_with(to, Bytes::new(), limit).await;
-                who.map(|who| Reply::Identify(Box::new(who)))
+                who.map(|who| PeerReply::Identify(Box::new(who)))
                     .map_err(|it| NoReply::Silent(it.reason))
             }
         }

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_core::member::joining::Joining;
-use clusterkit_core::member::{Input, MemberView, Reply, Request};
+use clusterkit_core::member::joining::ClusterSearch;
+use clusterkit_core::member::{Input, MemberView, PeerReply, PeerRequest};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::RaftControlPlane;
@@ -53,7 +53,7 @@ pub(crate) enum Message {
     /// A fact. The sender learns when it has taken effect.
     Tell(Box<Input>, oneshot::Sender<()>),
     /// A request of another node.
-    Ask(Request, oneshot::Sender<Reply>),
+    Ask(PeerRequest, oneshot::Sender<PeerReply>),
 }
 
 /// The state that the parts of a running node share.
@@ -95,7 +95,7 @@ pub(crate) struct Inner {
     pub(crate) fallbacks: AtomicU64,
     control: OnceLock<Arc<RaftControlPlane>>,
     identity: Mutex<Identity>,
-    joining: Mutex<Joining>,
+    joining: Mutex<ClusterSearch>,
     /// The reason why this node is not a member yet.
     pub(crate) waits_for: Mutex<String>,
     pub(crate) guards: Arc<Guards>,
@@ -127,7 +127,7 @@ impl Inner {
         transport: Arc<Routes>,
         clock: Arc<dyn Clock>,
         identity: Identity,
-        joining: Joining,
+        joining: ClusterSearch,
     ) -> Self {
         let started = clock.now();
         Self {
@@ -210,7 +210,7 @@ impl Inner {
     }
 
     /// Returns the search of this node for its cluster. Never held across an await.
-    pub(crate) fn joining(&self) -> MutexGuard<'_, Joining> {
+    pub(crate) fn joining(&self) -> MutexGuard<'_, ClusterSearch> {
         self.joining.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

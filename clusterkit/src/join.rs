@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::message::{JoinRequest, Refusal, Wanted};
-use clusterkit_core::member::{ANSWER_LIMIT, Ask, Asking, NoReply, ROUND_PAUSE, Reply, Request};
+use clusterkit_core::member::{
+    ANSWER_LIMIT, Ask, Asking, NoReply, PeerReply, PeerRequest, ROUND_PAUSE,
+};
 use clusterkit_raft::transport::PeerAddress;
 
 use crate::error::JoinError;
@@ -49,10 +51,10 @@ impl Inner {
                         unreachable!("invariant: each reply is handled before the next question")
                     }
                 };
-                let body = Request::Join(Box::new(request.clone()));
+                let body = PeerRequest::Join(Box::new(request.clone()));
                 let peer = PeerAddress::seed(&*address);
                 let reply = match self.request(&peer, body, ANSWER_LIMIT).await {
-                    Ok(Reply::Join(reply)) => Ok(reply),
+                    Ok(PeerReply::Join(reply)) => Ok(reply),
                     Ok(_) => Err(NoReply::Silent(String::from("the answer has another form"))),
                     Err(error) => Err(error),
                 };

@@ -9,7 +9,7 @@ use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::{Greeting, SearchState};
 use clusterkit_core::member::message::{JoinReply, JoinRequest, Report, ReportReply};
-use clusterkit_core::member::{Reply, Request};
+use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
@@ -39,18 +39,18 @@ impl PeerHandler for Peers {
                 let report: Report = decode(kind, &body)?;
                 self.check_sender(proof, report.node)?;
                 self.check_sender(proof, report.lease.node)?;
-                let report = Request::Report(Box::new(report));
+                let report = PeerRequest::Report(Box::new(report));
                 match self.0.ask_member(report).await {
-                    Some(Reply::Report(reply)) => Ok(encode(kind, &reply)),
+                    Some(PeerReply::Report(reply)) => Ok(encode(kind, &reply)),
                     Some(_) => Ok(encode(kind, &ReportReply::NotLeader)),
                     None => Err(unavailable("this node cannot take reports")),
                 }
             }
             RpcKind::Probe => {
-                let probe = Request::Probe(decode(kind, &body)?);
+                let probe = PeerRequest::Probe(decode(kind, &body)?);
                 match self.0.ask_member(probe).await {
-                    Some(Reply::Probe(reply)) => Ok(encode(kind, &reply)),
-                    Some(Reply::Unavailable(reason)) => Err(unavailable(&reason)),
+                    Some(PeerReply::Probe(reply)) => Ok(encode(kind, &reply)),
+                    Some(PeerReply::Unavailable(reason)) => Err(unavailable(&reason)),
                     _ => Err(unavailable("this node is not a member")),
                 }
             }
@@ -117,9 +117,9 @@ impl Peers {
 impl Inner {
     /// Handles a node that asks to become a member, or announces that it runs again.
     pub(crate) async fn admit(&self, request: JoinRequest) -> JoinReply {
-        let request = Request::Join(Box::new(request));
+        let request = PeerRequest::Join(Box::new(request));
         match self.ask_member(request).await {
-            Some(Reply::Join(reply)) => reply,
+            Some(PeerReply::Join(reply)) => reply,
             _ => JoinReply::Later {
                 reason: String::from("this node is not a member yet, or it stops"),
             },

@@ -14,9 +14,9 @@ use clusterkit_core::command::Rejected;
 use clusterkit_core::control::ControlPlane;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};
-use clusterkit_core::member::joining::{Greeting, Joining, Next, Peer, Rules};
+use clusterkit_core::member::joining::{ClusterSearch, Greeting, Next, Peer, Rules};
 use clusterkit_core::member::{
-    IDENTIFY_LIMIT, Input, Member, RETURN_LIMIT, ROUND_PAUSE, Settings as Part, Status,
+    IDENTIFY_LIMIT, Input, Member, MemberSettings, Participation, RETURN_LIMIT, ROUND_PAUSE,
 };
 use clusterkit_core::node::NodeSpec;
 use clusterkit_http::client::ClientLimits;
@@ -282,7 +282,7 @@ fn search(
     spec: &NodeSpec,
     last: Incarnation,
     now: clusterkit_core::time::Instant,
-) -> Joining {
+) -> ClusterSearch {
     let me = Peer {
         node: identity.node.clone(),
         disk: identity.disk,
@@ -295,7 +295,7 @@ fn search(
         bootstrap: settings.bootstrap,
         cluster_name: settings.fixed.cluster_name.clone(),
     };
-    Joining::new(me, last, identity.cluster, identity.settled, rules, now)
+    ClusterSearch::new(me, last, identity.cluster, identity.settled, rules, now)
 }
 
 /// Returns the node that answers at `address`, if there is one.
@@ -549,7 +549,7 @@ fn take_part(
         coordinator.leases().found();
     }
     let seeds = settings.seeds.iter();
-    let part = Part {
+    let part = MemberSettings {
         cluster,
         me,
         spec: inner.spec.clone(),
@@ -598,12 +598,14 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
         loop {
             if let Some(member) = &*inner.member.load() {
                 let refusal = match &member.status {
-                    Status::Member => return Ok(()),
-                    Status::Left | Status::Superseded => Some(JoinError::Removed {
+                    Participation::Member => return Ok(()),
+                    Participation::Left | Participation::Superseded => Some(JoinError::Removed {
                         reason: format!("{} is no member any more", inner.spec.id),
                     }),
-                    Status::Refused(refusal, reason) => Some(refused(*refusal, reason.clone())),
-                    Status::Announcing => {
+                    Participation::Refused(refusal, reason) => {
+                        Some(refused(*refusal, reason.clone()))
+                    }
+                    Participation::Announcing => {
                         let refused_now = member.refused.clone();
                         refused_now.map(|(refusal, reason)| refused(refusal, reason))
                     }

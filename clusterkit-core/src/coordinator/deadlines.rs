@@ -17,7 +17,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::decision::{BATCH, Decision};
+use super::decision::{BATCH, LeaderDecision};
 use crate::command::Command;
 use crate::id::{PartitionId, StageId};
 use crate::partition::Stage;
@@ -57,7 +57,7 @@ impl Deadlines {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         self.watch(state, now);
         let config = state.config();

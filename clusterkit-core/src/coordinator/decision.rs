@@ -14,7 +14,7 @@ pub(super) const BATCH: usize = 1_024;
 /// The result of [`Coordinator::decide`](super::Coordinator::decide): what the leader has to do.
 #[derive(Debug)]
 #[must_use]
-pub struct Decision {
+pub struct LeaderDecision {
     /// The commands to propose, in this order.
     pub commands: Vec<Command>,
     /// The placement to compute, if a new plan is needed.

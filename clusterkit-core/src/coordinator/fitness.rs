@@ -8,7 +8,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Coordinator, Decision, Reported, failover};
+use super::{Coordinator, LeaderDecision, Reported, failover};
 use crate::command::Command;
 use crate::health::{Health, HealthReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
@@ -53,7 +53,7 @@ impl Coordinator {
         &self,
         state: &ClusterState,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         for node in state.nodes() {
             let Some(reported) = self.reports.get(&node.raft_id) else {

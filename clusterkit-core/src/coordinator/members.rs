@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Coordinator, Decision};
+use super::{Coordinator, LeaderDecision};
 use crate::command::Command;
 use crate::detector::Liveness;
 use crate::event::LeaveReason;
@@ -26,7 +26,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let verdicts = self.detector.poll(now);
         decision.next = verdicts.next;
@@ -139,7 +139,7 @@ impl Coordinator {
         &mut self,
         state: &ClusterState,
         now: Instant,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let total = state.nodes().len();
         let will_be_down = |node: RaftId| {
@@ -178,7 +178,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         if self.protected || state.is_paused(Work::Repair) {
             return;
@@ -217,7 +217,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let leader = self.detector.leading();
         let is_there = |node: RaftId| {
@@ -247,7 +247,7 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         let delay = Duration::from_millis(state.config().repair_delay_ms);
         let down = self
@@ -274,7 +274,7 @@ impl Coordinator {
         &self,
         state: &ClusterState,
         wall: UnixMillis,
-        decision: &mut Decision,
+        decision: &mut LeaderDecision,
     ) {
         for node in state
             .nodes()

@@ -134,8 +134,8 @@ impl Change {
 
     /// Returns the stage that is open until this node has answered, and the meaning of that answer.
     #[must_use]
-    pub fn asks_for(&self) -> Option<(OpenStage, Answer)> {
-        let answer = Answer::to(self.change.stage).filter(|_| self.local)?;
+    pub fn asks_for(&self) -> Option<(OpenStage, HookAnswer)> {
+        let answer = HookAnswer::to(self.change.stage).filter(|_| self.local)?;
         Some(((self.change.partition, self.change.stage_id), answer))
     }
 
@@ -155,7 +155,7 @@ impl Change {
 /// One call of a hook.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "the driver makes every call")]
-pub enum Call {
+pub enum DueCall {
     /// A partition entered another stage or changed its primary.
     Change(Change),
     /// An event about nodes or the cluster.
@@ -164,7 +164,7 @@ pub enum Call {
     Missed(EventsMissed),
 }
 
-impl Call {
+impl DueCall {
     /// Resolves the nodes of `event`. Returns `None` when the record of the node has been deleted since, and for
     /// events without a hook. [`Change::resolve`] handles changes of partitions.
     #[must_use]
@@ -179,7 +179,7 @@ impl Call {
 /// The meaning of `Ok` from a hook of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver proposes every answer")]
-pub enum Answer {
+pub enum HookAnswer {
     /// This node has every write of the partition.
     Synced,
     /// This node has deleted its copy.
@@ -188,7 +188,7 @@ pub enum Answer {
     WorkEnded,
 }
 
-impl Answer {
+impl HookAnswer {
     /// Returns the answer that `stage` asks for.
     #[must_use]
     pub const fn to(stage: ChangeStage) -> Option<Self> {

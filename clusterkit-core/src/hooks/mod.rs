@@ -26,7 +26,7 @@ use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use crate::state::{ClusterState, Dropped};
 use crate::time::{Instant, UnixMillis};
 
-pub use call::{Answer, Answers, Call, Change, EventsMissed, HookKind};
+pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind};
 
 /// The maximum number of answers of one kind and the other in one [`Answers`].
 const ANSWERS_MAX: usize = 4_096;
@@ -67,7 +67,7 @@ pub enum End {
     Later,
     /// The hook failed.
     Failed,
-    /// The driver has dropped the call, because [`Output::Cancel`] asked for it.
+    /// The driver has dropped the call, because [`HookOutput::Cancel`] asked for it.
     Cancelled,
 }
 
@@ -77,7 +77,7 @@ pub enum End {
     clippy::exhaustive_enums,
     reason = "every driver carries out every output"
 )]
-pub enum Output {
+pub enum HookOutput {
     /// Call the hook.
     Call {
         /// The number for [`HookOrder::ended`].
@@ -85,18 +85,18 @@ pub enum Output {
         /// The event.
         seq: EventSeq,
         /// The payload.
-        call: Call,
+        call: DueCall,
     },
     /// Stop this call: its stage has ended, so its answer is not needed any more.
     Cancel(CallId),
     /// Something to write into the program's log.
-    Note(Note),
+    Note(HookNote),
 }
 
 /// Something that people should know.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "the driver words every note")]
-pub enum Note {
+pub enum HookNote {
     /// The cluster has committed this event.
     Event(Arc<Event>),
     /// The record of a node was deleted before this hook could be called for the event.
@@ -157,7 +157,7 @@ struct Queue {
 #[derive(Debug)]
 struct Item {
     seq: EventSeq,
-    call: Call,
+    call: DueCall,
     /// The event about nodes whose hook must end before this one starts.
     after: EventSeq,
     /// Whether the event is delivered again if this process ends before the hook has ended.
@@ -166,9 +166,9 @@ struct Item {
 }
 
 impl Item {
-    fn asks_for(&self) -> Option<(OpenStage, Answer)> {
+    fn asks_for(&self) -> Option<(OpenStage, HookAnswer)> {
         match &self.call {
-            Call::Change(change) => change.asks_for(),
+            DueCall::Change(change) => change.asks_for(),
             _ => None,
         }
     }
@@ -185,7 +185,7 @@ struct Rejoin {
 /// An answer that the cluster has not applied yet.
 #[derive(Debug)]
 struct Given {
-    answer: Answer,
+    answer: HookAnswer,
     /// The epoch of the primary that has admitted the copy, if one has.
     admitted_in: Option<Epoch>,
     /// When it was last returned to the driver.
@@ -222,7 +222,7 @@ pub struct HookOrder {
     due: BTreeSet<OpenStage>,
     /// The answers returned to the driver, in order of time.
     sent: VecDeque<(Instant, OpenStage)>,
-    outputs: VecDeque<Output>,
+    outputs: VecDeque<HookOutput>,
     figures: Figures,
 }
 
@@ -288,7 +288,7 @@ impl HookOrder {
                 {
                     queue.is_cancelled = true;
                     let id = CallId(lane, call);
-                    self.outputs.push_back(Output::Cancel(id));
+                    self.outputs.push_back(HookOutput::Cancel(id));
                 }
                 Progress::Pausing(until) => {
                     // It is dropped when its turn comes.
@@ -303,7 +303,7 @@ impl HookOrder {
 
     /// Returns the next piece of work, or `None` until there is a new state, a call has ended, or
     /// [`Self::wakes_at`] has come.
-    pub fn poll(&mut self, now: Instant) -> Option<Output> {
+    pub fn poll(&mut self, now: Instant) -> Option<HookOutput> {
         self.wake(now);
         loop {
             if self.outputs.is_empty() {
@@ -377,11 +377,11 @@ impl HookOrder {
             given.sent_at = Some(now);
             self.sent.push_back((now, open));
             match given.answer {
-                Answer::Synced => match given.admitted_in {
+                HookAnswer::Synced => match given.admitted_in {
                     Some(epoch) => answers.admitted.push((open.0, open.1, epoch)),
                     None => answers.synced.push(open),
                 },
-                Answer::Released | Answer::WorkEnded => answers.released.push(open),
+                HookAnswer::Released | HookAnswer::WorkEnded => answers.released.push(open),
             }
         }
         answers
@@ -506,10 +506,11 @@ impl HookOrder {
         self.taken = dropped.upto;
         if let Some(to) = dropped.lost {
             let missed = EventsMissed { from, to };
-            self.outputs.push_back(Output::Note(Note::Missed(missed)));
+            self.outputs
+                .push_back(HookOutput::Note(HookNote::Missed(missed)));
             self.figures.missed += to.0 + 1 - from.0;
             if self.handles.contains(&HookKind::EventsMissed) {
-                self.enqueue(to, Call::Missed(missed), EventSeq(0), true);
+                self.enqueue(to, DueCall::Missed(missed), EventSeq(0), true);
             }
         }
         for event in dropped.others {
@@ -554,13 +555,13 @@ impl HookOrder {
     }
 
     fn take_event(&mut self, event: &Arc<Event>, state: &ClusterState) {
-        let note = Note::Event(Arc::clone(event));
-        self.outputs.push_back(Output::Note(note));
+        let note = HookNote::Event(Arc::clone(event));
+        self.outputs.push_back(HookOutput::Note(note));
         let hook = HookKind::of(&event.kind);
         let Some(hook) = hook.filter(|hook| self.handles.contains(hook)) else {
             return;
         };
-        let Some(call) = Call::resolve(event, state) else {
+        let Some(call) = DueCall::resolve(event, state) else {
             self.forget(event.seq, hook);
             return;
         };
@@ -580,9 +581,9 @@ impl HookOrder {
     ) {
         let hook = HookKind::PartitionChange;
         if !self.handles.contains(&hook) {
-            match Answer::to(change.stage).filter(|_| change.target == self.me) {
+            match HookAnswer::to(change.stage).filter(|_| change.target == self.me) {
                 // The driver knows whether work of the program runs.
-                Some(Answer::WorkEnded) => {}
+                Some(HookAnswer::WorkEnded) => {}
                 Some(answer) => {
                     let open = (change.partition, change.stage_id);
                     return self.give(open, answer, None);
@@ -607,22 +608,27 @@ impl HookOrder {
         let after = concerned.map(|rejoin| rejoin.seq).max();
         // After a restart, the process is asked again in any case. Other calls must be repeated.
         let held = !ends_with_stage;
-        self.enqueue(seq, Call::Change(change), after.unwrap_or_default(), held);
+        self.enqueue(
+            seq,
+            DueCall::Change(change),
+            after.unwrap_or_default(),
+            held,
+        );
     }
 
     fn forget(&mut self, seq: EventSeq, hook: HookKind) {
-        let note = Note::Forgotten(seq, hook);
-        self.outputs.push_back(Output::Note(note));
+        let note = HookNote::Forgotten(seq, hook);
+        self.outputs.push_back(HookOutput::Note(note));
     }
 
-    fn enqueue(&mut self, seq: EventSeq, call: Call, after: EventSeq, held: bool) {
+    fn enqueue(&mut self, seq: EventSeq, call: DueCall, after: EventSeq, held: bool) {
         self.figures.queued += 1;
         if held {
             self.hold(seq);
         }
         let lane = match &call {
-            Call::Change(change) => Lane::Partition(change.change.partition),
-            Call::Event(_) | Call::Missed(_) => Lane::Cluster,
+            DueCall::Change(change) => Lane::Partition(change.change.partition),
+            DueCall::Event(_) | DueCall::Missed(_) => Lane::Cluster,
         };
         let queue = self.lanes.entry(lane).or_insert_with(|| Queue {
             items: VecDeque::new(),
@@ -672,7 +678,7 @@ impl HookOrder {
     }
 
     /// Returns the next call, if fewer hooks run than allowed.
-    fn next_call(&mut self) -> Option<Output> {
+    fn next_call(&mut self) -> Option<HookOutput> {
         while let Some(&lane) = self.ready.front() {
             let queue = self.lanes.get_mut(&lane)?;
             let item = queue.items.front_mut()?;
@@ -688,15 +694,15 @@ impl HookOrder {
                 return None;
             }
             self.ready.pop_front();
-            if let Call::Change(change) = &mut item.call
-                && let Some((_, Answer::Synced)) = change.asks_for()
+            if let DueCall::Change(change) = &mut item.call
+                && let Some((_, HookAnswer::Synced)) = change.asks_for()
             {
                 change.refresh(&self.state);
             }
             self.calls += 1;
             self.figures.running += 1;
             (queue.progress, queue.is_cancelled) = (Progress::Running(self.calls), false);
-            return Some(Output::Call {
+            return Some(HookOutput::Call {
                 id: CallId(lane, self.calls),
                 seq: item.seq,
                 call: item.call.clone(),
@@ -732,7 +738,7 @@ impl HookOrder {
     }
 
     /// Gives the answer, unless the cluster does not wait for it any more.
-    fn give(&mut self, open: OpenStage, answer: Answer, admitted_in: Option<Epoch>) {
+    fn give(&mut self, open: OpenStage, answer: HookAnswer, admitted_in: Option<Epoch>) {
         if answer.is_awaited(&self.state, self.me, open) {
             let given = Given {
                 answer,

@@ -13,7 +13,9 @@ use alloc::vec::Vec;
 use super::joining::Greeting;
 use super::message::{JoinReply, JoinRequest, Refusal};
 use super::parts::{Candidate, Purpose, Step};
-use super::{IDENTIFY_LIMIT, Member, NoReply, Output, Receiver, Reply, Request, RequestId, Time};
+use super::{
+    IDENTIFY_LIMIT, Member, NoReply, Output, PeerReply, PeerRequest, Receiver, RequestId, Time,
+};
 use crate::command::{Applied, Command, Rejected};
 use crate::control::ProposeError;
 use crate::id::{Incarnation, LogIndex, RaftId};
@@ -73,11 +75,11 @@ impl Member {
 
     fn identify(&mut self, id: RequestId, to: Receiver, now: Instant) {
         let purpose = Purpose::Admit { id, down: None };
-        self.send(purpose, to, Request::Identify, (now, IDENTIFY_LIMIT));
+        self.send(purpose, to, PeerRequest::Identify, (now, IDENTIFY_LIMIT));
     }
 
     fn answer_join(&mut self, id: RequestId, reply: JoinReply) {
-        let body = Reply::Join(reply);
+        let body = PeerReply::Join(reply);
         self.outputs.push_back(Output::Answer { id, body });
     }
 
@@ -85,14 +87,14 @@ impl Member {
     pub(super) fn candidate_answered(
         &mut self,
         id: RequestId,
-        reply: Result<Reply, NoReply>,
+        reply: Result<PeerReply, NoReply>,
         time: Time,
     ) {
         let Some(candidate) = self.admissions.open.remove(&id) else {
             return;
         };
         let who = match reply {
-            Ok(Reply::Identify(who)) => Ok(who),
+            Ok(PeerReply::Identify(who)) => Ok(who),
             Ok(_) => Err(String::from("the answer has another form")),
             Err(NoReply::Silent(reason) | NoReply::Foreign(reason)) => Err(reason),
         };

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use super::asking::{ANSWER_LIMIT, Ask, NoReply};
 use super::message::{JoinReply, JoinRequest, Refusal};
 use super::parts::Purpose;
-use super::{Member, Note, Output, Receiver, Reply, Request, Status, Time};
+use super::{Member, Note, Output, Participation, PeerReply, PeerRequest, Receiver, Time};
 use crate::command::{Applied, Command};
 use crate::control::ProposeError;
 use crate::time::Instant;
@@ -20,11 +20,11 @@ use crate::time::Instant;
 impl Member {
     /// Announces this process until the state shows it. Returns when to do something next.
     pub(super) fn announce(&mut self, time: Time) -> Instant {
-        if self.status != Status::Announcing || !self.is_settled {
+        if self.status != Participation::Announcing || !self.is_settled {
             return Instant::FAR_FUTURE;
         }
         if self.is_known() {
-            self.status = Status::Member;
+            self.status = Participation::Member;
             self.is_news = true;
             return time.now;
         }
@@ -37,7 +37,7 @@ impl Member {
         }
         match self.announcing.asking.next(time.now) {
             Ask::Send(address) => {
-                let request = Request::Join(Box::new(JoinRequest {
+                let request = PeerRequest::Join(Box::new(JoinRequest {
                     spec: self.settings.spec.clone(),
                     member: Some(self.settings.me),
                     farewell: self.settings.farewell,
@@ -97,12 +97,12 @@ impl Member {
     }
 
     /// Handles the answer of the node that was asked for the announcement, or its absence.
-    pub(super) fn asked(&mut self, reply: Result<Reply, NoReply>, now: Instant) {
-        if let Ok(Reply::Join(JoinReply::Admitted { at, .. })) = &reply {
+    pub(super) fn asked(&mut self, reply: Result<PeerReply, NoReply>, now: Instant) {
+        if let Ok(PeerReply::Join(JoinReply::Admitted { at, .. })) = &reply {
             self.announcing.admitted_at = self.announcing.admitted_at.max(*at);
         }
         let reply = match reply {
-            Ok(Reply::Join(reply)) => Ok(reply),
+            Ok(PeerReply::Join(reply)) => Ok(reply),
             Ok(_) => Err(NoReply::Silent("the answer has another form".into())),
             Err(error) => Err(error),
         };
@@ -113,7 +113,7 @@ impl Member {
     }
 
     fn refused(&mut self, refusal: Refusal, reason: String) {
-        if self.status != Status::Announcing {
+        if self.status != Participation::Announcing {
             return;
         }
         let is_final = matches!(
@@ -121,7 +121,7 @@ impl Member {
             Refusal::Removed | Refusal::Dismissed | Refusal::OlderFeatureLevel
         );
         if is_final {
-            return self.end(Status::Refused(refusal, reason));
+            return self.end(Participation::Refused(refusal, reason));
         }
         let note = Note::NotAnnounced(reason.clone());
         self.outputs.push_back(Output::Note(note));

@@ -48,7 +48,7 @@ pub struct Time {
 /// The facts about a process that do not change while it runs.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "the driver sets every field")]
-pub struct Settings {
+pub struct MemberSettings {
     /// The cluster.
     pub cluster: ClusterId,
     /// The id of the node in the log.
@@ -114,14 +114,14 @@ pub enum Input {
         /// The number for the answer.
         id: RequestId,
         /// The request.
-        body: Request,
+        body: PeerRequest,
     },
     /// Another node has answered a request, or has not.
     Replied {
         /// The number of the request.
         ticket: Ticket,
         /// The answer.
-        reply: Result<Reply, NoReply>,
+        reply: Result<PeerReply, NoReply>,
     },
     /// The log has answered a proposal.
     Proposed {
@@ -147,7 +147,7 @@ pub enum Input {
     clippy::exhaustive_enums,
     reason = "every driver carries every request"
 )]
-pub enum Request {
+pub enum PeerRequest {
     /// A report to the leader.
     Report(Box<Report>),
     /// A node asks for admission.
@@ -158,10 +158,10 @@ pub enum Request {
     Identify,
 }
 
-/// The answer to a [`Request`].
+/// The answer to a [`PeerRequest`].
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "every driver carries every answer")]
-pub enum Reply {
+pub enum PeerReply {
     /// The answer to a report.
     Report(ReportReply),
     /// The answer to a node that asks for admission.
@@ -204,7 +204,7 @@ pub enum Output {
         /// The number of the request.
         id: RequestId,
         /// The answer.
-        body: Reply,
+        body: PeerReply,
     },
     /// A request to another node.
     Send {
@@ -213,7 +213,7 @@ pub enum Output {
         /// The receiver.
         to: Receiver,
         /// The request.
-        body: Request,
+        body: PeerRequest,
         /// How long to wait for the answer.
         limit: Duration,
     },
@@ -282,7 +282,7 @@ pub enum Note {
 /// The part that a process takes in its cluster. It only moves forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver handles every status")]
-pub enum Status {
+pub enum Participation {
     /// The log does not show this process yet.
     Announcing,
     /// A member.
@@ -300,7 +300,7 @@ pub enum Status {
 #[allow(clippy::exhaustive_structs, reason = "the driver reads every field")]
 pub struct MemberView {
     /// The status of this process.
-    pub status: Status,
+    pub status: Participation,
     /// The last refusal of the announcement, if it may be repeated.
     pub refused: Option<(Refusal, String)>,
     /// The lease, from which ownership tokens are made.

@@ -1,7 +1,7 @@
 //! Decides how a node finds its cluster, and which node forms a new cluster if none exists.
 //!
-//! [`Joining`] works in rounds. Its driver asks every address of [`Joining::begin_round`] at the
-//! same time and passes the answers in, and [`Joining::decide`] returns the next step. Question and
+//! [`ClusterSearch`] works in rounds. Its driver asks every address of [`ClusterSearch::begin_round`] at the
+//! same time and passes the answers in, and [`ClusterSearch::decide`] returns the next step. Question and
 //! answer have the same type, [`Greeting`], so the node that is asked also learns about the asker,
 //! even if its own seeds do not name it. A node recognises itself, and a copy of its data
 //! directory, by [`DiskId`] and [`Incarnation`], never by an address.
@@ -98,7 +98,7 @@ pub enum Next {
 
 /// The search of one process for its cluster.
 #[derive(Clone, Debug)]
-pub struct Joining {
+pub struct ClusterSearch {
     me: Peer,
     rules: Rules,
     /// The previous process on this data directory.
@@ -156,7 +156,7 @@ struct Met {
     backed_at: Option<Instant>,
 }
 
-impl Joining {
+impl ClusterSearch {
     /// Returns the search of the process `me`. `last` is the previous process on its data
     /// directory, or the default for a new one. `cluster` is the cluster that the directory belongs
     /// or belonged to.

@@ -59,15 +59,15 @@ use parts::{Admissions, Announcing, Leading, Probing, Purpose, Reporting};
 pub use addresses::Addresses;
 pub use asking::{ANSWER_LIMIT, Admission, Ask, Asking, NoReply, ROUND_PAUSE};
 pub use io::{
-    GREET_EVERY, IDENTIFY_LIMIT, Input, MemberView, Note, Output, RETURN_LIMIT, Receiver, Reply,
-    Request, RequestId, Settings, Status, Ticket, Time,
+    GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output, Participation,
+    PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket, Time,
 };
 
 /// One process that takes part in its cluster.
 #[derive(Debug)]
 pub struct Member {
-    settings: Settings,
-    status: Status,
+    settings: MemberSettings,
+    status: Participation,
     refused: Option<(Refusal, String)>,
     is_settled: bool,
     state: Arc<ClusterState>,
@@ -96,11 +96,11 @@ impl Member {
     /// Returns a process that has opened its log and begins to take part in its cluster. The `coordinator` decides
     /// when this node leads.
     #[must_use]
-    pub fn new(settings: Settings, coordinator: Coordinator) -> Self {
+    pub fn new(settings: MemberSettings, coordinator: Coordinator) -> Self {
         let timing = settings.timing;
         let lease = Lease::new(settings.me, settings.spec.incarnation, timing.lease);
         Self {
-            status: Status::Announcing,
+            status: Participation::Announcing,
             refused: None,
             is_settled: false,
             state: Arc::default(),
@@ -221,7 +221,7 @@ impl Member {
 
     /// Returns the status of this process.
     #[must_use]
-    pub const fn status(&self) -> &Status {
+    pub const fn status(&self) -> &Participation {
         &self.status
     }
 
@@ -239,7 +239,7 @@ impl Member {
     /// The reason why this node does not answer.
     pub fn answer_probe(&self, probe: &Probe, now: Instant) -> Result<ProbeReply, String> {
         let node = self.settings.me;
-        if self.status != Status::Member {
+        if self.status != Participation::Member {
             return Err("this node is not a member".into());
         }
         if node != probe.target {
@@ -263,7 +263,10 @@ impl Member {
     }
 
     const fn runs(&self) -> bool {
-        matches!(self.status, Status::Announcing | Status::Member)
+        matches!(
+            self.status,
+            Participation::Announcing | Participation::Member
+        )
     }
 
     /// Notices when this process wakes up much later than it asked for.
@@ -302,28 +305,30 @@ impl Member {
         self.leading.take_news();
         match self.state.node(me) {
             // The log names a later process of this node: this one gets no tokens any more.
-            Some(node) if node.incarnation > self.incarnation() => self.end(Status::Superseded),
-            None if self.state.applied().0 >= me.0 => self.end(Status::Left),
+            Some(node) if node.incarnation > self.incarnation() => {
+                self.end(Participation::Superseded)
+            }
+            None if self.state.applied().0 >= me.0 => self.end(Participation::Left),
             _ => {}
         }
     }
 
-    fn end(&mut self, status: Status) {
+    fn end(&mut self, status: Participation) {
         if self.runs() {
             self.status = status;
             self.is_news = true;
         }
     }
 
-    fn take_request(&mut self, id: RequestId, body: Request, time: Time) {
+    fn take_request(&mut self, id: RequestId, body: PeerRequest, time: Time) {
         let body = match body {
-            Request::Join(request) => return self.admit(id, *request, time),
-            Request::Report(report) => Reply::Report(self.hear(&report, time)),
-            Request::Probe(probe) => match self.answer_probe(&probe, time.now) {
-                Ok(reply) => Reply::Probe(reply),
-                Err(reason) => Reply::Unavailable(reason),
+            PeerRequest::Join(request) => return self.admit(id, *request, time),
+            PeerRequest::Report(report) => PeerReply::Report(self.hear(&report, time)),
+            PeerRequest::Probe(probe) => match self.answer_probe(&probe, time.now) {
+                Ok(reply) => PeerReply::Probe(reply),
+                Err(reason) => PeerReply::Unavailable(reason),
             },
-            Request::Identify => Reply::Unavailable("a member does not answer this".into()),
+            PeerRequest::Identify => PeerReply::Unavailable("a member does not answer this".into()),
         };
         self.outputs.push_back(Output::Answer { id, body });
     }
@@ -341,7 +346,7 @@ impl Member {
     }
 
     /// Handles the answer to a request, or its absence.
-    fn take_reply(&mut self, ticket: Ticket, reply: Result<Reply, NoReply>, time: Time) {
+    fn take_reply(&mut self, ticket: Ticket, reply: Result<PeerReply, NoReply>, time: Time) {
         let purpose = self.tickets.remove(&ticket).map(|(_, purpose)| purpose);
         match purpose {
             Some(Purpose::Report { copies_upto }) => self.report_answered(copies_upto, reply, time),
@@ -403,7 +408,7 @@ impl Member {
         &mut self,
         purpose: Purpose,
         to: Receiver,
-        body: Request,
+        body: PeerRequest,
         (now, limit): (Instant, Duration),
     ) {
         let ticket = self.ticket_until(now + limit, purpose);

@@ -15,7 +15,9 @@ use alloc::vec::Vec;
 use super::io::ANSWER_INTERVALS;
 use super::message::{Probe, Sighting};
 use super::parts::Purpose;
-use super::{IDENTIFY_LIMIT, Member, NoReply, Receiver, Reply, Request, Status, Time};
+use super::{
+    IDENTIFY_LIMIT, Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time,
+};
 use crate::detector::{Liveness, Mesh};
 use crate::id::{Incarnation, RaftId};
 use crate::node::NodeStatus;
@@ -24,7 +26,7 @@ use crate::time::Instant;
 impl Member {
     /// Probes other nodes once per interval. Returns when to do so next.
     pub(super) fn probe(&mut self, time: Time) -> Instant {
-        if self.status != Status::Member {
+        if self.status != Participation::Member {
             return Instant::FAR_FUTURE;
         }
         if time.now < self.probing.due {
@@ -43,10 +45,10 @@ impl Member {
                 // A joining node does not answer probes yet.
                 let to = Receiver::Address(self.addresses.peer(node).address);
                 let limit = (asked_at, IDENTIFY_LIMIT);
-                self.send(purpose, to, Request::Identify, limit);
+                self.send(purpose, to, PeerRequest::Identify, limit);
             } else {
                 let limit = interval * ANSWER_INTERVALS;
-                let request = Request::Probe(Probe { target });
+                let request = PeerRequest::Probe(Probe { target });
                 let to = Receiver::Member(target);
                 self.send(purpose, to, request, (asked_at, limit));
             }
@@ -82,12 +84,12 @@ impl Member {
         &mut self,
         target: RaftId,
         asked_at: Instant,
-        reply: Result<Reply, NoReply>,
+        reply: Result<PeerReply, NoReply>,
         now: Instant,
     ) {
         self.probing.waiting.remove(&target);
         match reply {
-            Ok(Reply::Probe(reply)) if reply.node == target => {
+            Ok(PeerReply::Probe(reply)) if reply.node == target => {
                 if self.leadership.is_leader {
                     self.saw(target, reply.incarnation, asked_at, now);
                 } else {
@@ -95,7 +97,7 @@ impl Member {
                     self.probing.seen.insert(target, seen);
                 }
             }
-            Ok(Reply::Identify(who)) if self.leadership.is_leader => {
+            Ok(PeerReply::Identify(who)) if self.leadership.is_leader => {
                 let who = who.from;
                 let node = self.state.node(target);
                 if node.is_some_and(|node| node.disk == who.disk)

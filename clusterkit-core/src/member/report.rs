@@ -10,7 +10,7 @@ use super::io::ANSWER_INTERVALS;
 use super::message::{CopiesSeen, CopyNews, Report, ReportReply};
 use super::pace::Urgency;
 use super::parts::{News, Purpose};
-use super::{Member, NoReply, Receiver, Reply, Request, Status, Time};
+use super::{Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time};
 use crate::health::Health;
 use crate::time::Instant;
 
@@ -20,7 +20,7 @@ const UNANSWERED_MAX: usize = 4;
 impl Member {
     /// Reports to the leader if a report is due. Returns when the next one is due.
     pub(super) fn report(&mut self, time: Time) -> Instant {
-        if self.status != Status::Member {
+        if self.status != Participation::Member {
             return Instant::FAR_FUTURE;
         }
         let urgency = self.urgency();
@@ -40,7 +40,7 @@ impl Member {
             self.reporting.unanswered += 1;
             let limit = self.settings.timing.heartbeat * ANSWER_INTERVALS;
             let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(leader));
-            let request = Request::Report(Box::new(report));
+            let request = PeerRequest::Report(Box::new(report));
             self.send(purpose, to, request, (time.now, limit));
         }
         let urgency = self.urgency();
@@ -104,19 +104,19 @@ impl Member {
     pub(super) fn report_answered(
         &mut self,
         copies_upto: u64,
-        reply: Result<Reply, NoReply>,
+        reply: Result<PeerReply, NoReply>,
         time: Time,
     ) {
         self.reporting.unanswered -= 1;
-        if let Ok(Reply::Report(reply)) = reply {
+        if let Ok(PeerReply::Report(reply)) = reply {
             self.take_report_reply(copies_upto, reply, time.now);
         }
     }
 
     fn take_report_reply(&mut self, copies_upto: u64, reply: ReportReply, now: Instant) {
         match reply {
-            ReportReply::Removed => self.end(Status::Left),
-            ReportReply::Superseded => self.end(Status::Superseded),
+            ReportReply::Removed => self.end(Participation::Left),
+            ReportReply::Superseded => self.end(Participation::Superseded),
             ReportReply::Counted { grant, copies } => {
                 if let Some(grant) = grant {
                     self.lease.handle_grant(grant, now);

@@ -56,7 +56,7 @@ impl Node {
             state.apply(LogIndex(index.0 + 1), &activate).unwrap();
         }
         let me = state.node_by_id("node-2").unwrap().raft_id;
-        let settings = Settings {
+        let settings = MemberSettings {
             cluster: ClusterId::from_bytes([7; 16]),
             me,
             spec: spec(2, 2),
@@ -160,7 +160,7 @@ impl Node {
         let mut node = Self::second_of_three();
         node.apply_announcement(2);
         node.see(RaftId::BOOTSTRAP, 1);
-        assert_eq!(*node.member.status(), Status::Member);
+        assert_eq!(*node.member.status(), Participation::Member);
         node
     }
 }
@@ -169,7 +169,7 @@ fn reports(outputs: &[Output]) -> Vec<Ticket> {
     let sent = outputs.iter().filter_map(|output| match output {
         Output::Send {
             ticket,
-            body: Request::Report(_),
+            body: PeerRequest::Report(_),
             ..
         } => Some(*ticket),
         _ => None,
@@ -245,7 +245,7 @@ fn a_returning_process_asks_the_leader_until_its_own_state_shows_it() {
             Output::Send {
                 ticket,
                 to,
-                body: Request::Join(request),
+                body: PeerRequest::Join(request),
                 ..
             } if request.member.is_some() => Some((*ticket, to.clone(), request.catches_up)),
             _ => None,
@@ -260,14 +260,14 @@ fn a_returning_process_asks_the_leader_until_its_own_state_shows_it() {
         raft_id: node.me(),
         at: LogIndex(node.state.applied().0 + 1),
     };
-    let reply = Ok(Reply::Join(admitted));
+    let reply = Ok(PeerReply::Join(admitted));
     assert!(asks(&node.tell(Input::Replied { ticket, reply })).is_none());
-    assert_eq!(*node.member.status(), Status::Announcing);
+    assert_eq!(*node.member.status(), Participation::Announcing);
     let (.., catches_up) = asks(&node.wait(INTERVAL)).expect("it asks again");
     assert!(catches_up, "the log has its announcement already");
     node.apply_announcement(2);
     assert_eq!(reports(&node.see(RaftId::BOOTSTRAP, 1)).len(), 1);
-    assert_eq!(*node.member.status(), Status::Member);
+    assert_eq!(*node.member.status(), Participation::Member);
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn a_grant_for_an_answered_report_makes_the_lease_live() {
         upto: CopiesSeen::default(),
         reports: Vec::new(),
     };
-    let reply = Ok(Reply::Report(ReportReply::Counted { grant, copies }));
+    let reply = Ok(PeerReply::Report(ReportReply::Counted { grant, copies }));
     let outputs = node.tell(Input::Replied { ticket, reply });
     assert!(matches!(outputs[..], [Output::Publish, ..]), "{outputs:?}");
     assert!(node.member.view().lease.is_live(node.now));
@@ -311,7 +311,7 @@ fn a_process_ends_when_the_log_names_a_later_one() {
     let mut node = Node::announced();
     node.apply_announcement(3);
     node.see(RaftId::BOOTSTRAP, 1);
-    assert_eq!(*node.member.status(), Status::Superseded);
+    assert_eq!(*node.member.status(), Participation::Superseded);
     let target = node.me();
     assert!(
         node.member
@@ -373,7 +373,7 @@ fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
             match output {
                 Output::Send {
                     ticket,
-                    body: Request::Probe(Probe { target }),
+                    body: PeerRequest::Probe(Probe { target }),
                     ..
                 } if target == silent => {
                     let incarnation = spec(3, 1).incarnation;
@@ -381,7 +381,7 @@ fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
                         node: target,
                         incarnation,
                     };
-                    let reply = Ok(Reply::Probe(reply));
+                    let reply = Ok(PeerReply::Probe(reply));
                     next.extend(node.tell(Input::Replied { ticket, reply }));
                 }
                 Output::Propose {

@@ -18,8 +18,8 @@ use clusterkit_core::id::{ClusterId, DiskId, LogIndex, NodeId, PartitionId, Raft
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::Wanted;
 use clusterkit_core::member::{
-    Input, Member, MemberView, NoReply, Output, Receiver, Request, RequestId, Settings, Ticket,
-    Time,
+    Input, Member, MemberSettings, MemberView, NoReply, Output, PeerRequest, Receiver, RequestId,
+    Ticket, Time,
 };
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::partition::{Partition, Stage};
@@ -143,7 +143,7 @@ impl Cluster {
         if self.state.term() == 0 {
             coordinator.leases().found();
         }
-        let settings = Settings {
+        let settings = MemberSettings {
             cluster: CLUSTER,
             me,
             spec: spec.clone(),
@@ -549,7 +549,7 @@ impl Cluster {
     }
 
     /// Delivers a request, if the nodes reach each other.
-    fn send(&mut self, from: RaftId, ticket: Ticket, to: &Receiver, body: Request) {
+    fn send(&mut self, from: RaftId, ticket: Ticket, to: &Receiver, body: PeerRequest) {
         let to = match to {
             Receiver::Member(node) => Some(*node),
             // A node that joins has its log at once, so its reports are enough.

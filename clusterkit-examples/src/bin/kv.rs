@@ -3,7 +3,7 @@
 
 use clap::Parser;
 use clusterkit::{Hooks, NodeArgs, PartitionChange};
-use clusterkit_examples::kv::{KvNode, Store};
+use clusterkit_examples::kv::{KvNode, Medium};
 use tracing_subscriber::EnvFilter;
 
 /// The options of the program.
@@ -30,8 +30,8 @@ struct Args {
     #[arg(long, env = "KV_ADVERTISE_ADDR")]
     kv_advertise_addr: Option<String>,
     /// Where values are kept.
-    #[arg(long, env = "STORE", value_enum, default_value_t = Store::Disk)]
-    store: Store,
+    #[arg(long, env = "STORE", value_enum, default_value_t = Medium::Disk)]
+    store: Medium,
 }
 
 #[tokio::main]

@@ -13,13 +13,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use clusterkit::{Epoch, NodeStatus, Options, Profile};
-use clusterkit_examples::kv::{KvNode, Store};
+use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const PARTITIONS: u32 = 16;
 
-async fn start(id: u64, seed: Option<&KvNode>, dir: &Path, store: Store) -> KvNode {
+async fn start(id: u64, seed: Option<&KvNode>, dir: &Path, store: Medium) -> KvNode {
     let mut options = Options::new(format!("node-{id}"), "127.0.0.1:0")
         .data_dir(dir.join(format!("node-{id}")))
         .partitions(PARTITIONS)
@@ -133,13 +133,13 @@ async fn settled(node: &KvNode, count: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_node_keeps_its_records_over_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(1, None, dir.path(), Store::Disk).await;
+    let node = start(1, None, dir.path(), Medium::Disk).await;
     load(&[&node], "k", 20).await;
     assert_eq!(get(&node, "none").await, None);
     let deleted = send(&node, HttpRequest::get("/kv/delete?key=k0")).await;
     assert_eq!(deleted.status(), 200);
     node.shutdown().await;
-    let node = start(1, None, dir.path(), Store::Disk).await;
+    let node = start(1, None, dir.path(), Medium::Disk).await;
     assert_eq!(get(&node, "k0").await, None);
     load(&[&node], "k", 1).await;
     verify(&[&node], "k", 20).await;
@@ -157,7 +157,7 @@ async fn one_node_keeps_its_records_over_a_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_answers_have_the_shapes_of_earlier_releases() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(1, None, dir.path(), Store::Memory).await;
+    let node = start(1, None, dir.path(), Medium::Memory).await;
     let get = async |path: &str| {
         let answer = send(&node, HttpRequest::get(path)).await;
         let text = String::from_utf8_lossy(answer.body()).into_owned();
@@ -202,10 +202,10 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_records_survive_the_loss_the_return_and_the_leave_of_nodes() {
     let dir = tempfile::tempdir().unwrap();
-    let one = start(1, None, dir.path(), Store::Memory).await;
+    let one = start(1, None, dir.path(), Medium::Memory).await;
     load(&[&one], "alone-", 10).await;
-    let two = start(2, Some(&one), dir.path(), Store::Memory).await;
-    let three = start(3, Some(&one), dir.path(), Store::Memory).await;
+    let two = start(2, Some(&one), dir.path(), Medium::Memory).await;
+    let three = start(3, Some(&one), dir.path(), Medium::Memory).await;
     settled(&one, 3).await;
     load(&[&one, &two, &three], "three-", 30).await;
     verify(&[&two, &three], "alone-", 10).await;
@@ -216,9 +216,9 @@ async fn acknowledged_records_survive_the_loss_the_return_and_the_leave_of_nodes
     verify(&[&two, &three], "three-", 30).await;
 
     // The memory of the node is empty, so it has to copy everything before it counts.
-    let one = start(1, None, dir.path(), Store::Memory).await;
+    let one = start(1, None, dir.path(), Medium::Memory).await;
     settled(&two, 3).await;
-    let four = start(4, Some(&two), dir.path(), Store::Memory).await;
+    let four = start(4, Some(&two), dir.path(), Medium::Memory).await;
     settled(&one, 4).await;
     two.cluster().leave().await.unwrap();
     two.shutdown().await;
@@ -236,9 +236,9 @@ async fn acknowledged_records_survive_the_loss_the_return_and_the_leave_of_nodes
 /// again and checks all acknowledged records.
 async fn stopped_and_started(at_once: bool) {
     let dir = tempfile::tempdir().unwrap();
-    let one = start(1, None, dir.path(), Store::Disk).await;
-    let two = start(2, Some(&one), dir.path(), Store::Disk).await;
-    let three = start(3, Some(&one), dir.path(), Store::Disk).await;
+    let one = start(1, None, dir.path(), Medium::Disk).await;
+    let two = start(2, Some(&one), dir.path(), Medium::Disk).await;
+    let three = start(3, Some(&one), dir.path(), Medium::Disk).await;
     settled(&one, 3).await;
     load(&[&one, &two, &three], "all-", 30).await;
     let cluster = one.cluster().cluster().id;
@@ -255,7 +255,7 @@ async fn stopped_and_started(at_once: bool) {
         let options = Options::new(format!("node-{id}"), address.as_str())
             .data_dir(dir.path().join(format!("node-{id}")))
             .profile(Profile::Fast);
-        KvNode::start(options, "127.0.0.1:0", None, Store::Disk)
+        KvNode::start(options, "127.0.0.1:0", None, Medium::Disk)
     });
     let nodes = futures_util::future::try_join_all(again).await.unwrap();
     settled(&nodes[0], 3).await;

@@ -343,7 +343,7 @@ impl JoinDocument {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct JoinReply {
+pub struct JoinReplyDocument {
     /// Always true.
     pub success: bool,
     /// `Node joined successfully`.
@@ -352,7 +352,7 @@ pub struct JoinReply {
     pub data: JoinedDocument,
 }
 
-impl JoinReply {
+impl JoinReplyDocument {
     /// Creates the answer for the node `node_id`, which has joined `cluster_id` with `node_count` nodes.
     #[must_use]
     pub fn new(cluster_id: String, node_count: usize, node_id: String) -> Self {
@@ -368,7 +368,7 @@ impl JoinReply {
     }
 }
 
-/// The cluster and the new node, in [`JoinReply`].
+/// The cluster and the new node, in [`JoinReplyDocument`].
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -11,7 +11,7 @@ use super::need::Need;
 use crate::Method;
 use crate::api::compat::{
     ClusterDocument, ConsensusStatsDocument, DetailedHealthDocument, HealthDocument, JoinDocument,
-    JoinReply, KeyDocument, LeaderDocument, NodesDocument, PartitionStatsDocument,
+    JoinReplyDocument, KeyDocument, LeaderDocument, NodesDocument, PartitionStatsDocument,
     PartitionsDocument, ReadyDocument,
 };
 use crate::api::v1::{
@@ -300,7 +300,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Nodes => ("The nodes", schema::<NodesDocument>(s)),
         Endpoint::Leader => ("The leader of the log", schema::<LeaderDocument>(s)),
         Endpoint::ConsensusStats => ("The log", schema::<ConsensusStatsDocument>(s)),
-        Endpoint::Join => ("Add a node", schema::<JoinReply>(s)),
+        Endpoint::Join => ("Add a node", schema::<JoinReplyDocument>(s)),
         // Only nodes and browsers use these.
         Endpoint::Peer(_) | Endpoint::Ui(_) => ("", Value::Null),
     };

@@ -26,12 +26,12 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::status::{Status, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_core::topology::Topology;
-use clusterkit_http::api::compat::{JoinDocument, JoinReply};
+use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
 use clusterkit_http::api::v1::{
     ExplainDocument, PlanDocument, PlansDocument, RebalanceDocument, StatusDocument,
 };
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::{Backend, Identity, NodeInfo};
+use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
@@ -223,8 +223,8 @@ impl Backend for FakeNode {
         Arc::clone(&self.peers) as Arc<dyn PeerHandler>
     }
 
-    fn identity(&self) -> Identity {
-        Identity {
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
             cluster: Some(CLUSTER),
             raft_id: Some(RaftId(1)),
         }
@@ -284,7 +284,7 @@ impl Backend for FakeNode {
         Ok(self.control.propose(command).await?)
     }
 
-    async fn join(&self, join: JoinDocument) -> Result<JoinReply, Problem> {
+    async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
         if join.node.ip == "192.0.2.1:8080" {
             let message = "no node answers at 192.0.2.1:8080";
             return Err(Problem::new(ProblemCode::AddressUnverified, message));
@@ -298,7 +298,7 @@ impl Backend for FakeNode {
         let view = self.control.view();
         let count = view.state.nodes().len();
         let name = view.state.config().name.clone();
-        Ok(JoinReply::new(name, count, join.node.id))
+        Ok(JoinReplyDocument::new(name, count, join.node.id))
     }
 
     async fn drain(

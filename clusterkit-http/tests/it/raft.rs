@@ -16,10 +16,10 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Method;
-use clusterkit_http::api::compat::{ConsensusStatsDocument, JoinDocument, JoinReply};
+use clusterkit_http::api::compat::{ConsensusStatsDocument, JoinDocument, JoinReplyDocument};
 use clusterkit_http::api::v1::{ExplainDocument, PlansDocument, RebalanceDocument, StatusDocument};
 use clusterkit_http::api::{Problem, ProblemCode, TopologyDocument};
-use clusterkit_http::backend::{Backend, Identity, NodeInfo};
+use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
@@ -56,8 +56,8 @@ impl Backend for Real {
         Arc::new(self.0.clone())
     }
 
-    fn identity(&self) -> Identity {
-        Identity {
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
             cluster: Some(self.0.cluster()),
             raft_id: Some(self.0.raft_id()),
         }
@@ -106,7 +106,7 @@ impl Backend for Real {
             .await?)
     }
 
-    async fn join(&self, _join: JoinDocument) -> Result<JoinReply, Problem> {
+    async fn join(&self, _join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
         unused()
     }
 

@@ -9,7 +9,7 @@ use clusterkit_core::level::FEATURE_LEVEL;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Violation, damaged, same};
+use super::{StorageViolation, damaged, same};
 use crate::codec::{self, CodecError, RECORD};
 use crate::disk::{Directory, OsDirectory};
 
@@ -27,8 +27,8 @@ use crate::disk::{Directory, OsDirectory};
 /// If the environment contains `BLESS`, the newest file and all texts are written instead.
 ///
 /// # Errors
-/// [`Violation`] naming the file and what differs.
-pub fn check_golden<T>(directory: &Path, name: &str, samples: &[T]) -> Result<(), Violation>
+/// [`StorageViolation`] naming the file and what differs.
+pub fn check_golden<T>(directory: &Path, name: &str, samples: &[T]) -> Result<(), StorageViolation>
 where
     T: Serialize + DeserializeOwned + Debug,
 {
@@ -53,12 +53,12 @@ pub(crate) fn compare(
     name: &str,
     written: &[u8],
     read: impl Fn(&[u8]) -> Result<String, CodecError>,
-) -> Result<(), Violation> {
+) -> Result<(), StorageViolation> {
     let bless = std::env::var_os("BLESS").is_some();
     for level in 0..=FEATURE_LEVEL {
         let files = OsDirectory::new(directory.join(level.to_string()));
         let (bytes, described) = (format!("{name}.bin"), format!("{name}.txt"));
-        let unlike = |file: &str, found: &dyn Debug| Violation::Unexpected {
+        let unlike = |file: &str, found: &dyn Debug| StorageViolation::Unexpected {
             step: "golden file",
             expected: format!("{} (BLESS=1 writes it)", files.path().join(file).display()),
             found: format!("{found:?}"),
@@ -100,8 +100,8 @@ fn text(value: &dyn Debug) -> String {
     format!("{value:#?}\n")
 }
 
-fn unreadable(error: &CodecError) -> Violation {
-    Violation::Unexpected {
+fn unreadable(error: &CodecError) -> StorageViolation {
+    StorageViolation::Unexpected {
         step: "encoding",
         expected: String::from("a record"),
         found: format!("{error:?}"),

@@ -10,7 +10,7 @@ use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::channel::{ChannelNetwork, Fault};
+use clusterkit_raft::channel::{ChannelNetwork, LinkFault};
 use clusterkit_raft::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 
@@ -157,7 +157,7 @@ async fn a_lost_reply_is_an_unknown_outcome_and_never_retried() {
     let follower = lab.members.keys().copied().find(|id| *id != leader);
     let follower = &lab.members[&follower.unwrap()];
     let (from, to) = (lab.address(follower.raft_id()), lab.address(leader));
-    lab.network.break_link(&from, &to, Fault::LoseReplies);
+    lab.network.break_link(&from, &to, LinkFault::LoseReplies);
     let outcome = put_result(follower, "once").await;
     assert!(
         matches!(outcome, Err(ProposeError::Unknown { .. })),

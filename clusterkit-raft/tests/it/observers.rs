@@ -10,7 +10,7 @@ use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::channel::Fault;
+use clusterkit_raft::channel::LinkFault;
 use clusterkit_raft::storage::{RedbStorage, Storage, WriteOp};
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use tokio::task::JoinSet;
@@ -423,8 +423,8 @@ async fn rule_08_observers_do_not_need_the_leader_as_their_source() {
     // Observers can follow the log without reaching the leader. They need it only for proposals.
     for id in lab.observers() {
         let (own, leads) = (lab.address(id), lab.address(leader));
-        lab.network.break_link(&own, &leads, Fault::Cut);
-        lab.network.break_link(&leads, &own, Fault::Cut);
+        lab.network.break_link(&own, &leads, LinkFault::Cut);
+        lab.network.break_link(&leads, &own, LinkFault::Cut);
     }
     for n in 0..20 {
         put(&lab.members[&leader], n).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
-use clusterkit_sim::{Client, Simulation, Violation};
+use clusterkit_sim::{SimClient, Simulation, Violation};
 
 mod queue;
 mod registers;
@@ -24,7 +24,7 @@ enum Outcome {
 }
 
 /// Sends `request` to a random node.
-async fn send(client: &mut Client, request: HttpRequest) -> Outcome {
+async fn send(client: &mut SimClient, request: HttpRequest) -> Outcome {
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let seeds = client.seeds().to_vec();
     let address = client.rng().pick(&seeds).unwrap();
@@ -37,7 +37,7 @@ async fn send(client: &mut Client, request: HttpRequest) -> Outcome {
 }
 
 /// Returns when `client` sends its requests: one every 10 to 60 ms, or `factor` times as long.
-fn pace(client: &mut Client, factor: u64) -> tokio::time::Interval {
+fn pace(client: &mut SimClient, factor: u64) -> tokio::time::Interval {
     let every = client.rng().within(10..=60) * factor;
     let mut pace = tokio::time::interval(Duration::from_millis(every));
     pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -46,7 +46,7 @@ fn pace(client: &mut Client, factor: u64) -> tokio::time::Interval {
 
 /// Waits after the last fault until `missing` returns `None`. It returns what has not happened yet.
 async fn goes_on(
-    client: &Client,
+    client: &SimClient,
     rule: &str,
     missing: impl Fn() -> Option<String>,
 ) -> Result<(), Violation> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit::{ClusterKit, Epoch, Hooks, NodeId, PartitionChange, PartitionId};
-use clusterkit_sim::{Client, Process, Program, ProgramError, Violation};
+use clusterkit_sim::{Process, Program, ProgramError, SimClient, Violation};
 
 /// Number of jobs.
 const JOBS: u32 = 8;
@@ -151,7 +151,7 @@ impl Program for Scheduler {
         self.seen().broken.take().map_or(Ok(()), Err)
     }
 
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         // The cluster has recovered, so every job must make progress.
         let asked = client.true_time();
         let idle = || {

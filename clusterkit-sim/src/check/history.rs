@@ -39,14 +39,14 @@ impl fmt::Display for Value {
 /// The position of a write among the writes of its key. A later write has a greater version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(clippy::exhaustive_structs, reason = "both services have just these")]
-pub struct Version {
+pub struct WriteVersion {
     /// In the key-value service the epoch before the dot, 0 for custom data.
     pub epoch: u64,
     /// In the key-value service the number after the dot, for custom data the log index.
     pub number: u64,
 }
 
-impl From<LogIndex> for Version {
+impl From<LogIndex> for WriteVersion {
     fn from(index: LogIndex) -> Self {
         Self {
             epoch: 0,
@@ -55,7 +55,7 @@ impl From<LogIndex> for Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for WriteVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "v{}.{}", self.epoch, self.number)
     }
@@ -64,7 +64,7 @@ impl fmt::Display for Version {
 /// The request of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the operations on one key")]
-pub enum Call {
+pub enum ClientCall {
     /// Reads the key.
     Read {
         /// Whether the answer must not be older than the call. This is promised for custom data
@@ -80,20 +80,20 @@ pub enum Call {
     /// `expected`.
     CompareAndSet {
         /// The condition on the present value.
-        expected: Expected,
+        expected: Precondition,
         /// The new value.
         value: Option<Value>,
     },
 }
 
-/// The condition of [`Call::CompareAndSet`].
+/// The condition of [`ClientCall::CompareAndSet`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the conditions of compare-and-set")]
-pub enum Expected {
+pub enum Precondition {
     /// The key has no value.
     Absent,
     /// The value has this version.
-    Version(Version),
+    Version(WriteVersion),
     /// The key has this value.
     Value(Value),
 }
@@ -117,7 +117,7 @@ pub enum Answer {
     /// A read found this.
     Found(Seen),
     /// The key is written or deleted. The version is present if the answer names it.
-    Written(Option<Version>),
+    Written(Option<WriteVersion>),
     /// A compare-and-set changed nothing, because the key has this value.
     Mismatch(Seen),
 }
@@ -132,9 +132,9 @@ pub enum Seen {
     /// The key has no value.
     Absent,
     /// The key has a value of this version.
-    Version(Version),
+    Version(WriteVersion),
     /// The key has this value. The version is present if the answer names it.
-    Value(Value, Option<Version>),
+    Value(Value, Option<WriteVersion>),
     /// The answer does not say.
     Unsaid,
 }
@@ -156,13 +156,13 @@ pub(super) type Moment = (Duration, u64);
 /// One call of one client and its result.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Operation {
+pub struct ClientOperation {
     /// Number of the client.
     pub client: u32,
     /// Key that the call is about.
     pub key: Arc<str>,
     /// The request.
-    pub call: Call,
+    pub call: ClientCall,
     /// Time of the call.
     pub invoked_at: Duration,
     /// Time of the return, `None` while the operation runs.
@@ -173,7 +173,7 @@ pub struct Operation {
     returned: u64,
 }
 
-impl Operation {
+impl ClientOperation {
     pub(super) const fn invoked(&self) -> Moment {
         (self.invoked_at, self.invoked)
     }
@@ -190,10 +190,10 @@ impl Operation {
     /// for a read.
     pub(super) const fn wanted(&self) -> Option<Option<Value>> {
         match self.call {
-            Call::Read { .. } => None,
-            Call::Write(value) => Some(Some(value)),
-            Call::Delete => Some(None),
-            Call::CompareAndSet { value, .. } => Some(value),
+            ClientCall::Read { .. } => None,
+            ClientCall::Write(value) => Some(Some(value)),
+            ClientCall::Delete => Some(None),
+            ClientCall::CompareAndSet { value, .. } => Some(value),
         }
     }
 
@@ -215,13 +215,13 @@ impl Operation {
 
     /// Returns true if the answer must not be older than the call.
     pub(super) const fn is_fresh(&self) -> bool {
-        !matches!(self.call, Call::Read { fresh: false })
+        !matches!(self.call, ClientCall::Read { fresh: false })
     }
 }
 
 /// Identifies a running operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(usize);
+pub struct CallTicket(usize);
 
 /// The operations of all clients on all keys.
 ///
@@ -231,7 +231,7 @@ pub struct Ticket(usize);
 /// Otherwise an effect would be recorded before its cause.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    operations: Vec<Operation>,
+    operations: Vec<ClientOperation>,
     by_key: BTreeMap<Arc<str>, Vec<usize>>,
     recorded: u64,
 }
@@ -244,7 +244,7 @@ impl History {
     }
 
     /// Records a call of `client`. Its outcome is unknown until [`Self::ended`].
-    pub fn invoke(&mut self, client: u32, key: &str, call: Call, at: Duration) -> Ticket {
+    pub fn invoke(&mut self, client: u32, key: &str, call: ClientCall, at: Duration) -> CallTicket {
         let key = match self.by_key.get_key_value(key) {
             Some((key, _)) => Arc::clone(key),
             None => Arc::from(key),
@@ -255,7 +255,7 @@ impl History {
             .or_default()
             .push(number);
         self.recorded += 1;
-        self.operations.push(Operation {
+        self.operations.push(ClientOperation {
             client,
             key,
             call,
@@ -265,11 +265,11 @@ impl History {
             invoked: self.recorded,
             returned: 0,
         });
-        Ticket(number)
+        CallTicket(number)
     }
 
     /// Records the result of the operation `ticket`. Only the first result counts.
-    pub fn ended(&mut self, ticket: Ticket, at: Duration, outcome: Ending) {
+    pub fn ended(&mut self, ticket: CallTicket, at: Duration, outcome: Ending) {
         self.recorded += 1;
         let Some(operation) = self.operations.get_mut(ticket.0) else {
             return;
@@ -283,12 +283,12 @@ impl History {
 
     /// Returns the operations in the order of recording.
     #[must_use]
-    pub fn operations(&self) -> &[Operation] {
+    pub fn operations(&self) -> &[ClientOperation] {
         &self.operations
     }
 
     /// Returns the operations that still run.
-    pub fn open(&self) -> impl Iterator<Item = &Operation> {
+    pub fn open(&self) -> impl Iterator<Item = &ClientOperation> {
         let all = self.operations.iter();
         all.filter(|operation| operation.returned_at.is_none())
     }
@@ -303,7 +303,7 @@ impl History {
     }
 
     /// Returns every key with its operations, in the order of recording.
-    pub(super) fn keys(&self) -> impl Iterator<Item = (&Arc<str>, Vec<&Operation>)> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = (&Arc<str>, Vec<&ClientOperation>)> {
         self.by_key.iter().map(|(key, numbers)| {
             let of_key = numbers.iter().map(|&number| &self.operations[number]);
             (key, of_key.collect())
@@ -311,7 +311,7 @@ impl History {
     }
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for ClientOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "c{} {} ", self.client, self.call)?;
         match self.returned_at {
@@ -324,7 +324,7 @@ impl fmt::Display for Operation {
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for ClientCall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Read { fresh: true } => f.write_str("read"),
@@ -342,7 +342,7 @@ impl fmt::Display for Call {
     }
 }
 
-impl fmt::Display for Expected {
+impl fmt::Display for Precondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Absent => f.write_str("absent"),
@@ -384,16 +384,16 @@ mod tests {
     #[test]
     fn operations_read_as_lines() {
         let at = Duration::from_millis;
-        let version = Version::from(LogIndex(9));
+        let version = WriteVersion::from(LogIndex(9));
         let mut history = History::new();
-        let write = history.invoke(1, "a", Call::Write(Value(5)), at(1));
-        let other = history.invoke(1, "b", Call::Delete, at(1));
-        let swap = Call::CompareAndSet {
-            expected: Expected::Version(version),
+        let write = history.invoke(1, "a", ClientCall::Write(Value(5)), at(1));
+        let other = history.invoke(1, "b", ClientCall::Delete, at(1));
+        let swap = ClientCall::CompareAndSet {
+            expected: Precondition::Version(version),
             value: None,
         };
         let swap = history.invoke(2, "a", swap, at(2));
-        history.invoke(3, "a", Call::Read { fresh: false }, at(2));
+        history.invoke(3, "a", ClientCall::Read { fresh: false }, at(2));
         let written = Ending::Done(Answer::Written(Some(version)));
         history.ended(write, at(3), written);
         history.ended(write, at(4), Ending::Failed);

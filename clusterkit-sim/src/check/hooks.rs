@@ -125,7 +125,7 @@ pub struct HookCall {
 /// One process of a node whose subscriber handles every hook.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "a process and its calls")]
-pub struct Process {
+pub struct HookedProcess {
     /// The member.
     pub node: RaftId,
     /// The cursor that the process started with: the last event that needs no delivery.
@@ -150,12 +150,12 @@ pub struct Process {
 /// - `hook-lost`: a hook never received an event.
 pub fn check(
     committed: &[Event],
-    processes: &[Process],
+    processes: &[HookedProcess],
     until: EventSeq,
     now: Duration,
 ) -> Result<(), Violation> {
     let log = Log::new(committed);
-    let mut nodes: BTreeMap<RaftId, Vec<&Process>> = BTreeMap::new();
+    let mut nodes: BTreeMap<RaftId, Vec<&HookedProcess>> = BTreeMap::new();
     for process in processes {
         nodes.entry(process.node).or_default().push(process);
     }
@@ -173,7 +173,7 @@ pub fn check(
         }
         // Everything up to a cursor must have been handled. This also holds for a process that
         // ended during its start, or that was refused because it ran on a copied disk.
-        let owed = |process: &&Process| if process.lives { until } else { process.after };
+        let owed = |process: &&HookedProcess| if process.lives { until } else { process.after };
         let (Some(first), Some(owed_to)) = (processes.first(), processes.iter().map(owed).max())
         else {
             continue;
@@ -349,7 +349,7 @@ struct Judge<'a> {
 }
 
 impl<'a> Judge<'a> {
-    const fn new(log: &'a Log<'a>, process: &Process) -> Self {
+    const fn new(log: &'a Log<'a>, process: &HookedProcess) -> Self {
         Self {
             log,
             node: process.node,

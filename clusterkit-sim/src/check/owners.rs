@@ -16,7 +16,7 @@ use crate::Violation;
 /// One node's claim to be the primary of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "node, partition and time")]
-pub struct Claim {
+pub struct PrimaryClaim {
     /// The node that claims to be the primary.
     pub node: RaftId,
     /// The partition.
@@ -35,8 +35,8 @@ pub struct Claim {
 ///
 /// # Errors
 /// `two-primaries`, with both claims.
-pub fn check_epochs(claims: &[Claim]) -> Result<(), Violation> {
-    let mut first: BTreeMap<(PartitionId, Epoch), &Claim> = BTreeMap::new();
+pub fn check_epochs(claims: &[PrimaryClaim]) -> Result<(), Violation> {
+    let mut first: BTreeMap<(PartitionId, Epoch), &PrimaryClaim> = BTreeMap::new();
     for claim in claims {
         let key = (claim.partition, claim.epoch);
         let known = first.entry(key).or_insert(claim);
@@ -54,9 +54,9 @@ pub fn check_epochs(claims: &[Claim]) -> Result<(), Violation> {
 ///
 /// # Errors
 /// `tokens-overlap` or `token-of-the-past`, with both claims.
-pub fn check_tokens(claims: &[Claim]) -> Result<(), Violation> {
+pub fn check_tokens(claims: &[PrimaryClaim]) -> Result<(), Violation> {
     check_epochs(claims)?;
-    let mut sorted: Vec<&Claim> = claims.iter().filter(|c| c.from < c.until).collect();
+    let mut sorted: Vec<&PrimaryClaim> = claims.iter().filter(|c| c.from < c.until).collect();
     sorted.sort_by_key(|claim| (claim.partition, claim.from, claim.epoch, claim.node));
     for tokens in sorted.chunk_by(|a, b| a.partition == b.partition) {
         check_partition(tokens)?;
@@ -65,13 +65,13 @@ pub fn check_tokens(claims: &[Claim]) -> Result<(), Violation> {
 }
 
 /// Checks the tokens of one partition, sorted by their begin.
-fn check_partition(tokens: &[&Claim]) -> Result<(), Violation> {
+fn check_partition(tokens: &[&PrimaryClaim]) -> Result<(), Violation> {
     let Some((&first, rest)) = tokens.split_first() else {
         return Ok(());
     };
     let mut newest = first;
     // The two claims with the latest ends, held by different nodes.
-    let (mut longest, mut second): (&Claim, Option<&Claim>) = (first, None);
+    let (mut longest, mut second): (&PrimaryClaim, Option<&PrimaryClaim>) = (first, None);
     for &token in rest {
         let other = if longest.node == token.node {
             second
@@ -101,7 +101,7 @@ fn check_partition(tokens: &[&Claim]) -> Result<(), Violation> {
     Ok(())
 }
 
-impl fmt::Display for Claim {
+impl fmt::Display for PrimaryClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (from, until) = (self.from.as_secs_f64(), self.until.as_secs_f64());
         let Self {
@@ -122,8 +122,8 @@ mod tests {
     use super::*;
     use crate::Rng;
 
-    fn claim(node: u64, epoch: u64, from: u64, until: u64) -> Claim {
-        Claim {
+    fn claim(node: u64, epoch: u64, from: u64, until: u64) -> PrimaryClaim {
+        PrimaryClaim {
             node: RaftId(node),
             partition: PartitionId(3),
             epoch: Epoch(epoch),
@@ -136,7 +136,7 @@ mod tests {
     fn one_epoch_has_one_primary() {
         let renewed = [claim(1, 5, 0, 10), claim(1, 5, 4, 20), claim(2, 6, 15, 30)];
         assert_eq!(check_epochs(&renewed), Ok(()));
-        let elsewhere = Claim {
+        let elsewhere = PrimaryClaim {
             partition: PartitionId(4),
             ..claim(2, 5, 0, 9)
         };
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn tokens_of_two_nodes_do_not_overlap() {
-        let rule = |claims: &[Claim]| check_tokens(claims).map_err(|found| found.rule);
+        let rule = |claims: &[PrimaryClaim]| check_tokens(claims).map_err(|found| found.rule);
         // Touching claims do not overlap, and a node may renew at any time.
         let good = [claim(1, 5, 0, 10), claim(1, 5, 4, 20), claim(2, 6, 20, 30)];
         assert_eq!(rule(&good), Ok(()));
@@ -175,7 +175,7 @@ mod tests {
         let mut verdicts = [0_u32; 2];
         for seed in 0..3_000 {
             let mut rng = Rng::new(seed).split("owners");
-            let mut claims: Vec<Claim> = (0..rng.within(2..=6))
+            let mut claims: Vec<PrimaryClaim> = (0..rng.within(2..=6))
                 .map(|_| {
                     let (node, from) = (rng.within(1..=3), rng.below(40));
                     claim(node, from * 3 + node, from, from + rng.within(1..=8))

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clusterkit_core::id::RaftId;
 
-use super::history::{Ending, History, Moment, Operation, Seen, Value};
+use super::history::{ClientOperation, Ending, History, Moment, Seen, Value};
 use crate::Violation;
 
 /// A moment after every other.
@@ -121,7 +121,7 @@ pub fn check_final(
         stand.insert(key, value);
     }
     let now = (at, u64::MAX);
-    let known: BTreeMap<&str, Vec<&Operation>> = history
+    let known: BTreeMap<&str, Vec<&ClientOperation>> = history
         .keys()
         .map(|(key, operations)| (&**key, operations))
         .collect();
@@ -142,7 +142,7 @@ pub fn check_final(
 
 /// One operation that may have changed a key.
 struct Write<'a> {
-    operation: Option<&'a Operation>,
+    operation: Option<&'a ClientOperation>,
     value: Option<Value>,
     asked: Moment,
     /// The first moment at which the write is known to have taken effect.
@@ -155,7 +155,7 @@ struct Writes<'a> {
     /// For each moment at which a write is known to have taken effect: the write with the latest
     /// call up to then.
     latest: Vec<(Moment, usize)>,
-    failed: Vec<(Option<Value>, &'a Operation)>,
+    failed: Vec<(Option<Value>, &'a ClientOperation)>,
 }
 
 /// Why a value is wrong.
@@ -165,7 +165,7 @@ enum Wrong {
 }
 
 impl<'a> Writes<'a> {
-    fn new(operations: &[&'a Operation]) -> Self {
+    fn new(operations: &[&'a ClientOperation]) -> Self {
         let mut all = vec![Write {
             operation: None,
             value: None,

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::history::{Answer, Call, Ending, Expected, History, Seen, Value, Version};
+use super::history::{
+    Answer, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
+};
 use crate::Rng;
 
 /// Properties of the generated histories.
@@ -26,7 +28,7 @@ pub(super) struct Shape {
 pub(super) struct Planned {
     pub(super) client: u32,
     pub(super) key: usize,
-    pub(super) call: Call,
+    pub(super) call: ClientCall,
     pub(super) from: u64,
     pub(super) to: Option<u64>,
     pub(super) outcome: Ending,
@@ -35,7 +37,7 @@ pub(super) struct Planned {
 }
 
 /// Every state of a key: its value and the version of the write, or absent.
-type States = Vec<Option<(Value, Version)>>;
+type States = Vec<Option<(Value, WriteVersion)>>;
 
 /// Returns the operations of a random run of a correct object.
 pub(super) fn run(rng: &mut Rng, shape: Shape) -> Vec<Planned> {
@@ -73,18 +75,18 @@ fn plan(rng: &mut Rng, shape: Shape, client: u32, number: u64, now: u64) -> Plan
         number + 1
     });
     let call = match rng.below(if shape.swaps { 10 } else { 7 }) {
-        0..=2 => Call::Read { fresh },
-        3..=5 => Call::Write(value),
-        6 => Call::Delete,
-        _ => Call::CompareAndSet {
+        0..=2 => ClientCall::Read { fresh },
+        3..=5 => ClientCall::Write(value),
+        6 => ClientCall::Delete,
+        _ => ClientCall::CompareAndSet {
             // The condition is chosen when the object answers, so that it is often met.
-            expected: Expected::Absent,
+            expected: Precondition::Absent,
             value: (!rng.chance(200)).then_some(value),
         },
     };
     let effect = now + rng.within(1..=15);
     let end = effect + rng.within(1..=15);
-    let is_read = matches!(call, Call::Read { .. });
+    let is_read = matches!(call, ClientCall::Read { .. });
     let (outcome, effect, to) = match rng.below(10) {
         0 if shape.is_lossy => (Ending::Failed, None, Some(end)),
         1 if shape.is_lossy && !is_read => {
@@ -109,38 +111,40 @@ fn plan(rng: &mut Rng, shape: Shape, client: u32, number: u64, now: u64) -> Plan
 
 fn answer(rng: &mut Rng, op: &mut Planned, states: &mut States, index: u64) {
     let stands = states.last().copied().flatten();
-    let version = Version {
+    let version = WriteVersion {
         epoch: 0,
         number: index,
     };
-    let shown = |rng: &mut Rng, state: Option<(Value, Version)>| match state {
+    let shown = |rng: &mut Rng, state: Option<(Value, WriteVersion)>| match state {
         None => Seen::Absent,
         Some((value, version)) => Seen::Value(value, rng.chance(500).then_some(version)),
     };
     let written = Answer::Written(rng.chance(700).then_some(version));
     let found = match (&mut op.call, stands) {
-        (Call::Read { fresh: true }, _) => Answer::Found(shown(rng, stands)),
-        (Call::Read { fresh: false }, _) => {
+        (ClientCall::Read { fresh: true }, _) => Answer::Found(shown(rng, stands)),
+        (ClientCall::Read { fresh: false }, _) => {
             let old = states[rng.index(states.len())];
             Answer::Found(shown(rng, old))
         }
-        (Call::Write(value), _) => {
+        (ClientCall::Write(value), _) => {
             states.push(Some((*value, version)));
             written
         }
-        (Call::Delete, _) => {
+        (ClientCall::Delete, _) => {
             states.push(None);
             written
         }
-        (Call::CompareAndSet { expected, value }, stands) => {
+        (ClientCall::CompareAndSet { expected, value }, stands) => {
             let meets = rng.chance(500);
             *expected = match stands {
-                None if meets => Expected::Absent,
-                Some((_, version)) if meets && rng.chance(500) => Expected::Version(version),
-                Some((value, _)) if meets => Expected::Value(value),
-                None => Expected::Version(version),
-                Some((Value(value), _)) if rng.chance(300) => Expected::Value(Value(value + 77)),
-                Some(_) => Expected::Absent,
+                None if meets => Precondition::Absent,
+                Some((_, version)) if meets && rng.chance(500) => Precondition::Version(version),
+                Some((value, _)) if meets => Precondition::Value(value),
+                None => Precondition::Version(version),
+                Some((Value(value), _)) if rng.chance(300) => {
+                    Precondition::Value(Value(value + 77))
+                }
+                Some(_) => Precondition::Absent,
             };
             if meets {
                 states.push(value.map(|value| (value, version)));
@@ -173,7 +177,7 @@ pub(super) fn spoil(rng: &mut Rng, all: &mut [Planned]) {
                 Ending::Done(answer) => answer,
                 Ending::Failed | Ending::Unknown => return,
             };
-            let version = Version {
+            let version = WriteVersion {
                 epoch: 0,
                 number: rng.within(1..=6),
             };
@@ -187,7 +191,7 @@ pub(super) fn spoil(rng: &mut Rng, all: &mut [Planned]) {
                 Answer::Found(_) => Answer::Found(seen),
                 Answer::Mismatch(_) if rng.chance(500) => Answer::Mismatch(seen),
                 Answer::Mismatch(_) => Answer::Written(Some(version)),
-                Answer::Written(_) if matches!(op.call, Call::CompareAndSet { .. }) => {
+                Answer::Written(_) if matches!(op.call, ClientCall::CompareAndSet { .. }) => {
                     Answer::Mismatch(seen)
                 }
                 Answer::Written(_) => Answer::Written(Some(version)),

@@ -14,8 +14,8 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, ReportReply, Wanted};
 use clusterkit_core::member::{
-    Ask, Asking, Input, Member, NoReply, Note, Output, ROUND_PAUSE, Receiver, Reply, Request,
-    RequestId, Settings, Status, Ticket, Time,
+    Ask, Asking, Input, Member, MemberSettings, NoReply, Note, Output, Participation, PeerReply,
+    PeerRequest, ROUND_PAUSE, Receiver, RequestId, Ticket, Time,
 };
 use clusterkit_core::placement::{MinimalMove, Placement};
 use clusterkit_core::time::{Instant, UnixMillis};
@@ -63,7 +63,7 @@ impl World {
         let (cluster, me) = process.disk.cluster.zip(process.disk.raft_id)?;
         let (detector, now) = (self.settings.detector, self.time_of(slot).now);
         let search = process.search.as_ref();
-        let settings = Settings {
+        let settings = MemberSettings {
             cluster,
             me,
             spec: process.spec(),
@@ -211,7 +211,7 @@ impl World {
                     Receiver::Member(id) => self.home_of(id).map(Asker::from),
                     Receiver::Address(address) | Receiver::Holder(address, _) => self.at(&address),
                 };
-                if let Request::Report(report) = &body {
+                if let PeerRequest::Report(report) = &body {
                     self.check_released(slot, report.lease.released)?;
                 }
                 self.send_request(slot, to, Some(ticket), &body);
@@ -271,7 +271,7 @@ impl World {
         slot: Slot,
         to: Option<Asker>,
         ticket: Option<Ticket>,
-        body: &Request,
+        body: &PeerRequest,
     ) {
         let Some(to) = to else {
             // The connection is refused.
@@ -282,7 +282,7 @@ impl World {
         };
         let is_own = to.slot == slot;
         match body {
-            Request::Probe(_) | Request::Identify => {
+            PeerRequest::Probe(_) | PeerRequest::Identify => {
                 let (way, back) = (self.probe_takes(), self.probe_takes());
                 let (Some(way), Some(back)) = (way, back) else {
                     return;
@@ -291,21 +291,21 @@ impl World {
                     return;
                 }
                 let reply = match body {
-                    Request::Probe(probe) => {
+                    PeerRequest::Probe(probe) => {
                         let now = self.time_of(to.slot).now;
                         let member = self.process(to.slot).member.as_ref();
                         let answer = member.map(|member| member.answer_probe(probe, now));
                         match answer {
-                            Some(Ok(reply)) => Reply::Probe(reply),
-                            _ => Reply::Unavailable(String::from("not a member")),
+                            Some(Ok(reply)) => PeerReply::Probe(reply),
+                            _ => PeerReply::Unavailable(String::from("not a member")),
                         }
                     }
-                    _ => Reply::Identify(self.greeting(to, None, None)),
+                    _ => PeerReply::Identify(self.greeting(to, None, None)),
                 };
                 let life = self.process(slot).life;
                 self.deliver_reply(slot, life, ticket, way + back, Ok(reply));
             }
-            Request::Report(_) | Request::Join(_) => {
+            PeerRequest::Report(_) | PeerRequest::Join(_) => {
                 if to.is_twin || !(is_own || self.reaches(slot, to.slot)) {
                     return;
                 }
@@ -332,7 +332,7 @@ impl World {
     /// Passes a request to the member of `slot`.
     pub(super) fn take_request(&mut self, slot: Slot, question: Question) -> Check {
         if self.process(slot).member.is_none() {
-            if let (Request::Join(_), Some(cluster)) =
+            if let (PeerRequest::Join(_), Some(cluster)) =
                 (&question.body, self.process(slot).disk.cluster)
                 && question.ticket.is_none()
                 && self.process(question.from).life == question.life
@@ -347,11 +347,11 @@ impl World {
         self.tell(slot, Input::Request { id, body })
     }
 
-    pub(super) fn answer(&mut self, slot: Slot, id: RequestId, body: &Reply) {
+    pub(super) fn answer(&mut self, slot: Slot, id: RequestId, body: &PeerReply) {
         let Some(question) = self.questions.remove(&id) else {
             return;
         };
-        if let (Request::Report(report), Reply::Report(ReportReply::Counted { .. })) =
+        if let (PeerRequest::Report(report), PeerReply::Report(ReportReply::Counted { .. })) =
             (&question.body, body)
         {
             self.note_report(slot, report);
@@ -375,12 +375,12 @@ impl World {
         life: u32,
         ticket: Option<Ticket>,
         after: Duration,
-        reply: Result<Reply, NoReply>,
+        reply: Result<PeerReply, NoReply>,
     ) {
         let what = match ticket {
             Some(ticket) => What::Input(Box::new(Input::Replied { ticket, reply })),
             None => What::Admission(Box::new(match reply {
-                Ok(Reply::Join(reply)) => Ok(reply),
+                Ok(PeerReply::Join(reply)) => Ok(reply),
                 Ok(_) => return,
                 Err(error) => Err(error),
             })),
@@ -409,7 +409,7 @@ impl World {
         let mut request = JoinRequest::new(spec);
         request.wanted.cluster = process.disk.cluster;
         let to = self.at(&address);
-        let request = Request::Join(Box::new(request));
+        let request = PeerRequest::Join(Box::new(request));
         self.send_request(slot, to, None, &request);
     }
 
@@ -463,8 +463,8 @@ impl World {
             return Ok(());
         };
         match member.status().clone() {
-            Status::Announcing => {}
-            Status::Member => {
+            Participation::Announcing => {}
+            Participation::Member => {
                 let now = self.now;
                 let process = self.process_mut(slot);
                 if process.phase == Phase::Announcing {
@@ -472,17 +472,17 @@ impl World {
                     self.spread_to(slot);
                 }
             }
-            Status::Left => self.leave(slot),
-            Status::Superseded => self.bounce(slot, RESTART_PAUSE),
-            Status::Refused(Refusal::OlderFeatureLevel, _) => self.replace_build(slot),
-            Status::Refused(Refusal::Dismissed, _) => {
+            Participation::Left => self.leave(slot),
+            Participation::Superseded => self.bounce(slot, RESTART_PAUSE),
+            Participation::Refused(Refusal::OlderFeatureLevel, _) => self.replace_build(slot),
+            Participation::Refused(Refusal::Dismissed, _) => {
                 // The node was never active, so its process joins as a new node.
                 self.kill(slot);
                 let disk = &mut self.process_mut(slot).disk;
                 (disk.raft_id, disk.settled, disk.cursor) = (None, false, None);
                 self.boot(slot);
             }
-            Status::Refused(..) => self.leave(slot),
+            Participation::Refused(..) => self.leave(slot),
         }
         Ok(())
     }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Rejected};
-use clusterkit_core::hooks::{Answer as HookAnswer, CallId, OpenStage};
+use clusterkit_core::hooks::{CallId, HookAnswer, OpenStage};
 use clusterkit_core::lease::Ownership;
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::JoinReply;
-use clusterkit_core::member::{Input, NoReply, Request, Ticket};
+use clusterkit_core::member::{Input, NoReply, PeerRequest, Ticket};
 use clusterkit_core::time::Instant;
 
 use crate::run::nanos;
@@ -133,7 +133,7 @@ pub(super) struct Question {
     pub(super) life: u32,
     /// `None` if the process asks for admission to its first cluster.
     pub(super) ticket: Option<Ticket>,
-    pub(super) body: Request,
+    pub(super) body: PeerRequest,
 }
 
 /// A call of a hook that asks this node for something.

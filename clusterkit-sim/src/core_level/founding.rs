@@ -14,7 +14,7 @@ use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::joining::{ANSWER_VALID, LOOK_AROUND};
 use clusterkit_core::member::message::{JoinReply, Refusal};
-use clusterkit_core::member::{Input, Member, NoReply, Output, Receiver, Reply, RequestId};
+use clusterkit_core::member::{Input, Member, NoReply, Output, PeerReply, Receiver, RequestId};
 
 use super::check::{Broken, Check, ensure};
 use super::event::{Event, Question, Slot};
@@ -141,7 +141,7 @@ impl World {
                 Output::Wait(_) => break,
                 Output::Answer { id, body } => {
                     let refusal = match &body {
-                        Reply::Join(JoinReply::Refused { refusal, .. }) => Some(*refusal),
+                        PeerReply::Join(JoinReply::Refused { refusal, .. }) => Some(*refusal),
                         _ => None,
                     };
                     if let (Some(Refusal::Token), Some(keys)) = (refusal, &mut self.keys) {
@@ -159,7 +159,7 @@ impl World {
                         self.is_awake(who.slot) && (who.slot == slot || self.talks(slot, who.slot))
                     });
                     let reply = match who {
-                        Some(who) => Ok(Reply::Identify(self.greeting(who, None, None))),
+                        Some(who) => Ok(PeerReply::Identify(self.greeting(who, None, None))),
                         None => Err(NoReply::Silent(String::from("no process answers there"))),
                     };
                     leader.handle(Input::Replied { ticket, reply }, time);

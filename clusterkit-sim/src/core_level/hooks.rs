@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::hooks::{Answer, Call, End, HookKind, HookOrder, Output};
+use clusterkit_core::hooks::{DueCall, End, HookAnswer, HookKind, HookOrder, HookOutput};
 use clusterkit_core::partition::Stage;
 use clusterkit_core::time::Instant;
 
@@ -51,10 +51,10 @@ impl World {
         let mut calls = Vec::new();
         while let Some(output) = hooks.poll(now) {
             match output {
-                Output::Call { id, call, .. } => {
+                HookOutput::Call { id, call, .. } => {
                     let asked = match &call {
-                        Call::Change(change) => change.asks_for(),
-                        Call::Event(_) | Call::Missed(_) => None,
+                        DueCall::Change(change) => change.asks_for(),
+                        DueCall::Event(_) | DueCall::Missed(_) => None,
                     };
                     match asked {
                         Some((open, answer)) => calls.push(HookCall { id, open, answer }),
@@ -63,10 +63,10 @@ impl World {
                         }
                     }
                 }
-                Output::Cancel(id) => {
+                HookOutput::Cancel(id) => {
                     hooks.ended(id, End::Cancelled, now);
                 }
-                Output::Note(_) => {}
+                HookOutput::Note(_) => {}
             }
         }
         let has_recalled = recalled != hooks.figures().recalled;
@@ -97,11 +97,11 @@ impl World {
         }
     }
 
-    fn hook_time(&mut self, answer: Answer) -> Duration {
+    fn hook_time(&mut self, answer: HookAnswer) -> Duration {
         let longest = match answer {
-            Answer::Synced => self.settings.copy_max,
-            Answer::Released => self.settings.copy_max / 4,
-            Answer::WorkEnded => WORK_CHECK,
+            HookAnswer::Synced => self.settings.copy_max,
+            HookAnswer::Released => self.settings.copy_max / 4,
+            HookAnswer::WorkEnded => WORK_CHECK,
         };
         let octave = self.hooks_rng.below(8);
         self.hooks_rng
@@ -153,16 +153,16 @@ impl World {
             return Ok(());
         }
         let (partition, stage) = open;
-        if answer == Answer::WorkEnded && self.runs_job(slot, partition) {
+        if answer == HookAnswer::WorkEnded && self.runs_job(slot, partition) {
             self.plan(slot, WORK_CHECK, What::HookEnds(call));
             return Ok(());
         }
         let fails = self.hooks_rng.chance(self.settings.hooks_fail_permille);
         let done = !fails
             && match answer {
-                Answer::Synced => self.copy(slot, partition, stage),
-                Answer::WorkEnded => true,
-                Answer::Released => {
+                HookAnswer::Synced => self.copy(slot, partition, stage),
+                HookAnswer::WorkEnded => true,
+                HookAnswer::Released => {
                     self.app.delete_copy(slot, partition);
                     true
                 }
@@ -176,7 +176,9 @@ impl World {
         let admitted_by = self.process(slot).copies.admitted_by.get(&partition);
         let end = match (done, answer, admitted_by) {
             (false, ..) => End::Failed,
-            (true, Answer::Synced, Some(epoch)) if self.settings.admits => End::Admitted(*epoch),
+            (true, HookAnswer::Synced, Some(epoch)) if self.settings.admits => {
+                End::Admitted(*epoch)
+            }
             (true, ..) => End::Done,
         };
         let now = self.time_of(slot).now;

@@ -44,16 +44,16 @@ mod twin;
 mod world;
 mod writes;
 
-use crate::run::{Report, RunOptions};
-use crate::{Level, Outcome};
+use crate::run::{RunOptions, SeedReport};
+use crate::{Level, SeedOutcome};
 
 /// Runs `seed` at the core level.
 #[must_use]
-pub fn run(seed: u64, options: &RunOptions) -> Report {
+pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     let mut world = setup::build(seed, options);
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
-    let outcome = Outcome::new(seed, Level::Core, violation, now, hash);
+    let outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
     let (faults, trace) = world.into_parts();
-    Report::new(outcome, faults, trace)
+    SeedReport::new(outcome, faults, trace)
 }

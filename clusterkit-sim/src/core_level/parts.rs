@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clusterkit_core::id::{DiskId, Epoch, LogIndex, PartitionId, RaftId, StageId};
 use clusterkit_core::member::Ticket;
-use clusterkit_core::member::joining::Joining;
+use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::time::Instant;
 
 use super::disk::Disk;
@@ -64,7 +64,7 @@ impl Judged {
 /// The search of one process for its cluster.
 #[derive(Debug)]
 pub(super) struct Search {
-    pub(super) joining: Joining,
+    pub(super) joining: ClusterSearch,
     /// Number of the present round of questions, 0 between two rounds.
     pub(super) round: u64,
     /// Number of answers that are still missing.

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::id::{DiskId, RaftId};
-use clusterkit_core::member::joining::{Greeting, Joining, KNOWN_MAX, Peer, Rules, SearchState};
+use clusterkit_core::member::joining::{
+    ClusterSearch, Greeting, KNOWN_MAX, Peer, Rules, SearchState,
+};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, RETURN_LIMIT, ROUND_PAUSE};
 use clusterkit_core::node::Node;
 use clusterkit_core::state::ClusterState;
@@ -41,7 +43,7 @@ impl World {
             cluster_name: None,
         };
         let now = self.process(slot).clock.monotonic(self.now);
-        let joining = Joining::new(me, disk.active, disk.cluster, disk.settled, rules, now);
+        let joining = ClusterSearch::new(me, disk.active, disk.cluster, disk.settled, rules, now);
         Search {
             joining: joining
                 .used_by(disk.original.clone())

@@ -18,7 +18,7 @@ use clusterkit_core::id::{EventSeq, RaftId};
 
 use super::fabric::Fabric;
 use crate::Violation;
-use crate::check::hooks::{self, CallEnd, HookCall, Process, Told};
+use crate::check::hooks::{self, CallEnd, HookCall, HookedProcess, Told};
 use crate::disk::SimDisk;
 
 /// The file in which an embedded node stores the cursor of its hooks.
@@ -244,14 +244,14 @@ pub(super) fn check(
         let lives = living.iter().any(|one| Arc::ptr_eq(one, &process.recorder));
         let mut calls = process.recorder.lock().clone();
         calls.truncate(process.recorder.before_crash.load(Ordering::Relaxed));
-        Some(Process {
+        Some(HookedProcess {
             node,
             after: found.map_or_else(first, |found| found.after),
             calls,
             lives,
         })
     });
-    let members: Vec<Process> = members.collect();
+    let members: Vec<HookedProcess> = members.collect();
     hooks::check(committed, &members, until, now)
 }
 

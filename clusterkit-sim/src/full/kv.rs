@@ -11,11 +11,11 @@ use clusterkit::Hooks;
 use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
-use clusterkit_examples::kv::{KvNode, Store};
+use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::api::v1::RebalanceDocument;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
-use super::program::{Cast, Client, Process, Program, ProgramError};
+use super::program::{Cast, Process, Program, ProgramError, SimClient};
 use super::workload::{self, Workload};
 use crate::check::Value;
 use crate::check::linear::{self, Linear};
@@ -76,7 +76,7 @@ impl Program for Kv {
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
             .expect(self.shape.expect);
-        let node = KvNode::start(options, &address, None, Store::Disk)
+        let node = KvNode::start(options, &address, None, Medium::Disk)
             .await
             .map_err(|error| format!("{error:#}"))?;
         let cluster = node.cluster().clone();
@@ -90,11 +90,11 @@ impl Program for Kv {
         Ok(())
     }
 
-    async fn client(&self, client: Client) {
+    async fn client(&self, client: SimClient) {
         workload::run(client, &self.workload).await;
     }
 
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         let (history, data) = self.workload.take();
         if let Linear::Undecided(keys) = linear::check(&data, LINEAR_STEPS)? {
             client.observer().note(format_args!(
@@ -133,7 +133,7 @@ impl Program for Kv {
 
 impl Kv {
     /// Returns a client with the present topology.
-    async fn router(&self, client: &Client) -> Result<Router, Violation> {
+    async fn router(&self, client: &SimClient) -> Result<Router, Violation> {
         let source = HttpSource::over(client.network(), HttpSourceLimits::default());
         let seeds = client.seeds().iter().map(String::as_str);
         let router = Router::builder(seeds).source(source).connect().await;
@@ -141,7 +141,7 @@ impl Kv {
     }
 
     /// Checks that every node answers correctly to a topology request with an old entity tag.
-    async fn check_tags(&self, client: &Client, router: &Router) -> Result<(), Violation> {
+    async fn check_tags(&self, client: &SimClient, router: &Router) -> Result<(), Violation> {
         let Some(tag) = self.workload.tag() else {
             return Ok(());
         };
@@ -180,7 +180,7 @@ impl Kv {
     }
 
     /// Reads the copy of every key on every node.
-    async fn copies(&self, client: &Client, router: &Router) -> Result<Vec<Copies>, Violation> {
+    async fn copies(&self, client: &SimClient, router: &Router) -> Result<Vec<Copies>, Violation> {
         let topology = router.topology();
         let http = HttpClient::over(client.network(), ClientLimits::default());
         let mut all = Vec::new();
@@ -203,7 +203,7 @@ impl Kv {
 }
 
 /// Checks that a new plan would change nothing.
-async fn check_balanced(client: &Client, router: &Router) -> Result<(), Violation> {
+async fn check_balanced(client: &SimClient, router: &Router) -> Result<(), Violation> {
     let topology = router.topology();
     let takes = |node: &&Arc<Node>| node.takes_data() && node.status.is_live();
     let Some(node) = topology.nodes().iter().find(takes) else {

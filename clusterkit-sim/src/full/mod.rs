@@ -42,17 +42,17 @@ mod world;
 
 pub use machine::TURN;
 use program::Cast;
-pub use program::{Client, Observer, Process, Program, ProgramError};
+pub use program::{Observer, Process, Program, ProgramError, SimClient};
 pub use simulation::{Failure, Simulation, Totals};
 
-use crate::{Report, Rng, RunOptions};
+use crate::{Rng, RunOptions, SeedReport};
 
 /// Runs `seed` with the example key-value service as the program.
 ///
 /// # Panics
 /// If code in the run panics outside of a task.
 #[must_use]
-pub fn run(seed: u64, options: &RunOptions) -> Report {
+pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), kv::cast)
 }
 
@@ -61,7 +61,7 @@ fn run_as(
     seed: u64,
     options: RunOptions,
     cast: impl FnOnce(&mut Rng, u32) -> Cast + Send + 'static,
-) -> Report {
+) -> SeedReport {
     // A new thread, so that its random numbers depend only on the seed.
     let running = std::thread::Builder::new()
         .name(format!("seed-{seed}"))

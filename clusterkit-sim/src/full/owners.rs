@@ -12,14 +12,14 @@ use clusterkit::{ClusterKit, Instant};
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::state::ClusterState;
 
-use crate::check::owners::Claim;
+use crate::check::owners::PrimaryClaim;
 
 /// The tokens of a run.
 #[derive(Debug, Default)]
 pub(super) struct Tokens {
     /// The live tokens, by index of the node and by partition.
-    open: BTreeMap<(usize, PartitionId), Claim>,
-    over: Vec<Claim>,
+    open: BTreeMap<(usize, PartitionId), PrimaryClaim>,
+    over: Vec<PrimaryClaim>,
 }
 
 /// A process that is asked for its tokens.
@@ -47,7 +47,7 @@ impl Tokens {
             let left = token.valid_until().saturating_since(clock);
             let rate = u32::try_from(1_000_000 + asked.ppm.max(-999_999)).unwrap_or(1);
             let until = now + left * 1_000_000 / rate;
-            let claim = Claim {
+            let claim = PrimaryClaim {
                 node: asked.node,
                 partition,
                 epoch: token.epoch(),
@@ -70,7 +70,7 @@ impl Tokens {
 
     /// Ends the tokens that `state` contradicts. The process on `index` has applied it, but is paused and cannot be asked.
     pub(super) fn learned(&mut self, index: usize, state: &ClusterState, now: Duration) {
-        let is_over = |partition: PartitionId, claim: &Claim| {
+        let is_over = |partition: PartitionId, claim: &PrimaryClaim| {
             let record = state.partition(partition);
             record.map(|it| (it.primary, it.epoch)) != Some((Some(claim.node), claim.epoch))
         };
@@ -102,7 +102,7 @@ impl Tokens {
     }
 
     /// Returns every token of the run.
-    pub(super) fn claims(&self) -> Vec<Claim> {
+    pub(super) fn claims(&self) -> Vec<PrimaryClaim> {
         self.over
             .iter()
             .chain(self.open.values())

@@ -40,7 +40,7 @@ pub type ProgramError = Box<dyn std::error::Error + Send + Sync>;
 /// moment, and can be checked for broken promises.
 ///
 /// Code that runs in it must take time, randomness, files and connections from [`Process`] and
-/// [`Client`]. Otherwise the same seed gives different runs. Timers of tokio are part of the
+/// [`SimClient`]. Otherwise the same seed gives different runs. Timers of tokio are part of the
 /// simulation.
 #[async_trait]
 pub trait Program: Send + Sync + 'static {
@@ -52,8 +52,8 @@ pub trait Program: Send + Sync + 'static {
     /// Any error that ends the process. The trace shows it.
     async fn node(&self, process: Process) -> Result<(), ProgramError>;
 
-    /// Runs one client until [`Client::is_closing`]. The default does nothing.
-    async fn client(&self, client: Client) {
+    /// Runs one client until [`SimClient::is_closing`]. The default does nothing.
+    async fn client(&self, client: SimClient) {
         drop(client);
     }
 
@@ -72,7 +72,7 @@ pub trait Program: Send + Sync + 'static {
     ///
     /// # Errors
     /// The broken promise.
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         drop(client);
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Observer {
 /// One client of a [`Program`]. It has its own machine, which faults do not stop. Faults of the
 /// network affect its connections.
 #[derive(Debug)]
-pub struct Client {
+pub struct SimClient {
     number: u32,
     network: Arc<dyn Network>,
     rng: Rng,
@@ -366,7 +366,7 @@ pub struct Client {
     shared: Arc<Shared>,
 }
 
-impl Client {
+impl SimClient {
     pub(super) fn new(
         number: u32,
         (host, boot): (IpAddr, u64),

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::program::{Cast, Program};
-use crate::{FaultKind, FaultSchedule, Level, Outcome, Report, Rng, RunOptions, Violation};
+use crate::{FaultKind, FaultSchedule, Level, Rng, RunOptions, SeedOutcome, SeedReport, Violation};
 
 /// Default number of clients.
 const CLIENTS: u32 = 2;
@@ -119,7 +119,7 @@ impl Simulation {
         self
     }
 
-    /// Keeps the readable lines of the trace: [`Report::trace`].
+    /// Keeps the readable lines of the trace: [`SeedReport::trace`].
     #[must_use]
     pub const fn trace(mut self) -> Self {
         self.options.trace = true;
@@ -131,7 +131,7 @@ impl Simulation {
     /// # Panics
     /// If the program panics outside of a task.
     #[must_use]
-    pub fn run(&self, seed: u64) -> Report {
+    pub fn run(&self, seed: u64) -> SeedReport {
         self.run_with(seed, self.options.clone())
     }
 
@@ -147,7 +147,7 @@ impl Simulation {
         let mut totals = Totals::default();
         for seed in seeds {
             let report = self.run(seed);
-            let Outcome {
+            let SeedOutcome {
                 violation,
                 virtual_time,
                 ..
@@ -177,7 +177,7 @@ impl Simulation {
         faults.shrink(SHRINK_TRIES, breaks).schedule
     }
 
-    fn run_with(&self, seed: u64, options: RunOptions) -> Report {
+    fn run_with(&self, seed: u64, options: RunOptions) -> SeedReport {
         let (make, clients) = (Arc::clone(&self.make), self.clients);
         let unwanted = self.unwanted.clone();
         super::run_as(seed, options, move |rng, _| Cast {

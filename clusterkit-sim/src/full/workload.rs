@@ -11,8 +11,10 @@ use clusterkit_core::id::LogIndex;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::{Method, headers};
 
-use super::program::Client as SimClient;
-use crate::check::{Answer, Call, Ending, Expected, History, Seen, Ticket, Value, Version};
+use super::program::SimClient;
+use crate::check::{
+    Answer, CallTicket, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
+};
 
 /// Time limit for a call, and for one attempt.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
@@ -154,13 +156,13 @@ async fn note_tag(http: &HttpClient, client: &Client, work: &Workload) {
 }
 
 impl Worker<'_> {
-    fn begin(&self, service: Service, key: &str, call: Call) -> Ticket {
+    fn begin(&self, service: Service, key: &str, call: ClientCall) -> CallTicket {
         let (client, now) = (self.me.number(), self.me.true_time());
         let mut state = self.work.lock();
         state.history(service).invoke(client, key, call, now)
     }
 
-    fn end(&self, service: Service, ticket: Ticket, ending: Ending) {
+    fn end(&self, service: Service, ticket: CallTicket, ending: Ending) {
         let now = self.me.true_time();
         let mut state = self.work.lock();
         state.history(service).ended(ticket, now, ending);
@@ -183,7 +185,7 @@ impl Worker<'_> {
     async fn put(&mut self) {
         let key = self.key();
         let value = self.work.value();
-        let call = Call::Write(Value(value));
+        let call = ClientCall::Write(Value(value));
         let ticket = self.begin(Service::Records, &key, call);
         let request =
             HttpRequest::post(format!("/kv/set?key={key}")).body(Bytes::from(value.to_string()));
@@ -193,7 +195,7 @@ impl Worker<'_> {
 
     async fn delete(&mut self) {
         let key = self.key();
-        let ticket = self.begin(Service::Records, &key, Call::Delete);
+        let ticket = self.begin(Service::Records, &key, ClientCall::Delete);
         let request = HttpRequest::new(Method::Delete, format!("/kv/delete?key={key}"));
         let ending = self.write(&key, request).await;
         self.end(Service::Records, ticket, ending);
@@ -221,7 +223,7 @@ impl Worker<'_> {
         // With a clock that is too slow, a primary trusts a token that has expired for the other
         // nodes.
         let fresh = self.me.clocks_are_kept();
-        let call = Call::Read { fresh };
+        let call = ClientCall::Read { fresh };
         let ticket = self.begin(Service::Records, &key, call);
         let sent = self
             .client
@@ -281,10 +283,10 @@ impl Worker<'_> {
         let key = format!("d{number}");
         let value = self.work.value();
         let expected = match self.seen[number] {
-            None => Expected::Absent,
-            Some(version) => Expected::Version(Version::from(version)),
+            None => Precondition::Absent,
+            Some(version) => Precondition::Version(WriteVersion::from(version)),
         };
-        let call = Call::CompareAndSet {
+        let call = ClientCall::CompareAndSet {
             expected,
             value: Some(Value(value)),
         };
@@ -299,7 +301,7 @@ impl Worker<'_> {
             Ok(answer) if answer.is_success() => {
                 let version = version_of(&answer);
                 self.seen[number] = version;
-                Ending::Done(Answer::Written(version.map(Version::from)))
+                Ending::Done(Answer::Written(version.map(WriteVersion::from)))
             }
             Ok(answer) if answer.status() == 412 => {
                 self.seen[number] = None;
@@ -324,7 +326,7 @@ impl Worker<'_> {
     async fn read(&mut self, number: usize) {
         self.seen.resize(3, None);
         let key = format!("d{number}");
-        let call = Call::Read { fresh: true };
+        let call = ClientCall::Read { fresh: true };
         let ticket = self.begin(Service::Data, &key, call);
         let request = HttpRequest::get(format!("/v1/data/{key}?consistent=1"));
         let ending = match self.ask(request).await {
@@ -334,7 +336,7 @@ impl Worker<'_> {
                 let value = Value::of(answer.body());
                 Ending::Done(Answer::Found(Seen::Value(
                     value,
-                    version.map(Version::from),
+                    version.map(WriteVersion::from),
                 )))
             }
             Ok(answer) if answer.status() == 404 => {

@@ -21,13 +21,13 @@ use super::keys::Keys;
 use super::machine::{Machine, TURN};
 use super::net::CLUSTER_NAME;
 use super::owners::{Asked, Tokens};
-use super::program::{self, Cast, Client, End, HTTP_PORT, Probe, Shared, Start};
+use super::program::{self, Cast, End, HTTP_PORT, Probe, Shared, SimClient, Start};
 use crate::disk::{FileCopy, SimDisk};
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
 use crate::{
-    Fault, FaultKind, FaultSchedule, Level, Outcome, Report, Rng, RunOptions, ScheduleConfig,
-    ScheduledFault, Trace, Unsynced, Violation,
+    Fault, FaultKind, FaultSchedule, Level, Rng, RunOptions, ScheduleConfig, ScheduledFault,
+    SeedOutcome, SeedReport, Trace, Unsynced, Violation,
 };
 
 /// Time span of the faults, and begin of the first one.
@@ -295,7 +295,7 @@ impl World {
     }
 
     /// Runs the simulation to its end.
-    pub(super) fn run(mut self) -> Report {
+    pub(super) fn run(mut self) -> SeedReport {
         let violation = self.play().err();
         if let Some(violation) = &violation {
             self.trace
@@ -304,7 +304,7 @@ impl World {
         let (hash, figures) = (self.fabric.hash(), self.fabric.figures());
         self.trace
             .line(self.now, format_args!("network {hash:016x} {figures:?}"));
-        let outcome = Outcome::new(
+        let outcome = SeedOutcome::new(
             self.seed,
             Level::Full,
             violation,
@@ -319,7 +319,7 @@ impl World {
         for client in &mut self.clients {
             client.kill();
         }
-        Report::new(outcome, self.faults, self.trace)
+        SeedReport::new(outcome, self.faults, self.trace)
     }
 
     fn play(&mut self) -> Result<(), Violation> {
@@ -693,7 +693,7 @@ impl World {
     }
 
     /// Returns client `number`, on a new machine.
-    pub(super) fn client(&self, number: u32) -> Client {
+    pub(super) fn client(&self, number: u32) -> SimClient {
         let host = client_host(number);
         let boot = self.fabric.boot(host);
         let rng = self.rng.split_at("client", u64::from(number));
@@ -702,7 +702,7 @@ impl World {
         // names.
         let seeds = self.seeds();
         let seeds = seeds.map(|node| format!("{}:{HTTP_PORT}", name(node.number)));
-        Client::new(number, (host, boot), rng, seeds.collect(), shared)
+        SimClient::new(number, (host, boot), rng, seeds.collect(), shared)
     }
 
     /// Returns the nodes that appear in the seed list of a process that starts now: the first

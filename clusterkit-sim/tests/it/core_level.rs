@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use clusterkit_sim::{FaultKind, FaultSchedule, Report, RunOptions, core_level};
+use clusterkit_sim::{FaultKind, FaultSchedule, RunOptions, SeedReport, core_level};
 
-fn run(seed: u64, options: &RunOptions) -> Report {
+fn run(seed: u64, options: &RunOptions) -> SeedReport {
     let report = core_level::run(seed, options);
     assert_eq!(
         report.outcome.violation, None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::Options;
 use clusterkit_core::id::{DiskId, NodeId};
-use clusterkit_examples::kv::{KvNode, Store};
+use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_raft::storage::{
     DATABASE_FILE, Identity, LogRecord, RedbStorage, Storage, StorageError, WriteOp,
@@ -55,7 +55,7 @@ async fn a_node_with_a_full_disk_stops_and_serves_again_after_a_restart() {
     let start = || {
         let options = Options::new("node-1", "127.0.0.1:0");
         let options = options.directory(disk.directory()).partitions(4);
-        KvNode::start(options, "127.0.0.1:0", None, Store::Disk)
+        KvNode::start(options, "127.0.0.1:0", None, Medium::Disk)
     };
     let http = HttpClient::default();
     let set = async |node: &KvNode, key: &str| {

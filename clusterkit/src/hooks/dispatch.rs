@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use clusterkit_core::control::View;
-use clusterkit_core::hooks::{Answers, CallId, End, HookKind, HookOrder, Limits, Note, Output};
+use clusterkit_core::hooks::{
+    Answers, CallId, End, HookKind, HookNote, HookOrder, HookOutput, Limits,
+};
 use clusterkit_core::id::EventSeq;
 use futures_util::FutureExt;
 use tokio::sync::{mpsc, watch};
@@ -121,7 +123,7 @@ impl Dispatcher {
         let mut events = Vec::new();
         while let Some(output) = self.order.poll(self.context.host.clock.now()) {
             match output {
-                Output::Call { id, seq, call } => {
+                HookOutput::Call { id, seq, call } => {
                     let now = self.context.host.clock.now();
                     let call = HookCall::new(seq, ClusterEvent::of(call), now);
                     self.calls.insert(id, call.clone());
@@ -129,13 +131,13 @@ impl Dispatcher {
                     let calling = async move { call.run(&context).await };
                     self.spawn(id, calling.instrument(span));
                 }
-                Output::Cancel(id) => {
+                HookOutput::Cancel(id) => {
                     if let Some(call) = self.calls.get(&id) {
                         call.cancelled.cancel();
                     }
                 }
-                Output::Note(Note::Event(event)) => events.push(event),
-                Output::Note(note) => log(&note),
+                HookOutput::Note(HookNote::Event(event)) => events.push(event),
+                HookOutput::Note(note) => log(&note),
             }
         }
         if let Some(view) = self.view.as_ref().filter(|_| !events.is_empty()) {
@@ -202,15 +204,15 @@ impl Dispatcher {
 }
 
 /// Logs that events or their nodes are unknown here.
-fn log(note: &Note) {
+fn log(note: &HookNote) {
     match note {
-        Note::Event(_) => {}
-        Note::Forgotten(seq, hook) => tracing::warn!(
+        HookNote::Event(_) => {}
+        HookNote::Forgotten(seq, hook) => tracing::warn!(
             %seq,
             hook = hook.as_str(),
             "the record of a node was deleted before the hook for its event could be called"
         ),
-        Note::Missed(missed) => tracing::warn!(
+        HookNote::Missed(missed) => tracing::warn!(
             from = %missed.from,
             to = %missed.to,
             "events about nodes were dropped before their hooks could be called"

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use clusterkit_core::event::{ClusterHealth, Event, EventKind, PartitionChanged};
-use clusterkit_core::hooks::{Call, Change, EventsMissed};
+use clusterkit_core::hooks::{Change, DueCall, EventsMissed};
 use clusterkit_core::node::Node;
 use clusterkit_core::time::UnixMillis;
 
@@ -66,11 +66,11 @@ impl PartitionChange {
 }
 
 impl ClusterEvent {
-    pub(super) fn of(call: Call) -> Self {
+    pub(super) fn of(call: DueCall) -> Self {
         match call {
-            Call::Change(change) => Self::PartitionChanged(PartitionChange::of(change)),
-            Call::Event(event) => Self::Committed(event),
-            Call::Missed(missed) => Self::Missed(missed),
+            DueCall::Change(change) => Self::PartitionChanged(PartitionChange::of(change)),
+            DueCall::Event(event) => Self::Committed(event),
+            DueCall::Missed(missed) => Self::Missed(missed),
         }
     }
 }

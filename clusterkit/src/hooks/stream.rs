@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use clusterkit_core::control::ControlPlane;
 use clusterkit_core::event::{Event, EventKind};
-use clusterkit_core::hooks::{Call, Change, EventsMissed};
+use clusterkit_core::hooks::{Change, DueCall, EventsMissed};
 use clusterkit_core::id::{EventSeq, RaftId};
 use tokio_util::sync::CancellationToken;
 
@@ -84,7 +84,7 @@ impl EventStream {
                     EventKind::PartitionsChanged(changed) if changed.changes.is_empty() => {
                         Some(ClusterEvent::Missed(EventsMissed::new(seq, seq)))
                     }
-                    _ => Call::resolve(event, &view.state).map(ClusterEvent::of),
+                    _ => DueCall::resolve(event, &view.state).map(ClusterEvent::of),
                 };
                 (self.cursor, self.returned) = (seq, 0);
                 self.taken.pop_front();

@@ -2,13 +2,14 @@
 //!
 //! Each rule is a pure function that takes text and returns [`Finding`](finding::Finding)s. A unit
 //! test shows a text that breaks it. `layers` reads the dependency graph, `source` tokens, `surface`
-//! public signatures, `circles` the uses between files, `rules` the names of tests, and `text` the
+//! public signatures, `names` public types, `circles` the uses between files, `rules` the names of tests, and `text` the
 //! README and all other tracked files, `links` the documentation. Rules that the compiler or clippy checks are not repeated here.
 
 mod circles;
 mod finding;
 mod layers;
 mod links;
+mod names;
 mod rules;
 mod source;
 mod surface;
@@ -69,6 +70,7 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
         }
     }
     findings.extend(tested.check());
+    findings.extend(names::check(&sources));
     findings.extend(circles::check(&sources));
     findings.extend(links::check(&pages, |file| root.join(file).exists()));
     let (warnings, errors): (Vec<_>, Vec<_>) = findings.iter().partition(|found| found.warning);

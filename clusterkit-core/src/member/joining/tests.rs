@@ -101,7 +101,7 @@ struct Disk {
 
 struct Node {
     disk: Disk,
-    joining: Option<Joining>,
+    joining: Option<ClusterSearch>,
     /// Raised with every start, stop and new search. Events for an earlier value are ignored.
     life: u64,
     pending: usize,
@@ -230,7 +230,7 @@ impl Lab {
             ..Rules::default()
         };
         let cluster = disk.member.map(|(cluster, _)| cluster);
-        let joining = Joining::new(me, last, cluster, disk.settled, rules, self.now);
+        let joining = ClusterSearch::new(me, last, cluster, disk.settled, rules, self.now);
         self.nodes[node].joining = Some(joining.knowing(known));
         self.nodes[node].life += 1;
         let life = self.nodes[node].life;
@@ -646,9 +646,9 @@ fn a_new_node_that_starts_together_with_returning_members_forms_no_second_cluste
     let now = Instant::from_millis(1);
     let (none, rules) = (Incarnation::default(), Rules::default());
     let cluster = Some(ClusterId::from_bytes([7; 16]));
-    let mut new = Joining::new(peer(0, None), none, None, false, rules.clone(), now);
+    let mut new = ClusterSearch::new(peer(0, None), none, None, false, rules.clone(), now);
     let member = peer(1, Some(RaftId::BOOTSTRAP));
-    let mut returns = Joining::new(member, none, cluster, true, rules, now);
+    let mut returns = ClusterSearch::new(member, none, cluster, true, rules, now);
     let seeds = [address(0), address(1)];
     for target in new.begin_round(&seeds, false, now) {
         let answer = match target == seeds[0] {
@@ -675,8 +675,8 @@ fn a_process_that_was_paused_after_its_seeds_answered_asks_again_before_it_forms
     let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
     let seeds = [Arc::clone(&me.address), Arc::clone(&member.address)];
     let last = Incarnation::default();
-    let mut joining = Joining::new(me, last, None, false, Rules::default(), at(0));
-    let round = |joining: &mut Joining, now| {
+    let mut joining = ClusterSearch::new(me, last, None, false, Rules::default(), at(0));
+    let round = |joining: &mut ClusterSearch, now| {
         joining.begin_round(&seeds, false, now);
         let own = joining.greet(None, now);
         joining.handle_answer(&seeds[0], &own, now, now);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use clusterkit_http::client::HttpRequest;
 use clusterkit_replica::{InMemory, Replica};
-use clusterkit_sim::{Client, Process, Program, ProgramError, Simulation, Violation};
+use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 
 use super::{Outcome, check, goes_on, pace, send};
 
@@ -130,7 +130,7 @@ impl Program for Queues {
         Ok(())
     }
 
-    async fn client(&self, mut client: Client) {
+    async fn client(&self, mut client: SimClient) {
         let mut pace = pace(&mut client, 1);
         while !client.is_closing() {
             pace.tick().await;
@@ -160,7 +160,7 @@ impl Program for Queues {
         }
     }
 
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if client.disks_lost() > 0 {
             // The disks of all members of a partition may be lost, and with them its messages.
             return Ok(());

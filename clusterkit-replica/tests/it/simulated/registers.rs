@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use clusterkit::PartitionId;
 use clusterkit_replica::{Ack, Error, Fresh, InMemory, Position, Replica, State, Write, Written};
 use clusterkit_sim::check::linear::{self, Linear};
-use clusterkit_sim::check::{Answer, Call, Ending, History, Seen, Value, Version};
-use clusterkit_sim::{Client, Process, Program, ProgramError, Simulation, Violation};
+use clusterkit_sim::check::{Answer, ClientCall, Ending, History, Seen, Value, WriteVersion};
+use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 use serde::{Deserialize, Serialize};
 
 use super::{check, goes_on};
@@ -75,8 +75,8 @@ impl Service {
                 seen.next += 1;
                 let value = Value(seen.next);
                 let call = match writes {
-                    true => Call::Write(value),
-                    false => Call::Read { fresh: true },
+                    true => ClientCall::Write(value),
+                    false => ClientCall::Read { fresh: true },
                 };
                 (
                     seen.history
@@ -131,8 +131,8 @@ impl Service {
     }
 }
 
-fn version(position: Position) -> Version {
-    let mut version = Version::default();
+fn version(position: Position) -> WriteVersion {
+    let mut version = WriteVersion::default();
     (version.epoch, version.number) = (position.epoch.0, position.seq);
     version
 }
@@ -173,7 +173,7 @@ impl Program for Service {
         Err(Violation::new("writes-go-on", detail, now))
     }
 
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if client.disks_lost() > 0 {
             // The disks of all members of a partition may be lost, and with them its data.
             return Ok(());

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use clusterkit_http::Method;
 use clusterkit_http::client::HttpRequest;
 use clusterkit_replica::{InMemory, Replica};
-use clusterkit_sim::{Client, Observer, Process, Program, ProgramError, Simulation, Violation};
+use clusterkit_sim::{Observer, Process, Program, ProgramError, SimClient, Simulation, Violation};
 
 use super::{Outcome, check, goes_on, pace, send};
 
@@ -84,7 +84,7 @@ impl Program for Scheduler {
         Ok(())
     }
 
-    async fn client(&self, mut client: Client) {
+    async fn client(&self, mut client: SimClient) {
         let mut pace = pace(&mut client, 10);
         while !client.is_closing() {
             pace.tick().await;
@@ -97,7 +97,7 @@ impl Program for Scheduler {
         }
     }
 
-    async fn verify(&self, client: Client) -> Result<(), Violation> {
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if client.disks_lost() == 0 {
             let asked = client.true_time();
             goes_on(&client, "jobs-go-on", || {

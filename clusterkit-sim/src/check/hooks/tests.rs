@@ -68,8 +68,8 @@ fn call(event: &Event, from: u64, to: u64, end: CallEnd) -> HookCall {
     }
 }
 
-fn process(after: u64, lives: bool, calls: Vec<HookCall>) -> Process {
-    Process {
+fn process(after: u64, lives: bool, calls: Vec<HookCall>) -> HookedProcess {
+    HookedProcess {
         node: ME,
         after: EventSeq(after),
         calls,
@@ -77,7 +77,7 @@ fn process(after: u64, lives: bool, calls: Vec<HookCall>) -> Process {
     }
 }
 
-fn judge(committed: &[Event], processes: &[Process]) -> Result<(), String> {
+fn judge(committed: &[Event], processes: &[HookedProcess]) -> Result<(), String> {
     let until = committed.last().map_or(EventSeq(0), |event| event.seq);
     check(committed, processes, until, NOW).map_err(|violation| violation.rule)
 }
@@ -239,7 +239,7 @@ fn events_reported_as_missed_need_no_delivery() {
 }
 
 /// Returns a random log and the hook calls of one node that crashes sometimes.
-fn run(rng: &mut Rng) -> (Vec<Event>, Vec<Process>) {
+fn run(rng: &mut Rng) -> (Vec<Event>, Vec<HookedProcess>) {
     let log: Vec<Event> = (1..=rng.within(5..=40))
         .map(|seq| match rng.below(8) {
             0 => rejoined(

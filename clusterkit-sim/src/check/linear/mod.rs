@@ -19,7 +19,9 @@ use std::sync::Arc;
 
 use self::bits::Bits;
 use self::register::Register;
-use super::history::{Answer, Call, Ending, History, Moment, Operation, Seen, Value, Version};
+use super::history::{
+    Answer, ClientCall, ClientOperation, Ending, History, Moment, Seen, Value, WriteVersion,
+};
 use crate::Violation;
 
 /// Maximum number of operations and of possible states that a violation lists.
@@ -64,11 +66,11 @@ enum Stopped<'a> {
 
 /// A prefix of a history that no order explains.
 struct Impossible<'a> {
-    last: &'a Operation,
+    last: &'a ClientOperation,
     /// The possible states before the last operation.
     before: BTreeSet<Register>,
     /// The other operations that matter: the ended ones, latest last, then the running ones.
-    others: Vec<&'a Operation>,
+    others: Vec<&'a ClientOperation>,
     /// Number of operations that ended in the prefix.
     ended: usize,
 }
@@ -122,7 +124,7 @@ enum Kind {
 
 /// An operation with its slot in the set of its kind.
 struct Part<'a> {
-    operation: &'a Operation,
+    operation: &'a ClientOperation,
     kind: Kind,
     slot: usize,
 }
@@ -227,7 +229,7 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn new(operations: &[&'a Operation]) -> Self {
+    fn new(operations: &[&'a ClientOperation]) -> Self {
         let needless = Needless::new(operations);
         let mut parts = Vec::new();
         let mut steps: Vec<(Option<Moment>, Step, usize)> = Vec::new();
@@ -394,12 +396,12 @@ struct Needless {
 }
 
 impl Needless {
-    fn new(operations: &[&Operation]) -> Self {
+    fn new(operations: &[&ClientOperation]) -> Self {
         let told = || operations.iter().filter_map(|operation| operation.seen());
         let wanted = operations.iter().filter_map(|operation| {
             let is_met = operation.effect().is_some();
             match operation.call {
-                Call::CompareAndSet { expected, .. } if is_met => Some(expected.as_seen()),
+                ClientCall::CompareAndSet { expected, .. } if is_met => Some(expected.as_seen()),
                 _ => None,
             }
         });
@@ -414,7 +416,7 @@ impl Needless {
             Seen::Value(_, version) => *version,
             _ => None,
         });
-        let known: BTreeSet<Version> = written.chain(read).collect();
+        let known: BTreeSet<WriteVersion> = written.chain(read).collect();
         Self {
             values: seen.iter().filter_map(|seen| seen.value()).collect(),
             is_blurred: seen.iter().any(|seen| match seen {
@@ -425,7 +427,7 @@ impl Needless {
         }
     }
 
-    fn is_needless(&self, operation: &Operation) -> bool {
+    fn is_needless(&self, operation: &ClientOperation) -> bool {
         let value = operation.effect().flatten();
         !self.is_blurred && value.is_some_and(|value| !self.values.contains(&value))
     }

@@ -6,30 +6,34 @@
 
 use std::fmt;
 
-use crate::check::history::{Answer, Call, Ending, Expected, Operation, Seen, Value, Version};
+use crate::check::history::{
+    Answer, ClientCall, ClientOperation, Ending, Precondition, Seen, Value, WriteVersion,
+};
 
 /// The state of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Register {
     value: Option<Value>,
     /// The version of the value if `exact`, otherwise the newest version known before it.
-    version: Version,
+    version: WriteVersion,
     exact: bool,
 }
 
 impl Register {
     /// Returns the state after `operation`, or `None` if the operation cannot have had its answer
     /// in this state.
-    pub(super) fn after(self, operation: &Operation) -> Option<Self> {
+    pub(super) fn after(self, operation: &ClientOperation) -> Option<Self> {
         let (expected, value) = match (operation.call, operation.outcome) {
-            (Call::Read { .. }, Ending::Done(Answer::Found(seen))) => return self.shows(seen),
-            (Call::CompareAndSet { expected, .. }, Ending::Done(Answer::Mismatch(seen))) => {
+            (ClientCall::Read { .. }, Ending::Done(Answer::Found(seen))) => {
+                return self.shows(seen);
+            }
+            (ClientCall::CompareAndSet { expected, .. }, Ending::Done(Answer::Mismatch(seen))) => {
                 return self.shows(seen).filter(|seen| !seen.surely_is(expected));
             }
-            (Call::Write(value), _) => (None, Some(value)),
-            (Call::Delete, _) => (None, None),
-            (Call::CompareAndSet { expected, value }, _) => (Some(expected), value),
-            (Call::Read { .. }, _) => return None,
+            (ClientCall::Write(value), _) => (None, Some(value)),
+            (ClientCall::Delete, _) => (None, None),
+            (ClientCall::CompareAndSet { expected, value }, _) => (Some(expected), value),
+            (ClientCall::Read { .. }, _) => return None,
         };
         let version = match operation.outcome {
             Ending::Done(Answer::Written(version)) => version,
@@ -72,16 +76,16 @@ impl Register {
     }
 
     /// Returns true if the condition is certainly met, also while the version is open.
-    fn surely_is(self, expected: Expected) -> bool {
+    fn surely_is(self, expected: Precondition) -> bool {
         match expected {
-            Expected::Absent => self.value.is_none(),
-            Expected::Value(value) => self.value == Some(value),
-            Expected::Version(version) => self.exact && self.version == version,
+            Precondition::Absent => self.value.is_none(),
+            Precondition::Value(value) => self.value == Some(value),
+            Precondition::Version(version) => self.exact && self.version == version,
         }
     }
 }
 
-impl Expected {
+impl Precondition {
     pub(super) const fn as_seen(self) -> Seen {
         match self {
             Self::Absent => Seen::Absent,

@@ -3,19 +3,19 @@
 
 use std::time::Duration;
 
-use super::super::history::Expected;
+use super::super::history::Precondition;
 use super::super::testing::{self, Planned, Shape};
 use super::*;
 use crate::Rng;
 
 const LIMIT: u64 = 100_000;
 
-fn version(number: u64) -> Version {
-    Version { epoch: 0, number }
+fn version(number: u64) -> WriteVersion {
+    WriteVersion { epoch: 0, number }
 }
 
-fn read() -> Call {
-    Call::Read { fresh: true }
+fn read() -> ClientCall {
+    ClientCall::Read { fresh: true }
 }
 
 fn found(value: u64) -> Ending {
@@ -26,7 +26,7 @@ const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
 const OK: Ending = Ending::Done(Answer::Written(None));
 
 /// Judges operations on one key. Each has the times of its call and its end.
-fn judge(operations: &[(Call, u64, u64, Ending)]) -> Result<Linear, Violation> {
+fn judge(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violation> {
     let mut history = History::new();
     for &(call, from, to, outcome) in operations {
         let ticket = history.invoke(1, "k", call, Duration::from_millis(from));
@@ -35,11 +35,11 @@ fn judge(operations: &[(Call, u64, u64, Ending)]) -> Result<Linear, Violation> {
     check(&history, LIMIT)
 }
 
-fn holds(operations: &[(Call, u64, u64, Ending)]) {
+fn holds(operations: &[(ClientCall, u64, u64, Ending)]) {
     assert_eq!(judge(operations), Ok(Linear::Holds));
 }
 
-fn breaks(operations: &[(Call, u64, u64, Ending)], at: u64) -> String {
+fn breaks(operations: &[(ClientCall, u64, u64, Ending)], at: u64) -> String {
     let violation = judge(operations).unwrap_err();
     assert_eq!(violation.at, Duration::from_millis(at), "{violation}");
     violation.detail
@@ -47,7 +47,7 @@ fn breaks(operations: &[(Call, u64, u64, Ending)], at: u64) -> String {
 
 #[test]
 fn a_read_returns_a_value_of_the_time_between_call_and_answer() {
-    let write = |value, from, to| (Call::Write(Value(value)), from, to, OK);
+    let write = |value, from, to| (ClientCall::Write(Value(value)), from, to, OK);
     holds(&[
         (read(), 0, 1, ABSENT),
         write(1, 2, 3),
@@ -81,7 +81,7 @@ fn a_read_returns_a_value_of_the_time_between_call_and_answer() {
 
 #[test]
 fn an_unknown_write_takes_effect_at_any_later_time_or_never() {
-    let lost = |from| (Call::Write(Value(5)), from, from + 1, Ending::Unknown);
+    let lost = |from| (ClientCall::Write(Value(5)), from, from + 1, Ending::Unknown);
     holds(&[
         lost(0),
         (read(), 5, 6, ABSENT),
@@ -94,7 +94,7 @@ fn an_unknown_write_takes_effect_at_any_later_time_or_never() {
         8,
     );
     breaks(&[(read(), 0, 1, found(5)), lost(2)], 1);
-    let refused = (Call::Write(Value(5)), 0, 1, Ending::Failed);
+    let refused = (ClientCall::Write(Value(5)), 0, 1, Ending::Failed);
     breaks(&[refused, (read(), 5, 6, found(5))], 6);
 }
 
@@ -103,7 +103,7 @@ fn compare_and_set_compares_the_present_value() {
     let swap = |expected, value, from, outcome| {
         let value = Some(Value(value));
         (
-            Call::CompareAndSet { expected, value },
+            ClientCall::CompareAndSet { expected, value },
             from,
             from + 1,
             outcome,
@@ -111,47 +111,57 @@ fn compare_and_set_compares_the_present_value() {
     };
     let written = |number| Ending::Done(Answer::Written(Some(version(number))));
     let mismatch = |number| Ending::Done(Answer::Mismatch(Seen::Version(version(number))));
-    let first = swap(Expected::Absent, 1, 0, written(4));
+    let first = swap(Precondition::Absent, 1, 0, written(4));
     holds(&[
         first,
-        swap(Expected::Absent, 2, 2, mismatch(4)),
-        swap(Expected::Version(version(4)), 3, 4, written(6)),
-        swap(Expected::Value(Value(3)), 4, 6, written(9)),
+        swap(Precondition::Absent, 2, 2, mismatch(4)),
+        swap(Precondition::Version(version(4)), 3, 4, written(6)),
+        swap(Precondition::Value(Value(3)), 4, 6, written(9)),
     ]);
     // Both cannot have found the key absent.
-    breaks(&[first, swap(Expected::Absent, 2, 2, written(5))], 3);
+    breaks(&[first, swap(Precondition::Absent, 2, 2, written(5))], 3);
     // The two answers contradict each other about the version.
     breaks(
         &[
             first,
-            swap(Expected::Version(version(4)), 2, 2, mismatch(4)),
+            swap(Precondition::Version(version(4)), 2, 2, mismatch(4)),
         ],
         3,
     );
     // A version is never used again.
     breaks(
-        &[first, swap(Expected::Version(version(4)), 2, 2, written(4))],
+        &[
+            first,
+            swap(Precondition::Version(version(4)), 2, 2, written(4)),
+        ],
         3,
     );
     // An unknown write has one version. The first answer that shows it decides which.
-    let lost = (Call::Write(Value(7)), 2, 3, Ending::Unknown);
+    let lost = (ClientCall::Write(Value(7)), 2, 3, Ending::Unknown);
     holds(&[
         first,
         lost,
-        swap(Expected::Version(version(8)), 9, 4, written(9)),
+        swap(Precondition::Version(version(8)), 9, 4, written(9)),
     ]);
     breaks(
         &[
             first,
             lost,
-            swap(Expected::Version(version(3)), 9, 4, written(9)),
+            swap(Precondition::Version(version(3)), 9, 4, written(9)),
         ],
         5,
     );
-    let sees = |number, from| swap(Expected::Absent, 9, from, mismatch(number));
+    let sees = |number, from| swap(Precondition::Absent, 9, from, mismatch(number));
     breaks(&[first, lost, sees(8, 4), sees(9, 6)], 7);
     // If one of two unknown compare-and-sets on the same version takes effect, the other cannot.
-    let maybe = |value, from| swap(Expected::Version(version(4)), value, from, Ending::Unknown);
+    let maybe = |value, from| {
+        swap(
+            Precondition::Version(version(4)),
+            value,
+            from,
+            Ending::Unknown,
+        )
+    };
     holds(&[first, maybe(5, 2), maybe(6, 2), (read(), 8, 9, found(6))]);
     breaks(
         &[
@@ -167,8 +177,8 @@ fn compare_and_set_compares_the_present_value() {
 
 #[test]
 fn a_stale_read_returns_an_earlier_value() {
-    let stale = Call::Read { fresh: false };
-    let write = |value, from| (Call::Write(Value(value)), from, from + 1, OK);
+    let stale = ClientCall::Read { fresh: false };
+    let write = |value, from| (ClientCall::Write(Value(value)), from, from + 1, OK);
     holds(&[
         write(1, 0),
         write(2, 2),
@@ -181,7 +191,7 @@ fn a_stale_read_returns_an_earlier_value() {
 #[test]
 fn an_answer_that_does_not_fit_its_call_is_never_explained() {
     breaks(&[(read(), 0, 1, OK)], 1);
-    breaks(&[(Call::Write(Value(1)), 0, 1, ABSENT)], 1);
+    breaks(&[(ClientCall::Write(Value(1)), 0, 1, ABSENT)], 1);
 }
 
 #[test]
@@ -189,7 +199,7 @@ fn a_search_beyond_the_limit_is_undecided_and_does_not_pass() {
     let mut history = History::new();
     let at = Duration::from_millis;
     for client in 0..12 {
-        let write = Call::Write(Value(u64::from(client) + 1));
+        let write = ClientCall::Write(Value(u64::from(client) + 1));
         let ticket = history.invoke(client, "busy", write, at(1));
         history.ended(ticket, at(50 + u64::from(client)), OK);
     }
@@ -282,16 +292,16 @@ fn shortest(all: &[Planned], violation: &Violation) {
 mod reference {
     use super::*;
 
-    type Stands = Option<(Value, Option<Version>)>;
+    type Stands = Option<(Value, Option<WriteVersion>)>;
 
-    pub(super) fn has_order(operations: &[Operation]) -> bool {
-        let is_unknown = |op: &&Operation| op.outcome == Ending::Unknown;
-        let unknown: Vec<&Operation> = operations.iter().filter(is_unknown).collect();
-        let known: Vec<&Operation> = operations
+    pub(super) fn has_order(operations: &[ClientOperation]) -> bool {
+        let is_unknown = |op: &&ClientOperation| op.outcome == Ending::Unknown;
+        let unknown: Vec<&ClientOperation> = operations.iter().filter(is_unknown).collect();
+        let known: Vec<&ClientOperation> = operations
             .iter()
             .filter(|op| matches!(op.outcome, Ending::Done(_)))
             .collect();
-        let mut versions: Vec<Option<Version>> = (0..=40).map(|n| Some(version(n))).collect();
+        let mut versions: Vec<Option<WriteVersion>> = (0..=40).map(|n| Some(version(n))).collect();
         let text: String = operations.iter().map(|op| format!("{op} ")).collect();
         versions.retain(|v| v.is_some_and(|v| text.contains(&format!("{v} "))));
         versions.push(None);
@@ -300,7 +310,7 @@ mod reference {
                 .iter()
                 .enumerate()
                 .filter(|(at, _)| chosen >> at & 1 == 1);
-            let all: Vec<&Operation> = known
+            let all: Vec<&ClientOperation> = known
                 .iter()
                 .copied()
                 .chain(taken.map(|(_, op)| *op))
@@ -310,49 +320,54 @@ mod reference {
     }
 
     fn order(
-        left: &[&Operation],
+        left: &[&ClientOperation],
         stands: Stands,
-        newest: Option<Version>,
-        versions: &[Option<Version>],
+        newest: Option<WriteVersion>,
+        versions: &[Option<WriteVersion>],
     ) -> bool {
         left.is_empty()
             || (0..left.len()).any(|at| {
                 let mut rest = left.to_vec();
                 let op = rest.remove(at);
-                let is_after =
-                    |other: &&Operation| other.done().is_some_and(|(end, _)| end < op.invoked());
+                let is_after = |other: &&ClientOperation| {
+                    other.done().is_some_and(|(end, _)| end < op.invoked())
+                };
                 if op.is_fresh() && rest.iter().any(is_after) {
                     return false;
                 }
                 match (op.call, op.outcome) {
-                    (Call::Read { .. }, Ending::Done(Answer::Found(seen))) => {
+                    (ClientCall::Read { .. }, Ending::Done(Answer::Found(seen))) => {
                         shows(stands, seen) && order(&rest, stands, newest, versions)
                     }
-                    (Call::Read { .. }, Ending::Unknown) => order(&rest, stands, newest, versions),
+                    (ClientCall::Read { .. }, Ending::Unknown) => {
+                        order(&rest, stands, newest, versions)
+                    }
                     (
-                        Call::CompareAndSet { expected, .. },
+                        ClientCall::CompareAndSet { expected, .. },
                         Ending::Done(Answer::Mismatch(seen)),
                     ) => {
                         shows(stands, seen)
                             && !meets(stands, expected)
                             && order(&rest, stands, newest, versions)
                     }
-                    (Call::CompareAndSet { expected, value }, _) => {
+                    (ClientCall::CompareAndSet { expected, value }, _) => {
                         meets(stands, expected) && write(&rest, op, value, newest, versions)
                     }
-                    (Call::Write(value), _) => write(&rest, op, Some(value), newest, versions),
-                    (Call::Delete, _) => write(&rest, op, None, newest, versions),
-                    (Call::Read { .. }, _) => false,
+                    (ClientCall::Write(value), _) => {
+                        write(&rest, op, Some(value), newest, versions)
+                    }
+                    (ClientCall::Delete, _) => write(&rest, op, None, newest, versions),
+                    (ClientCall::Read { .. }, _) => false,
                 }
             })
     }
 
     fn write(
-        rest: &[&Operation],
-        op: &Operation,
+        rest: &[&ClientOperation],
+        op: &ClientOperation,
         value: Option<Value>,
-        newest: Option<Version>,
-        versions: &[Option<Version>],
+        newest: Option<WriteVersion>,
+        versions: &[Option<WriteVersion>],
     ) -> bool {
         let told = match op.outcome {
             Ending::Done(Answer::Written(told)) => told,
@@ -386,7 +401,7 @@ mod reference {
         }
     }
 
-    fn meets(stands: Stands, expected: Expected) -> bool {
+    fn meets(stands: Stands, expected: Precondition) -> bool {
         shows(stands, expected.as_seen())
     }
 }

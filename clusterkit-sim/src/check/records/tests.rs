@@ -1,12 +1,12 @@
 //! Checks histories written by hand, histories of a correct object, and spoiled ones.
 
-use super::super::history::{Answer, Call};
+use super::super::history::{Answer, ClientCall};
 use super::super::linear::{self, Linear};
 use super::super::testing::{self, Shape};
 use super::*;
 use crate::Rng;
 
-const READ: Call = Call::Read { fresh: true };
+const READ: ClientCall = ClientCall::Read { fresh: true };
 const OK: Ending = Ending::Done(Answer::Written(None));
 const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
 
@@ -18,15 +18,15 @@ fn found(value: u64) -> Ending {
     Ending::Done(Answer::Found(Seen::Value(Value(value), None)))
 }
 
-fn write(value: u64, from: u64, ending: Ending) -> (Call, u64, u64, Ending) {
-    (Call::Write(Value(value)), from, from + 1, ending)
+fn write(value: u64, from: u64, ending: Ending) -> (ClientCall, u64, u64, Ending) {
+    (ClientCall::Write(Value(value)), from, from + 1, ending)
 }
 
-fn read(from: u64, ending: Ending) -> (Call, u64, u64, Ending) {
+fn read(from: u64, ending: Ending) -> (ClientCall, u64, u64, Ending) {
     (READ, from, from + 1, ending)
 }
 
-fn made(operations: &[(Call, u64, u64, Ending)]) -> History {
+fn made(operations: &[(ClientCall, u64, u64, Ending)]) -> History {
     let mut history = History::new();
     for &(call, from, to, ending) in operations {
         let ticket = history.invoke(1, "k", call, at(from));
@@ -35,12 +35,15 @@ fn made(operations: &[(Call, u64, u64, Ending)]) -> History {
     history
 }
 
-fn rule(operations: &[(Call, u64, u64, Ending)]) -> Option<String> {
+fn rule(operations: &[(ClientCall, u64, u64, Ending)]) -> Option<String> {
     let judged = check(&made(operations), &Losses::new());
     judged.err().map(|violation| violation.rule)
 }
 
-fn rule_final(operations: &[(Call, u64, u64, Ending)], copies: &[Option<u64>]) -> Option<String> {
+fn rule_final(
+    operations: &[(ClientCall, u64, u64, Ending)],
+    copies: &[Option<u64>],
+) -> Option<String> {
     let copies = copies.iter().map(|value| (RaftId(1), value.map(Value)));
     let all = [Copies {
         key: String::from("k"),
@@ -68,9 +71,9 @@ fn every_later_read_sees_an_acknowledged_write() {
     );
     let during = (READ, 1, 9, found(1));
     assert_eq!(rule(&[two[0], two[1], during]), None);
-    let stale = (Call::Read { fresh: false }, 4, 5, found(1));
+    let stale = (ClientCall::Read { fresh: false }, 4, 5, found(1));
     assert_eq!(rule(&[two[0], two[1], stale]), None);
-    let deleted = (Call::Delete, 2, 3, OK);
+    let deleted = (ClientCall::Delete, 2, 3, OK);
     assert_eq!(rule(&[two[0], deleted, read(4, ABSENT)]), None);
     assert_eq!(
         rule(&[two[0], deleted, read(4, found(1))]),
@@ -96,7 +99,7 @@ fn a_value_that_was_read_once_is_not_lost() {
 
 #[test]
 fn a_read_returns_only_written_values() {
-    let stale = (Call::Read { fresh: false }, 4, 5, found(7));
+    let stale = (ClientCall::Read { fresh: false }, 4, 5, found(7));
     assert_eq!(rule(&[stale, write(7, 9, OK)]), some("value-from-nowhere"));
     let violation = check(
         &made(&[write(7, 0, Ending::Failed), read(2, found(7))]),

@@ -16,7 +16,7 @@ fn a_member_that_was_given_up_does_not_return() {
     let next = |joined_at, knows: Vec<Peer>| {
         let (last, rules) = (Incarnation::first(1), Rules::default());
         let me = peer(1, joined_at);
-        let mut joining = Joining::new(me, last, cluster, true, rules, now);
+        let mut joining = ClusterSearch::new(me, last, cluster, true, rules, now);
         joining.begin_round(&[address(2)], false, now);
         let greeting = Greeting {
             from: peer(2, 2),
@@ -48,7 +48,7 @@ fn only_a_later_process_that_was_a_member_makes_the_data_directory_outdated() {
     let next = |standing| {
         // The second process has ended before it was a member again.
         let (me, last) = (process(1, 3), process(1, 1).incarnation);
-        let mut joining = Joining::new(me, last, cluster, true, Rules::default(), now);
+        let mut joining = ClusterSearch::new(me, last, cluster, true, Rules::default(), now);
         let greeting = Greeting {
             from: process(2, 1),
             standing,
