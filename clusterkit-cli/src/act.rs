@@ -238,10 +238,9 @@ pub(crate) async fn recover(
         let losses = [(&older, "only an older copy"), (gone, "no copy")];
         let losses = losses.into_iter().filter(|(ids, _)| !ids.is_empty());
         let losses = losses.map(|(ids, left)| {
-            let first: Vec<_> = ids.iter().take(10).map(ToString::to_string).collect();
-            let more = if ids.len() > first.len() { ", ..." } else { "" };
+            let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
             let count = counted(ids.len(), "partition");
-            format!("{count} with {left} ({}{more})", first.join(", "))
+            format!("{count} with {left} ({})", all.join(", "))
         });
         let losses: Vec<_> = losses.collect();
         let left = match losses.is_empty() {
@@ -260,6 +259,9 @@ pub(crate) async fn recover(
     let question = format!("{}. These nodes can never return.", cost(&preview.read));
     if !confirm(&question, is_sure)? {
         return Ok(Answer::No);
+    }
+    if is_sure {
+        tell(&question);
     }
     let ordered: Document<RecoveryDocument> = cluster
         .change(Method::Post, "/v1/recovery", Some(&order))
@@ -431,14 +433,15 @@ pub(crate) async fn pause(
     let mut body = PauseRequest::default();
     body.reason = reason;
     let path = format!("/v1/pauses/{work}");
-    done(
-        cluster,
-        Method::Put,
-        &path,
-        Some(&body),
-        &format!("{work} is paused"),
-    )
-    .await
+    let changed: Document<ChangedDocument> =
+        cluster.change(Method::Put, &path, Some(&body)).await?;
+    // The pause holds, also if this question fails.
+    let held = preview_resume(cluster, work).await.ok();
+    cluster.show(&changed, |_| format!("{work} is paused"));
+    if let Some(cost) = held.and_then(|it| cost(&it.read)) {
+        tell(format_args!("It holds back: {cost}"));
+    }
+    Ok(Answer::Yes)
 }
 
 pub(crate) async fn resume(

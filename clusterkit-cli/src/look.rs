@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
 use std::io::BufRead;
-use std::mem;
 use std::time::Duration;
 
 use clusterkit_client::{Node, Topology};
@@ -17,7 +16,7 @@ use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::act::{NONE, done, first_reason};
 use crate::args::{
@@ -29,9 +28,6 @@ use crate::cluster::{Cluster, Document};
 use crate::common::Format;
 use crate::failure::{Answer, Failure};
 use crate::output::{say, table, tell};
-
-/// How long `--follow` waits for events that belong together.
-const TOGETHER: Duration = Duration::from_millis(100);
 
 pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answer, Failure> {
     let look = async || cluster.get::<StatusDocument>("/v1/status").await;
@@ -471,25 +467,10 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
     Ok(Answer::Yes)
 }
 
-/// Returns whether the last complete copy of a partition was lost.
-fn is_loss(event: &EventDocument) -> bool {
-    event.kind.as_ref().map(|kind| kind.name()) == Some("partition_lost")
-}
-
-/// Prints events. Partitions that were lost together have one line.
-fn say_events(events: &[EventDocument]) {
-    for same in events.chunk_by(|a, b| is_loss(a) && is_loss(b) && a.index == b.index) {
-        let (first, by) = (&same[0], same[0].by.as_ref());
-        let text = match same.len() {
-            1 => first.text.clone(),
-            lost => {
-                let partitions = counted(lost, "partition");
-                format!("the last complete copies of {partitions} are lost")
-            }
-        };
-        let by = by.map(|by| format!(" ({by})")).unwrap_or_default();
-        say(format_args!("{}  {text}{by}", local(&first.at)));
-    }
+fn say_event(event: &EventDocument) {
+    let by = event.by.as_ref().map(|by| format!(" ({by})"));
+    let (at, by) = (local(&event.at), by.unwrap_or_default());
+    say(format_args!("{at}  {}{by}", event.text));
 }
 
 pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answer, Failure> {
@@ -528,9 +509,8 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
                 written.for_each(say);
             }
             Format::Table | Format::Wide => {
-                let mut wanted = found.read.events;
-                wanted.retain(is_wanted);
-                say_events(&wanted);
+                let wanted = found.read.events.iter().filter(|it| is_wanted(it));
+                wanted.for_each(say_event);
             }
         }
         if !is_filtered || !has_more {
@@ -552,21 +532,7 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             Err(failure) => return Err(failure),
         };
         // A stream ends when its node stops. Then another one goes on after the last event.
-        // Losses of partitions, until it is clear that no more belong to them.
-        let mut held = Vec::new();
-        loop {
-            let next = match held.is_empty() {
-                true => Ok(stream.next().await),
-                false => timeout(TOGETHER, stream.next()).await,
-            };
-            let event = match next {
-                Ok(Ok(Some(event))) => event,
-                Ok(_) => break,
-                Err(_) => {
-                    say_events(&mem::take(&mut held));
-                    continue;
-                }
-            };
+        while let Ok(Some(event)) = stream.next().await {
             if event.kind == "expired" {
                 tell("some events were deleted before they arrived here");
                 let newest: Document<EventsDocument> = cluster.get("/v1/events?last=1").await?;
@@ -583,17 +549,10 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             if is_wanted(&read) {
                 match cluster.format {
                     Format::Json => say(&event.data),
-                    Format::Table | Format::Wide => {
-                        let waits = is_loss(&read);
-                        held.push(read);
-                        if !waits {
-                            say_events(&mem::take(&mut held));
-                        }
-                    }
+                    Format::Table | Format::Wide => say_event(&read),
                 }
             }
         }
-        say_events(&held);
     }
 }
 

@@ -139,6 +139,7 @@ impl Status {
         };
         let since = |nodes: &[&Arc<Node>]| nodes.iter().map(|node| node.status_since).min();
         let members = down(&|node| all().any(|it| it.is_member(node)));
+        let last_change = state.events().next_back().map(|event| event.at);
         if !votes.have_majority {
             let voters = down(&|node| votes.voters.contains(&node));
             status.text = String::from("no majority of the voters answers this node");
@@ -167,7 +168,10 @@ impl Status {
             status.next = Some(repair(state, &members, now));
         } else if short > 0 && !grows(state) {
             status.verdict = Verdict::Degraded;
-            status.since = state.plan().map(|plan| plan.started_at);
+            let behind = all().flat_map(|partition| &partition.behind);
+            let asked = behind.filter_map(|it| it.stage.map(|_| it.asked_at));
+            let planned = state.plan().map(|plan| plan.started_at);
+            status.since = asked.chain(planned).min().or(last_change);
             let verb = if short == 1 { "lacks" } else { "lack" };
             status.text = format!("{} {verb} complete copies", counted(short, "partition"));
             status.next = Some(match state.is_paused(Work::Repair) {
@@ -184,7 +188,7 @@ impl Status {
         } else if let Some(due) = planned(state) {
             // A change has just been made. What moves is not known yet.
             status.verdict = Verdict::Moving;
-            status.text = due;
+            (status.since, status.text) = (last_change, due);
         } else {
             status.verdict = Verdict::Healthy;
             status.text = format!(

@@ -115,12 +115,21 @@ impl Local {
         limit: Duration,
     ) -> ProposeAnswer {
         let (responder, completed) = ProgressResponder::complete_only();
-        let write = self.raft.write(command).responder(responder);
-        let write = match decided_in {
-            Some(term) => write.with_leader(term),
-            None => write,
+        let Some(term) = decided_in.or_else(|| self.own_term()) else {
+            return ProposeAnswer::NotLeader;
         };
         let written = async {
+            if decided_in.is_none()
+                && let Some(lead) = self.missing_lead(term)
+            {
+                let write = self.raft.write(lead).with_leader(term);
+                write.await.map_err(|error| error.to_string())?;
+            }
+            let write = self
+                .raft
+                .write(command)
+                .responder(responder)
+                .with_leader(term);
             write.await.map_err(|error| error.to_string())?;
             completed.await.map_err(|error| error.to_string())
         };
@@ -134,6 +143,24 @@ impl Local {
             Ok(Ok(Err(error))) => ProposeAnswer::Unknown(error.to_string()),
             Ok(Err(stopped)) => ProposeAnswer::Unknown(stopped),
         }
+    }
+
+    /// Returns the present term, if this member is its leader.
+    fn own_term(&self) -> Option<u64> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.current_leader == Some(self.options.raft_id.0)).then_some(metrics.current_term)
+    }
+
+    /// Returns the entry that names this leader, while the log still names an earlier one. A command that arrives before
+    /// the leader's own `Lead` must not overtake it; the second of the two changes nothing.
+    fn missing_lead(&self, term: u64) -> Option<CommandBytes> {
+        let named = self.view.current().state.term();
+        if !(1..term).contains(&named) {
+            return None;
+        }
+        let (node, at) = (self.options.raft_id, self.options.wall_clock.wall());
+        self.encode(&Command::Lead { node, term, at }).ok()
     }
 
     /// Sends `command` to `leader`. An error means that `leader` certainly did not accept it.

@@ -54,7 +54,7 @@ impl Dev {
         program_args: &[&str],
     ) -> Self {
         // Each test has ports of its own. Tests of other crates use those above 32768.
-        let bases = (0..40).map(|step| 11_000 + turn * 4_000 + step * 100);
+        let bases = (0..30).map(|step| 11_000 + turn * 3_000 + step * 100);
         let is_free = |base: &u16| {
             let mut ports = (1..=nodes + 1).flat_map(|node| [base + node, base + 50 + node]);
             ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
@@ -262,7 +262,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     lines.read_line(&mut seen).unwrap();
     watching.kill().unwrap();
     watching.wait().unwrap();
-    assert!(seen.contains("healthy"), "{seen}");
+    check_sample("$ clusterkit watch", &seen);
 
     // Custom data, with a revision that has changed.
     dev.ask(0, &["data", "set", "limits", "100", "--if-revision", "0"]);
@@ -298,7 +298,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     let plan: Value = serde_json::from_str(&plan).unwrap();
     let id = plan["id"].as_str().unwrap();
     let applied = dev.ask(0, &["apply", id, "--wait"]);
-    assert!(applied.contains("Nothing had to move"), "{applied}");
+    check_sample("$ clusterkit apply", &applied);
 
     dev.ask(0, &["set", "node-3", "--weight", "2"]);
     let refused = dev.ask(4, &["apply", id]);
@@ -314,7 +314,10 @@ fn commands_look_at_a_cluster_and_change_it() {
     let drain = ["drain", "node-3", "--yes", "--wait"];
     let waits = dev.ask(11, &[&drain[..], &["--timeout", "1s"]].concat());
     assert!(waits.contains("left on node-3"), "{waits}");
-    dev.ask(0, &["operations", "cancel", "drain-node-3"]);
+    let held = dev.ask(0, &["pause", "drain", "--reason", "still"]);
+    assert!(held.contains("It holds back: "), "{held}");
+    let cancelled = dev.ask(0, &["operations", "cancel", "drain-node-3"]);
+    check_sample("$ clusterkit operations cancel", &cancelled);
     dev.ask(0, &["resume", "drain"]);
     assert!(dev.ask(0, &drain).contains("node-3 is empty"));
     let back = dev.ask(0, &["drain", "node-3", "--cancel", "--dry-run"]);
@@ -413,8 +416,11 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
         })
         .collect();
     let destroyed = ["node-2", "node-3", "node-4"];
-    let is_gone = |of: &&Vec<String>| of.iter().all(|node| destroyed.contains(&node.as_str()));
-    let gone = holders.iter().filter(is_gone).count();
+    let is_gone = |of: &[String]| of.iter().all(|node| destroyed.contains(&node.as_str()));
+    let ids: Vec<usize> = (0..holders.len())
+        .filter(|id| is_gone(&holders[*id]))
+        .collect();
+    let gone = ids.len();
     assert!(gone > 0 && gone < holders.len(), "{holders:?}");
     for node in 2..=4 {
         dev.tell(&format!("k {node}"));
@@ -426,9 +432,12 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
     ask(0, &["status", "--wait", "unavailable", "--timeout", "60s"]);
     let recover = [&["recover"], &destroyed[..]].concat();
     let loss = ask(0, &[&recover[..], &["--dry-run"]].concat());
-    let told = format!("{gone} partitions with no copy");
+    let list: Vec<String> = ids.iter().map(ToString::to_string).collect();
+    let told = format!("{gone} partitions with no copy ({})", list.join(", "));
     assert!(loss.contains(&told), "{told}: {loss}");
-    ask(0, &[&recover[..], &["--yes"]].concat());
+    let ordered = ask(0, &[&recover[..], &["--yes"]].concat());
+    let (result, warning) = ordered.split_once('\n').unwrap();
+    check_sample("$ clusterkit recover", &format!("{warning}{result}"));
     dev.tell("t 1");
     dev.hear("node-1 has stopped");
     dev.tell("s 1");
@@ -440,6 +449,15 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
         "{nodes}"
     );
     assert!(ask(0, &["partitions", "--short"]).contains("No partition"));
+    // One event tells of all of them.
+    let event = ask(
+        0,
+        &["events", "--type", "partition_lost", "--format", "json"],
+    );
+    let event: Value = serde_json::from_str(&event).expect(&event);
+    let lost = event["lost"].as_array().unwrap().iter();
+    let lost: Vec<String> = lost.map(|it| it["partition"].to_string()).collect();
+    assert_eq!(lost, list);
 }
 
 #[test]

@@ -10,12 +10,18 @@ use crate::dev::{Dev, program};
 
 /// How many lines of a long answer the page has.
 const SHOWN: usize = 6;
-/// Other tests run these: they do not end by themselves, or need a cluster that is lost.
-const ELSEWHERE: [&str; 2] = ["clusterkit dev ", "clusterkit recover "];
+/// Other tests run these, and call [`check_sample`]: they do not end by themselves, or need a special state of the cluster.
+const ELSEWHERE: [&str; 5] = [
+    "clusterkit dev ",
+    "clusterkit watch ",
+    "clusterkit apply ",
+    "clusterkit operations cancel ",
+    "clusterkit recover ",
+];
 
 #[test]
 fn the_commands_print_what_the_guide_shows() {
-    for page in ["cli.md", "security.md", "scale.md"] {
+    for page in ["cli.md", "security.md", "scale.md", "deploy.md"] {
         compare(page);
     }
 }
@@ -23,7 +29,7 @@ fn the_commands_print_what_the_guide_shows() {
 /// Runs the commands of `page_name` with a cluster of its own.
 fn compare(page_name: &str) {
     let token = Token::generate(Grant::Join).unwrap().to_string();
-    let dev = Dev::start(3, 4, &[], Some(&token));
+    let dev = Dev::start(6, 4, &[], Some(&token));
     dev.hear("healthy");
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let path = path.join(page_name);
@@ -64,23 +70,27 @@ pub(crate) fn check_sample(first: &str, told: &str) {
     let page = include_str!("../../../docs/cli.md");
     let from = page.find(first).unwrap();
     let sample = page[from..].split("```").next().unwrap();
-    let printed: Vec<&str> = sample.lines().collect();
-    check("cli.md", "clusterkit dev", &printed, told);
+    let printed: Vec<&str> = sample.lines().filter(|it| !it.starts_with("$ ")).collect();
+    check("cli.md", first, &printed, told);
 }
 
 #[test]
 fn the_guide_has_every_command() {
-    let page = include_str!("../../../docs/cli.md");
+    let page = concat!(
+        include_str!("../../../docs/cli.md"),
+        include_str!("../../../docs/security.md")
+    );
     let help = Command::new(program()).arg("-h").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     let commands = help.split("Commands:\n").nth(1).unwrap().lines();
     let commands = commands.map_while(|line| line.split_whitespace().next());
     let mut count = 0;
     for command in commands {
-        let is_there = ["$ clusterkit ", "`clusterkit ", "`"]
-            .iter()
-            .any(|before| page.contains(&format!("{before}{command}")));
-        assert!(is_there, "docs/cli.md does not have `clusterkit {command}`");
+        let is_there = page.contains(&format!("$ clusterkit {command}"));
+        assert!(
+            is_there,
+            "the guide does not show what `clusterkit {command}` prints"
+        );
         count += 1;
     }
     assert!(count > 20, "{help}");
@@ -132,9 +142,10 @@ fn check(page: &str, command: &str, printed: &[&str], told: &str) {
 
 /// Returns `line` without the secret of a token.
 fn without_secret(line: &str) -> &str {
-    match line.starts_with("ck1_") {
-        true => "ck1_read_...",
-        false => line,
+    match line.get(..9) {
+        Some("ck1_join_") => "ck1_join_...",
+        _ if line.starts_with("ck1_") => "ck1_read_...",
+        _ => line,
     }
 }
 
@@ -159,5 +170,9 @@ fn shape(line: &str) -> String {
         }
         shape
     });
-    words.collect::<Vec<_>>().join(" ")
+    // Lists of numbers have any length.
+    words
+        .filter(|word| word != "0,")
+        .collect::<Vec<_>>()
+        .join(" ")
 }

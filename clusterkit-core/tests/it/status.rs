@@ -139,3 +139,13 @@ fn a_change_that_waits_for_its_plan_is_not_healthy() {
     let status = judge(&world, true, Duration::ZERO);
     assert_eq!(status.verdict, Verdict::Moving, "{}", status.text);
 }
+
+#[test]
+fn a_cluster_whose_node_catches_up_says_since_when() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.down(&[3]);
+    world.up(&[3]);
+    let status = judge(&world, true, Duration::from_secs(60));
+    assert_eq!(status.text, "4 partitions lack complete copies");
+    assert_eq!(status.since, Some(AT));
+}

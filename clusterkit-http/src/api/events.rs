@@ -2,9 +2,12 @@
 //!
 //! `clusterkit_core::event` defines the events and how they are written.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::event::{ChangeReason, Event, EventKind, LeaveReason, PlanTrigger, Role};
+use clusterkit_core::event::{
+    ChangeReason, Event, EventKind, LeaveReason, PartitionLost, PlanTrigger, Role,
+};
 use clusterkit_core::id::{Epoch, EventSeq, LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::counted;
@@ -30,7 +33,7 @@ pub struct EventsDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EventDocument {
-    /// The number of the event. Numbers have no gaps.
+    /// The number of the event. Numbers have no gaps, except that each element of `lost` takes one.
     pub seq: EventSeq,
     /// The log index of the command that caused the event.
     pub index: LogIndex,
@@ -44,6 +47,10 @@ pub struct EventDocument {
     /// The event as a sentence.
     #[serde(default)]
     pub text: String,
+    /// With `partition_lost`: all partitions that the log entry has lost. `data` repeats the last of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<Details>"))]
+    pub lost: Vec<PartitionLost<String>>,
     /// The kind of the event (`type` in JSON) and its details (`data`), with the ids of nodes. `None` for a
     /// kind that this build does not know.
     #[serde(flatten)]
@@ -59,23 +66,44 @@ struct KindSchema {
     /// The kind of the event.
     r#type: String,
     /// Its details.
-    data: std::collections::BTreeMap<String, serde_json::Value>,
+    data: Details,
 }
 
+#[cfg(feature = "openapi")]
+type Details = std::collections::BTreeMap<String, serde_json::Value>;
+
 impl EventDocument {
-    /// Creates the document for `event`, with the ids of the nodes from `state`.
+    /// Splits `events` into those that share a document: the losses of one log entry, and each other event alone.
+    pub fn groups(events: &[Arc<Event>]) -> impl DoubleEndedIterator<Item = &[Arc<Event>]> {
+        let is_loss = |event: &Event| matches!(event.kind, EventKind::PartitionLost(_));
+        events.chunk_by(move |a, b| a.index == b.index && is_loss(a) && is_loss(b))
+    }
+
+    /// Creates the document for one of [`Self::groups`], with the ids of the nodes from `state`. An empty group has none.
     #[must_use]
-    pub fn new(event: &Event, state: &ClusterState) -> Self {
+    pub fn new(group: &[Arc<Event>], state: &ClusterState) -> Option<Self> {
+        let event = group.last()?;
         let name = |node| Some(state.name_of(node));
-        Self {
+        let lost = group.iter().filter_map(|event| match &event.kind {
+            EventKind::PartitionLost(it) => Some(PartitionLost {
+                partition: it.partition,
+                recovered_from: it.recovered_from.and_then(name),
+            }),
+            _ => None,
+        });
+        Some(Self {
             seq: event.seq,
             index: event.index,
             epoch: event.epoch,
             at: rfc3339(event.at),
             by: event.by.as_deref().map(String::from),
-            text: sentence(event, state),
+            text: match group.len() {
+                1 => sentence(event, state),
+                lost => format!("the last complete copies of {lost} partitions are lost"),
+            },
+            lost: lost.collect(),
             kind: event.kind.clone().resolve(name, rfc3339),
-        }
+        })
     }
 }
 
@@ -199,7 +227,7 @@ mod tests {
                 is_bootstrap: false,
             }),
         };
-        let document = EventDocument::new(&event, &ClusterState::new());
+        let document = EventDocument::new(&[event.into()], &ClusterState::new()).unwrap();
         let text = serde_json::to_string(&document).unwrap();
         assert_eq!(
             text,

@@ -121,7 +121,9 @@ impl ClusterApi {
         }
         events.retain(|event| kinds.include(event));
         if last > 0 {
-            events.drain(..events.len().saturating_sub(last));
+            let newest = EventDocument::groups(&events).rev().take(last);
+            let kept: usize = newest.map(<[_]>::len).sum();
+            events.drain(..events.len() - kept);
         }
         if accepts(request, EVENT_STREAM) {
             let start = events.first().map_or_else(
@@ -140,12 +142,13 @@ impl ClusterApi {
             return Ok(Response::stream(200, EVENT_STREAM, happenings(feed))
                 .header("cache-control", "no-store"));
         }
-        let page: Vec<EventDocument> = events
-            .iter()
+        let mut groups = EventDocument::groups(&events);
+        let page: Vec<EventDocument> = groups
+            .by_ref()
             .take(limit.max(last))
-            .map(|event| EventDocument::new(event, state))
+            .filter_map(|group| EventDocument::new(group, state))
             .collect();
-        let has_more = page.len() < events.len();
+        let has_more = groups.next().is_some();
         let last_shown = page.last().filter(|_| has_more);
         let next_after = last_shown.map_or_else(|| state.last_event(), |event| event.seq);
         let document = EventsDocument {
@@ -281,12 +284,13 @@ async fn next_happenings(mut feed: Feed) -> Option<(Bytes, Feed)> {
         return Some((event("expired", feed.cursor.value(), &told), feed));
     }
     let mut part = BytesMut::new();
-    for happened in events.iter().take(EVENTS_PAGE_MAX) {
+    for group in EventDocument::groups(&events).take(EVENTS_PAGE_MAX) {
+        let happened = group.last()?;
         feed.cursor = happened.seq;
         if !feed.kinds.include(happened) {
             continue;
         }
-        let document = EventDocument::new(happened, &view.state);
+        let document = EventDocument::new(group, &view.state)?;
         let written = serde_json::to_vec(&document).ok()?;
         part.extend_from_slice(&event(happened.kind.name(), happened.seq.value(), &written));
     }

@@ -82,18 +82,13 @@ const because = ({ trigger, trigger_node: node }) => ({
 /** Returns the events as sentences, newest first. */
 export function story(events) {
   const lines = [];
-  const plans = new Map(), outages = new Map(), losses = new Map();
+  const plans = new Map(), outages = new Map();
   // The node writes the sentences. Only here, one line tells what belongs together.
   const alone = { node_joined: "", node_rejoined: "", leader_changed: "", node_changed: "", drain_started: "",
-    drain_cancelled: "", config_changed: "", work_paused: "", work_resumed: "" };
+    drain_cancelled: "", config_changed: "", work_paused: "", work_resumed: "", partition_lost: "bad" };
   for (const { seq, index, at, by, type, data, text } of events) {
     const add = (text, tone = "") => (lines.push({ seq, at, tone, text: by ? `${text} (${by})` : text }), lines.at(-1));
     if (type in alone) add(text, alone[type]);
-    if (type === "partition_lost") {
-      const loss = losses.get(index) ?? { line: add(text, "bad"), count: 0 };
-      losses.set(index, loss);
-      if (++loss.count > 1) loss.line.text = `${count(loss.count, "partition")} lost the last complete copy`;
-    }
     if (type === "node_left") outages.set(index, add(text, data.reason === "failed" ? "warn" : ""));
     if (type === "rebalance_started") plans.set(data.plan, add(text));
     if (type === "rebalance_completed") {

@@ -22,6 +22,20 @@ use crate::lab::{LIMIT, Lab, address, cluster_id, disk, has, put, put_result, se
 
 fn usual(_: &mut RaftOptions) {}
 
+/// Cuts off the `leader` of `term`, and waits for a later term.
+async fn replace_leader(lab: &Lab, leader: RaftId, term: u64) {
+    let here = lab.address(leader);
+    let others = lab.members.keys().filter(|id| **id != leader);
+    let others: Vec<String> = others.map(|id| lab.address(*id)).collect();
+    let others: Vec<&str> = others.iter().map(String::as_str).collect();
+    lab.network.partition(&[&here], &others);
+    until("another leader", || {
+        let views = lab.members.values().map(ControlPlane::view);
+        views.map(|view| view.leadership.term).find(|&it| it > term)
+    })
+    .await;
+}
+
 /// Takes a snapshot after a few entries, and keeps no log behind it.
 fn compact(options: &mut RaftOptions) {
     options.snapshot_every = 20;
@@ -162,6 +176,22 @@ async fn a_leader_that_is_cut_off_commits_nothing_and_returns_as_a_follower() {
     lab.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_overtakes_the_name_of_a_new_leader() {
+    let lab = Lab::of(3, usual).await;
+    let node = lab.until_leader().await;
+    let former = &lab.members[&node];
+    let (term, at) = (former.view().leadership.term, UnixMillis(1));
+    let lead = Command::Lead { node, term, at };
+    former.propose_as_leader(term, lead).await.unwrap();
+    lab.until_alike().await;
+    replace_leader(&lab, node, term).await;
+    let (_, other) = lab.members.iter().find(|(id, _)| **id != node).unwrap();
+    put(other, "first").await;
+    assert!(other.view().state.term() > term);
+    lab.shutdown().await;
+}
+
 /// Regression: the command was forwarded to the next leader, which committed it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_decision_of_a_leader_that_was_cut_off_is_never_committed() {
@@ -171,16 +201,7 @@ async fn a_decision_of_a_leader_that_was_cut_off_is_never_committed() {
     let term = former.view().leadership.term;
     let decide = |key: &str| former.propose_as_leader(term, set(key, key));
     decide("led").await.unwrap();
-    let here = lab.address(leader);
-    let others = lab.members.keys().filter(|id| **id != leader);
-    let others: Vec<String> = others.map(|id| lab.address(*id)).collect();
-    let others: Vec<&str> = others.iter().map(String::as_str).collect();
-    lab.network.partition(&[&here], &others);
-    until("another leader", || {
-        let views = lab.members.values().map(ControlPlane::view);
-        views.map(|view| view.leadership.term).find(|&it| it > term)
-    })
-    .await;
+    replace_leader(&lab, leader, term).await;
     let refused = decide("cut off").await;
     assert_eq!(refused, Err(ProposeError::NotLeading { term }));
     lab.network.heal();
