@@ -338,7 +338,7 @@ impl<S: Store> Engine<S> {
                     need,
                 });
             }
-            if held.copy.under_way() > UNDER_WAY_MAX_BYTES {
+            if !held.has_room() {
                 return Err(Error::Busy { partition });
             }
             let position = held.copy.push(Some(op.clone()), wall);
@@ -352,7 +352,7 @@ impl<S: Store> Engine<S> {
         Ok((position, answer))
     }
 
-    /// Adds an operation as the primary of `epoch`, after the comparison with other copies if one is due.
+    /// Adds an operation as the primary of `epoch`, after the comparison with other copies if one is due. Waits for room.
     async fn add(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -360,10 +360,22 @@ impl<S: Store> Engine<S> {
         op: Bytes,
         ack: Ack,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let taken = self.take(partition, epoch, &op, ack);
+        let mut taken = self.take(partition, epoch, &op, ack);
         if taken.is_err() && self.peek(partition, |held| held.copy.must_compare()) == Some(true) {
             self.established(partition, epoch).await?;
-            return self.take(partition, epoch, &op, ack);
+            taken = self.take(partition, epoch, &op, ack);
+        }
+        let mut until = None;
+        while matches!(taken, Err(Error::Busy { .. })) {
+            let now = self.now();
+            let left = until.get_or_insert(now + WAIT_MAX).saturating_since(now);
+            let room = self.wait_for(partition, left, |held| {
+                (held.has_room() || !held.copy.is_primary_in(epoch)).then_some(())
+            });
+            if left.is_zero() || room.await.is_none() {
+                break;
+            }
+            taken = self.take(partition, epoch, &op, ack);
         }
         taken
     }
@@ -464,6 +476,11 @@ impl<S: Store> Engine<S> {
 }
 
 impl<A> Held<A> {
+    /// Returns whether a further operation may be under way.
+    fn has_room(&self) -> bool {
+        self.copy.under_way() <= UNDER_WAY_MAX_BYTES
+    }
+
     /// Returns the last operation under way whose writer has stopped waiting: after a timeout, or because a job was dropped. A
     /// read without it would tell the writer that it was not written.
     fn doubtful(&self) -> u64 {

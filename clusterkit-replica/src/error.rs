@@ -27,7 +27,7 @@ pub enum Error {
         /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync).
         need: u32,
     },
-    /// Too many operations of the partition are under way. Nothing was written; a retry can help.
+    /// Too many operations of the partition have been under way for 5 s. Nothing was written; a retry can help.
     #[error("partition {partition} has too many operations under way")]
     Busy {
         /// The partition.

@@ -270,3 +270,34 @@ fn a_late_answer_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     assert!(other.is_admitted(StageId(7), epoch));
     assert_eq!(apply(&mut other), ["a"]);
 }
+
+#[test]
+fn time_does_not_run_backwards_on_a_copy_that_has_only_data() {
+    let later = UnixMillis(500);
+    let mut fresh = Copy::default();
+    fresh.begins_at(later);
+    fresh.take_record(record(2, true, &[], &[]), WALL);
+    write(&mut fresh, b"a");
+    let times = std::iter::from_fn(|| fresh.next_to_apply()).map(|(_, entry)| entry.1);
+    assert_eq!(times.collect::<Vec<_>>(), [later, later]);
+}
+
+#[test]
+fn the_log_is_kept_for_a_copy_that_goes_on_asking_but_not_beyond_its_limit() {
+    static MEBIBYTE: [u8; 1 << 20] = [0; 1 << 20];
+    let can_follow = |asks: bool, mebibytes: usize| {
+        let (stage, node) = (StageId(7), RaftId(2));
+        let mut primary = copy(record(1, true, &[], &[(2, 7)]));
+        let at = primary.pin(node, stage, Instant::ZERO).unwrap();
+        (0..mebibytes).for_each(|_| write(&mut primary, &MEBIBYTE));
+        apply(&mut primary);
+        if asks {
+            primary.pin_longer(node, Instant::ZERO + PINNED / 2);
+        }
+        primary.trim(Instant::ZERO + PINNED);
+        primary.follow(node, stage, (at, at)).is_ok()
+    };
+    assert!(can_follow(true, 2));
+    assert!(!can_follow(false, 2));
+    assert!(!can_follow(true, (KEPT_BYTES >> 20) + 1));
+}

@@ -11,6 +11,7 @@ use clusterkit_replica::{
     Error, Fresh, Options, PartitionId, Replica, Snapshot, Store, StoreError, Write,
 };
 use futures_util::future::join_all;
+use tokio::runtime::Builder;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -114,7 +115,7 @@ async fn data_of_several_pages_is_copied_and_kept() {
 }
 
 #[tokio::test]
-async fn too_much_at_once_is_refused_and_a_panic_costs_one_operation() {
+async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(1, None, directory.path()).await;
     let partition = node.partition(b"any");
@@ -124,18 +125,27 @@ async fn too_much_at_once_is_refused_and_a_panic_costs_one_operation() {
         "{refused:?}"
     );
     let writes = join_all((0..12).map(|number| node.write(partition, text(number)))).await;
-    let busy = writes
-        .iter()
-        .filter(|it| matches!(it, Err(Error::Busy { .. })));
-    let busy = busy.count();
-    let written = writes.iter().filter(|it| it.is_ok()).count();
-    assert!(
-        busy > 0 && busy + written == 12,
-        "{busy} busy, {written} written"
-    );
+    assert!(writes.iter().all(Result::is_ok), "{writes:?}");
     let unknown = node.write(partition, String::from("panic")).await;
     assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
     let next = node.write(partition, String::from("next")).await.unwrap();
-    assert_eq!(next.answer, written + 1);
+    assert_eq!(next.answer, 13);
     node.shutdown().await;
+}
+
+#[test]
+fn a_write_that_finds_no_room_in_time_is_not_written() {
+    let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let (own, directory) = (runtime(), tempfile::tempdir().unwrap());
+    let node = own.block_on(start(1, None, directory.path()));
+    let partition = node.partition(b"any");
+    own.block_on(node.write(partition, String::new())).unwrap();
+    // Nothing reaches the disk while the runtime that started the node stands still.
+    let writes = (0..10).map(|number| node.write(partition, text(number)));
+    let writes = runtime().block_on(join_all(writes));
+    let is_busy = |write: &&Result<_, _>| matches!(write, Err(Error::Busy { .. }));
+    assert_eq!(writes.iter().filter(is_busy).count(), 4, "{writes:?}");
+    let found = own.block_on(node.read(partition, Fresh::Latest, <[_]>::len));
+    assert_eq!(found.unwrap(), 1 + 6);
+    own.block_on(node.shutdown());
 }

@@ -143,6 +143,14 @@ impl Browser {
         self.act(Method::Post, &click, &json!({})).await.map(drop)
     }
 
+    /// Presses one key after the other, wherever the focus is.
+    pub(crate) async fn press(&self, keys: &str) -> anyhow::Result<()> {
+        let stroke = |key| ["keyDown", "keyUp"].map(|it| json!({"type": it, "value": key}));
+        let strokes: Vec<Value> = keys.chars().flat_map(stroke).collect();
+        let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": strokes}]});
+        self.act(Method::Post, "/actions", &actions).await.map(drop)
+    }
+
     /// Saves a picture of the page.
     pub(crate) async fn picture(&self, file: &Path) -> anyhow::Result<()> {
         let picture = self.act(Method::Get, "/screenshot", &Value::Null).await?;

@@ -157,6 +157,8 @@ impl Test {
         self.shows(browser, "#headline", healthy, "healthy-again")
             .await?;
 
+        self.follows_the_keyboard(browser, killed).await?;
+
         let (_, light) = browser.look().await?;
         browser.be_a_telephone().await?;
         self.shows(browser, "#headline", healthy, "telephone")
@@ -165,6 +167,21 @@ impl Test {
         ensure!(width <= 390, "the page is {width} px wide");
         ensure!(light != dark, "the page is as light as before: {dark}");
         self.changes_nothing_on_a_wall(browser).await
+    }
+
+    /// Finds the node `id`, closes its details, and opens those of a partition.
+    async fn follows_the_keyboard(&mut self, browser: &Browser, id: &str) -> anyhow::Result<()> {
+        // The codes of WebDriver.
+        let [enter, escape, right] = ['\u{e007}', '\u{e00c}', '\u{e014}'];
+        browser.press(&format!("/{id}{enter}")).await?;
+        self.shows(browser, "#details h2", id, "keyboard").await?;
+        browser.press(&escape.to_string()).await?;
+        let script = "document.querySelector('#sum').focus(); return document.querySelector('#details').hidden";
+        let is_closed = browser.run(script, &[]).await?;
+        ensure!(is_closed == true, "Esc does not close the details");
+        browser.press(&format!("{right}{enter}")).await?;
+        self.shows(browser, "#details h2", "Partition", "keyboard")
+            .await
     }
 
     /// Opens the page for screens that only show the cluster.
