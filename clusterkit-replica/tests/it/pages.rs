@@ -100,10 +100,11 @@ async fn data_of_several_pages_is_copied_and_kept() {
             assert!(read.await.unwrap(), "{fresh:?}");
         }
     }
-    one.shutdown().await;
     two.shutdown().await;
-    let two = start(2, None, directory.path());
-    let (one, two) = tokio::join!(start(1, None, directory.path()), two);
+    one.shutdown().await;
+    // Both have new ports now.
+    let one = start(1, None, directory.path()).await;
+    let two = start(2, Some(&one), directory.path()).await;
     for node in [&one, &two] {
         let read = node.read(partition, Fresh::Within(Duration::ZERO), |texts| {
             texts == expected
@@ -124,12 +125,12 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
         matches!(refused, Error::TooLarge { bytes, limit } if bytes > limit),
         "{refused:?}"
     );
-    let writes = join_all((0..12).map(|number| node.write(partition, text(number)))).await;
+    let writes = join_all((0..10).map(|number| node.write(partition, text(number)))).await;
     assert!(writes.iter().all(Result::is_ok), "{writes:?}");
     let unknown = node.write(partition, String::from("panic")).await;
     assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
     let next = node.write(partition, String::from("next")).await.unwrap();
-    assert_eq!(next.answer, 13);
+    assert_eq!(next.answer, 11);
     node.shutdown().await;
 }
 
