@@ -286,6 +286,11 @@ impl RaftControlPlane {
         self.inner.node.options.raft_id
     }
 
+    /// Lets `read` see the newest view. Unlike [`ControlPlane::view`], this changes no counter that all threads share.
+    pub fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
+        self.inner.node.view.read(read)
+    }
+
     /// Returns the cluster that this member belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {

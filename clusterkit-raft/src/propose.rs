@@ -114,34 +114,38 @@ impl Local {
         decided_in: Option<u64>,
         limit: Duration,
     ) -> ProposeAnswer {
-        let (responder, completed) = ProgressResponder::complete_only();
         let Some(term) = decided_in.or_else(|| self.own_term()) else {
             return ProposeAnswer::NotLeader;
         };
         let written = async {
             if decided_in.is_none()
                 && let Some(lead) = self.missing_lead(term)
+                && !matches!(self.write(lead, term).await, ProposeAnswer::Done(_))
             {
-                let write = self.raft.write(lead).with_leader(term);
-                write.await.map_err(|error| error.to_string())?;
+                return ProposeAnswer::NotLeader;
             }
-            let write = self
-                .raft
-                .write(command)
-                .responder(responder)
-                .with_leader(term);
-            write.await.map_err(|error| error.to_string())?;
-            completed.await.map_err(|error| error.to_string())
+            self.write(command, term).await
         };
-        match tokio::time::timeout(limit, written).await {
-            Err(_) => ProposeAnswer::Unknown(format!("not committed within {limit:?}")),
-            Ok(Ok(Ok(response))) => match response.data.0 {
+        let written = tokio::time::timeout(limit, written).await;
+        written
+            .unwrap_or_else(|_| ProposeAnswer::Unknown(format!("not committed within {limit:?}")))
+    }
+
+    /// Writes `command` as the leader of `term`, and waits until it is applied.
+    async fn write(&self, command: CommandBytes, term: u64) -> ProposeAnswer {
+        let (responder, completed) = ProgressResponder::complete_only();
+        let write = self.raft.write(command).responder(responder);
+        if let Err(stopped) = write.with_leader(term).await {
+            return ProposeAnswer::Unknown(stopped.to_string());
+        }
+        match completed.await {
+            Ok(Ok(response)) => match response.data.0 {
                 Some(result) => ProposeAnswer::Done(result),
                 None => ProposeAnswer::Unknown(String::from("the entry was not a command")),
             },
-            Ok(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposeAnswer::NotLeader,
-            Ok(Ok(Err(error))) => ProposeAnswer::Unknown(error.to_string()),
-            Ok(Err(stopped)) => ProposeAnswer::Unknown(stopped),
+            Ok(Err(ClientWriteError::ForwardToLeader(_))) => ProposeAnswer::NotLeader,
+            Ok(Err(error)) => ProposeAnswer::Unknown(error.to_string()),
+            Err(stopped) => ProposeAnswer::Unknown(stopped.to_string()),
         }
     }
 

@@ -63,6 +63,10 @@ impl ViewCell {
         self.newest.load_full()
     }
 
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&View) -> T) -> T {
+        read(&self.newest.load())
+    }
+
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<View>> {
         self.sender.subscribe()
     }

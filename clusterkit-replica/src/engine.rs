@@ -67,6 +67,8 @@ struct Slot<A> {
     held: Mutex<Held<A>>,
     /// Notifies of every access that may have changed the copy.
     news: Notify,
+    /// The writes that wait for room, in their order. The first one has the permit.
+    queue: Semaphore,
 }
 
 /// The copy of one partition on this node.
@@ -126,6 +128,7 @@ impl<S: Store> Engine<S> {
                 is_partial: false,
             }),
             news: Notify::new(),
+            queue: Semaphore::new(1),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
         let _ = self.started.set(Started { node, slots });
@@ -147,6 +150,10 @@ impl<S: Store> Engine<S> {
     pub(crate) fn running(&self) -> &ClusterKit {
         let started = self.started.get();
         &started.expect("invariant: the node has started").node
+    }
+
+    fn slot(&self, partition: PartitionId) -> Option<&Slot<S::Answer>> {
+        self.started.get()?.slots.get(partition.index())
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<S> {
@@ -236,8 +243,7 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         work: impl FnOnce(&mut Held<S::Answer>) -> T,
     ) -> Option<T> {
-        let slots = &self.started.get()?.slots;
-        let held = &slots.get(partition.index())?.held;
+        let held = &self.slot(partition)?.held;
         Some(work(
             &mut held.lock().unwrap_or_else(PoisonError::into_inner),
         ))
@@ -297,7 +303,7 @@ impl<S: Store> Engine<S> {
         limit: Duration,
         mut condition: impl FnMut(&mut Held<S::Answer>) -> Option<T>,
     ) -> Option<T> {
-        let slot = self.started.get()?.slots.get(partition.index())?;
+        let slot = self.slot(partition)?;
         let waiting = async {
             loop {
                 let news = slot.news.notified();
@@ -365,17 +371,19 @@ impl<S: Store> Engine<S> {
             self.established(partition, epoch).await?;
             taken = self.take(partition, epoch, &op, ack);
         }
-        let mut until = None;
-        while matches!(taken, Err(Error::Busy { .. })) {
-            let now = self.now();
-            let left = until.get_or_insert(now + WAIT_MAX).saturating_since(now);
-            let room = self.wait_for(partition, left, |held| {
-                (held.has_room() || !held.copy.is_primary_in(epoch)).then_some(())
-            });
-            if left.is_zero() || room.await.is_none() {
-                break;
-            }
-            taken = self.take(partition, epoch, &op, ack);
+        if let (Err(Error::Busy { .. }), Some(slot)) = (&taken, self.slot(partition)) {
+            let waiting = async {
+                let _first = slot.queue.acquire().await;
+                while matches!(taken, Err(Error::Busy { .. })) {
+                    let room = self.wait_for(partition, WAIT_MAX, |held| {
+                        (held.has_room() || !held.copy.is_primary_in(epoch)).then_some(())
+                    });
+                    room.await;
+                    taken = self.take(partition, epoch, &op, ack);
+                }
+            };
+            // At the limit, the answer is still `Busy`.
+            let _ = Box::pin(tokio::time::timeout(WAIT_MAX, waiting)).await;
         }
         taken
     }

@@ -201,7 +201,8 @@ impl ClusterKit {
     /// Returns the current snapshot. Use one snapshot where several answers must agree.
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
-        let topology = Arc::clone(&self.view().topology);
+        let control = self.inner.member_control();
+        let topology = control.read_view(|view| Arc::clone(&view.topology));
         if !self.inner.is_over() || topology.node_id().is_none() {
             return topology;
         }
@@ -212,7 +213,8 @@ impl ClusterKit {
     /// Returns the partition of `key`.
     #[must_use]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
-        self.view().topology.partition(key)
+        let control = self.inner.member_control();
+        control.read_view(|view| view.topology.partition(key))
     }
 
     /// Returns the location of `key`: partition, primary, replicas and epoch from one snapshot.

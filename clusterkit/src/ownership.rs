@@ -13,7 +13,7 @@ use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::{ClusterId, PartitionId};
 use clusterkit_core::lease::{Farewell, LeaseView, NoToken, OwnershipToken};
 use clusterkit_core::member::Input;
-use clusterkit_core::planted::{Bug, pick};
+use clusterkit_core::planted::{Bug, is_on};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
@@ -89,8 +89,8 @@ impl Inner {
             }
             let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
             // The clock last: the lease must be live after everything was read.
-            let now = self.clock.now();
-            let now = pick(Bug::CheckTokenBeforeRead, self.heard_at(), now);
+            let earlier = is_on(Bug::CheckTokenBeforeRead).then(|| self.heard_at());
+            let now = earlier.unwrap_or_else(|| self.clock.now());
             return proof(&member.lease, &view.state, now);
         }
     }

@@ -154,7 +154,7 @@ pub enum PeerRequest {
     Join(Box<JoinRequest>),
     /// Asks whether a member answers.
     Probe(Probe),
-    /// Asks which node answers at an address. A [`Joining`](super::joining::Joining) answers it, not a [`Member`](super::Member).
+    /// Asks which node answers at an address. A [`ClusterSearch`](super::joining::ClusterSearch) answers it, not a [`Member`](super::Member).
     Identify,
 }
 

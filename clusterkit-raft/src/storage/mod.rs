@@ -102,7 +102,7 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     fn location(&self) -> PathBuf;
 
     /// Returns the time that the caller must still wait for the operations since the last call: see
-    /// [`Directory::pending_latency`](crate::disk::Directory::pending_latency).
+    /// [`Directory::pending_latency`].
     fn pending_latency(&self) -> Duration {
         Duration::ZERO
     }
