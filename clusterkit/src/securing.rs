@@ -354,6 +354,8 @@ impl Inner {
             reason: error.to_string(),
         })?;
         let lifetime = lifetime.or_else(|| (grant == Grant::Join).then_some(JOIN_LIFETIME));
+        // A node that lags would make the token for an authority that has been replaced.
+        self.member_control().read_barrier().await?;
         let added = self.add_token(&token, name, lifetime, uses, operator);
         added.await?;
         Ok(token)
