@@ -433,11 +433,10 @@ pub(crate) async fn pause(
     let mut body = PauseRequest::default();
     body.reason = reason;
     let path = format!("/v1/pauses/{work}");
-    let changed: Document<ChangedDocument> =
-        cluster.change(Method::Put, &path, Some(&body)).await?;
+    let text = format!("{work} is paused");
+    done(cluster, Method::Put, &path, Some(&body), &text).await?;
     // The pause holds, also if this question fails.
     let held = preview_resume(cluster, work).await.ok();
-    cluster.show(&changed, |_| format!("{work} is paused"));
     if let Some(cost) = held.and_then(|it| cost(&it.read)) {
         tell(format_args!("It holds back: {cost}"));
     }
