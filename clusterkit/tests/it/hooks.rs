@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clusterkit::{
-    ChangeStage, ClusterEvent, ClusterKit, Event, HealthChange, HookResult, Hooks, NodeJoined,
+    ChangeStage, ClusterEvent, ClusterKit, Event, EventKind, EventSeq, HealthChange, HookResult, Hooks, NodeJoined,
     NodeLeft, NodeRejoined, Options, PartitionChange, PartitionId, Subscriber,
 };
 
@@ -76,6 +76,19 @@ async fn start_again(cluster: &mut Nodes, node: usize, change: impl FnOnce(Optio
     cluster.nodes.insert(node, started);
 }
 
+/// Returns the joins that the log has from the admission of `node` on, as [`Notes`] has them.
+fn joins_since_admission(node: &ClusterKit) -> Vec<String> {
+    let state = &node.log_view().state;
+    let me = state.node_by_id(node.node_id().as_str()).unwrap();
+    let events = state.events_after(EventSeq(0)).0.into_iter();
+    let since = events.filter(|event| event.index.0 >= me.raft_id.0);
+    let joined = since.filter_map(|event| match &event.kind {
+        EventKind::NodeJoined(joined) => state.node(joined.node),
+        _ => None,
+    });
+    joined.map(|node| format!("join {}", node.id)).collect()
+}
+
 /// In earlier releases, the hooks for join and rejoin ran only on the leader, and before the
 /// commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,10 +104,15 @@ async fn join_and_rejoin_hooks_fire_on_every_node() {
             .unwrap();
     }
     cluster.settled().await;
-    for (i, notes) in notes.iter().enumerate() {
-        // A node receives all joins since its own admission.
-        let expected: Vec<String> = (i..3).map(|n| format!("join node-{}", n + 1)).collect();
-        wait_until("the joins are noted", || notes.of("join") == expected).await;
+    for (i, (node, notes)) in cluster.nodes.iter().zip(&notes).enumerate() {
+        // `start` returns before the node is active. So the next node may see its join, even after its own.
+        let expected = joins_since_admission(node);
+        for later in i + 1..=3 {
+            assert!(expected.contains(&format!("join node-{later}")));
+        }
+        let is_complete = || notes.of("join").len() >= expected.len();
+        wait_until("the joins are noted", is_complete).await;
+        assert_eq!(notes.of("join"), expected);
     }
     let switched = |line: &String| line.ends_with("Switched here");
     wait_until("node-3 is told that it serves all partitions", || {
