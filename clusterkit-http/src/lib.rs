@@ -16,6 +16,8 @@ mod clock;
 #[cfg(feature = "server")]
 mod durations;
 pub mod headers;
+#[cfg(feature = "server")]
+mod link;
 mod method;
 pub mod net;
 pub mod query;

@@ -95,11 +95,7 @@ where
     }
 
     async fn handle(&self, request: Request) -> Response {
-        let target = match request.query.is_empty() {
-            true => request.path,
-            false => format!("{}?{}", request.path, request.query),
-        };
-        let Ok(target) = Uri::try_from(target) else {
+        let Some(target) = request.target.into_parts().path_and_query else {
             return self.refuse(400, "the path is not valid");
         };
         if request.method == Method::Other {
@@ -108,7 +104,7 @@ where
         let is_passed_call = is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
         let mut passed = HyperRequest::new(Full::new(request.body));
         *passed.method_mut() = request.method.to_hyper();
-        *passed.uri_mut() = target;
+        *passed.uri_mut() = Uri::from(target);
         *passed.headers_mut() = request.headers;
         passed.extensions_mut().insert(request.caller);
         let mut service = self.service.clone();

@@ -3,6 +3,8 @@
 //! [`crate::routes`] receives them. `clusterkit-raft` defines the bodies of the Raft kinds, and `clusterkit`
 //! defines the others.
 
+mod linked;
+
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use tokio::time::timeout;
 
 use crate::api::ProblemCode;
 use crate::backend::PeerIdentity;
@@ -17,6 +20,7 @@ use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpRespon
 use crate::headers;
 use crate::net::{Expect, Network, TcpNetwork};
 use crate::wire;
+use linked::Links;
 
 /// The beginning of the path of all peer requests.
 pub(crate) const PEER_PATH: &str = "/peer/v1/";
@@ -39,6 +43,8 @@ pub struct HttpTransport {
     forwarded: HttpClient,
     /// For messages of the program, which may be large and many.
     program: HttpClient,
+    /// Most messages of the program take these.
+    links: Arc<Links>,
     identity: Arc<RwLock<PeerIdentity>>,
 }
 
@@ -56,6 +62,7 @@ impl HttpTransport {
             consensus: HttpClient::over(Arc::clone(network), limits.clone()),
             forwarded: HttpClient::over(Arc::clone(network), limits.clone()),
             program: HttpClient::over(Arc::clone(network), limits.clone()),
+            links: Arc::default(),
             identity: Arc::default(),
         }
     }
@@ -71,6 +78,7 @@ impl HttpTransport {
             cluster: Some(cluster),
             raft_id: Some(raft_id),
         };
+        self.links.forget(|_| true);
     }
 
     /// Closes the unused connections to `address`. Call this when the peer has stopped.
@@ -78,6 +86,7 @@ impl HttpTransport {
         self.consensus.forget(address);
         self.forwarded.forget(address);
         self.program.forget(address);
+        self.links.forget(|at| at == address);
     }
 
     /// Opens new connections from now on, because this node shows another certificate on them.
@@ -85,6 +94,7 @@ impl HttpTransport {
         self.consensus.forget_all();
         self.forwarded.forget_all();
         self.program.forget_all();
+        self.links.forget(|_| true);
     }
 
     fn request(&self, to: &PeerAddress, kind: RpcKind, body: Bytes) -> HttpRequest {
@@ -116,6 +126,31 @@ impl HttpTransport {
         }
         request
     }
+
+    async fn exchange(
+        &self,
+        to: &PeerAddress,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<HttpResponse, HttpError> {
+        let client = match kind {
+            RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
+            RpcKind::Program => &self.program,
+            _ => &self.consensus,
+        };
+        if kind == RpcKind::Program {
+            let head = || self.request(to, kind, Bytes::new());
+            let sent = timeout(DEADLINE, self.links.send(client, to, head, &body)).await;
+            let late = |_| HttpError::Timeout {
+                address: to.address.clone(),
+                after: DEADLINE,
+            };
+            if let Some(answer) = sent.map_err(late)?? {
+                return Ok(answer);
+            }
+        }
+        Box::pin(client.send(&to.address, self.request(to, kind, body))).await
+    }
 }
 
 #[async_trait]
@@ -126,13 +161,7 @@ impl Transport for HttpTransport {
         kind: RpcKind,
         body: Bytes,
     ) -> Result<Bytes, TransportError> {
-        let client = match kind {
-            RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
-            RpcKind::Program => &self.program,
-            _ => &self.consensus,
-        };
-        let request = self.request(to, kind, body);
-        match client.send(&to.address, request).await {
+        match self.exchange(to, kind, body).await {
             Ok(answer) if answer.is_success() => Ok(answer.into_body()),
             Ok(answer) => Err(refusal(to.clone(), &answer)),
             Err(error) => Err(failure(to.clone(), error)),

@@ -82,7 +82,7 @@ impl Connection {
             .map_err(|error| HttpError::unreachable(address, error))?;
         Ok(Self {
             sender,
-            driver: Driver(Some(Box::pin(driver))),
+            driver: Driver(Some(Box::pin(driver.with_upgrades()))),
         })
     }
 
@@ -179,6 +179,17 @@ impl Connection {
             all.extend_from_slice(&data);
         }
         Ok(first.unwrap_or_else(|| all.freeze()))
+    }
+
+    /// Sends `message`, which asks for another protocol. Returns the connection if the server agrees.
+    #[cfg(feature = "server")]
+    pub(super) async fn upgrade(
+        mut self,
+        address: &str,
+        message: Message,
+    ) -> Option<hyper::upgrade::Upgraded> {
+        let answer = self.begin(address, message).await.ok()?;
+        self.driver.with(hyper::upgrade::on(answer)).await.ok()
     }
 
     pub(super) fn into_driver(self) -> Driver {

@@ -171,7 +171,7 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    pub(super) fn new(status: u16, headers: HeaderMap, body: Bytes) -> Self {
+    pub(crate) fn new(status: u16, headers: HeaderMap, body: Bytes) -> Self {
         Self {
             status,
             headers,

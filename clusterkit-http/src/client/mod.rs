@@ -246,6 +246,27 @@ impl HttpClient {
         .await
     }
 
+    /// Opens a connection on which `request` asks for `protocol`. Returns `None` unless the server agrees.
+    #[cfg(feature = "server")]
+    pub(crate) async fn upgrade(
+        &self,
+        address: &str,
+        request: HttpRequest,
+        protocol: &str,
+    ) -> Result<Option<hyper::upgrade::Upgraded>, HttpError> {
+        let (deadline, expect) = (clock::deadline(request.deadline()), request.expect());
+        let request = request.header("connection", "upgrade");
+        let message = request.header("upgrade", protocol).build(address)?;
+        let connection = self.connect(address, expect, deadline).await?;
+        let upgraded = timeout_at(deadline, connection.upgrade(address, message)).await;
+        Ok(upgraded.ok().flatten())
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn limits(&self) -> &ClientLimits {
+        &self.inner.limits
+    }
+
     /// Closes the unused connections to `address`. Call this when the server there has stopped.
     pub fn forget(&self, address: &str) {
         lock(&self.inner.pools).retain(|(at, _), _| at != address);

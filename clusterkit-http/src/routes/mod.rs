@@ -487,6 +487,11 @@ impl Handler for ClusterApi {
         }
     }
 
+    fn takes_link(&self, head: &Request) -> bool {
+        let endpoint = Endpoint::resolve(head.path());
+        matches!(endpoint, Ok(Some(Endpoint::Peer(RpcKind::Program))))
+    }
+
     fn refuse(&self, status: u16, message: &str) -> Response {
         let code = match status {
             400 => ProblemCode::BadRequest,

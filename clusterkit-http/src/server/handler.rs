@@ -52,6 +52,13 @@ pub trait Handler: Send + Sync + 'static {
     /// Answers `request`. For `HEAD`, the server does not send the body of the answer.
     async fn handle(&self, request: Request) -> Response;
 
+    /// Returns whether the caller may repeat the request `head` with other bodies, without sending its head again. Nodes do
+    /// that with the messages of their program. Each repetition passes [`Self::accept`]; its answer loses its headers.
+    fn takes_link(&self, head: &Request) -> bool {
+        let _ = head;
+        false
+    }
+
     /// Creates the answer for a request that the server itself refuses, for example with status 413 or 408.
     fn refuse(&self, status: u16, message: &str) -> Response {
         Response::text(status, format!("{message}\n"))

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::{HeaderMap, Uri};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -21,8 +21,7 @@ use crate::query::Query;
 #[derive(Clone)]
 pub struct Request {
     pub(crate) method: Method,
-    pub(crate) path: String,
-    pub(crate) query: String,
+    pub(crate) target: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) caller: Caller,
@@ -34,7 +33,7 @@ impl fmt::Debug for Request {
         // Bodies and headers may contain secrets, which must not be logged.
         f.debug_struct("Request")
             .field("method", &self.method)
-            .field("path", &self.path)
+            .field("path", &self.path())
             .field("body_bytes", &self.body.len())
             .finish_non_exhaustive()
     }
@@ -52,8 +51,7 @@ impl Request {
         }
         Self {
             method,
-            path: head.uri.path().to_owned(),
-            query: head.uri.query().unwrap_or_default().to_owned(),
+            target: head.uri,
             headers: head.headers,
             body: Bytes::new(),
             caller,
@@ -70,13 +68,13 @@ impl Request {
     /// Returns the path, which is still escaped.
     #[must_use]
     pub fn path(&self) -> &str {
-        &self.path
+        self.target.path()
     }
 
     /// Returns the parameters of the query.
     #[must_use]
     pub fn query(&self) -> Query<'_> {
-        Query::new(&self.query)
+        Query::new(self.target.query().unwrap_or_default())
     }
 
     /// Returns the first header `name`, if it is text.

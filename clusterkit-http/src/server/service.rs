@@ -1,11 +1,13 @@
 //! Serves the connections: converts the requests and answers of hyper, and enforces the limits.
 
+mod linked;
+
 use std::convert::Infallible;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -29,7 +32,9 @@ use super::message::{Closing, Content, Request, Response};
 use super::places::{Running, Served, Usage};
 use super::stall::StallGuard;
 use crate::Method;
+use crate::link;
 use crate::net::{Arrival, Caller};
+use linked::Agreed;
 
 /// The answer to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
@@ -61,6 +66,18 @@ struct Shared {
     budget: Budget,
     /// Counts the requests, to find the connection that has been unused for longest.
     clock: Arc<AtomicU64>,
+}
+
+/// What the requests of one connection share.
+struct Visit {
+    caller: Caller,
+    link: Mutex<Option<Agreed>>,
+}
+
+impl Visit {
+    fn link(&self) -> MutexGuard<'_, Option<Agreed>> {
+        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Service {
@@ -130,19 +147,22 @@ impl Service {
                 return;
             }
         };
-        let caller = Caller { address, proof };
+        let visit = Arc::new(Visit {
+            caller: Caller { address, proof },
+            link: Mutex::default(),
+        });
         #[cfg_attr(
             not(feature = "tower"),
             allow(unused_mut, reason = "only services of the program need HTTP/2")
         )]
         let mut guarded = StallGuard::new(stream, self.shared.limits.write_stall_timeout);
         let shared = Arc::clone(&self.shared);
-        let known = usage.clone();
+        let (known, same) = (usage.clone(), Arc::clone(&visit));
         let service = service_fn(move |request| {
-            let (shared, caller) = (Arc::clone(&shared), caller.clone());
+            let (shared, visit) = (Arc::clone(&shared), Arc::clone(&same));
             let mut running = known.request(&shared.clock);
             async move {
-                let answer = shared.answer(request, caller, &mut running).await;
+                let answer = shared.answer(request, &visit, &mut running).await;
                 Ok::<_, Infallible>(answer.map(|body| Served::new(body, running)))
             }
         });
@@ -162,7 +182,7 @@ impl Service {
             .shared
             .http
             .serve_connection(TokioIo::new(guarded), service);
-        let mut served = pin!(served);
+        let mut served = pin!(served.with_upgrades());
         let ended = tokio::select! {
             ended = served.as_mut() => ended,
             () = ending.cancelled() => {
@@ -177,6 +197,13 @@ impl Service {
         if let Err(error) = ended {
             // Happens for clients that do not read their answer, for invalid requests and for slow ones.
             tracing::trace!(%address, %error, "connection ended early");
+            return;
+        }
+        let agreed = visit.link().take();
+        if let Some(agreed) = agreed
+            && let Err(error) = Box::pin(self.shared.serve_link(agreed, &usage)).await
+        {
+            tracing::trace!(%address, %error, "a link ended");
         }
     }
 }
@@ -200,34 +227,41 @@ impl Shared {
     async fn answer(
         &self,
         request: hyper::Request<Incoming>,
-        caller: Caller,
+        visit: &Visit,
         running: &mut Running,
     ) -> hyper::Response<AnswerBody> {
         let method = Method::from_hyper(request.method());
-        let address = caller.address;
         // After a panic, this request still gets an answer, and other requests continue.
-        let answered = AssertUnwindSafe(self.dispatch(method, request, caller, running))
+        let answered = AssertUnwindSafe(self.dispatch(method, request, visit, running))
             .catch_unwind()
             .await;
-        let response = answered.unwrap_or_else(|_| {
-            tracing::error!(%address, %method, "a request handler panicked");
-            self.handler
-                .refuse(500, "the handler of this request panicked, this is a bug")
-        });
+        let response = answered.unwrap_or_else(|_| self.panicked(visit.caller.address, method));
         finish(method, response, &self.closing)
+    }
+
+    fn panicked(&self, address: SocketAddr, method: Method) -> Response {
+        tracing::error!(%address, %method, "a request handler panicked");
+        let message = "the handler of this request panicked, this is a bug";
+        self.handler.refuse(500, message)
+    }
+
+    fn too_large(&self, limit: usize) -> Response {
+        let message = format!("the body is larger than {limit} bytes");
+        self.handler.refuse(413, &message)
     }
 
     async fn dispatch(
         &self,
         method: Method,
         request: hyper::Request<Incoming>,
-        caller: Caller,
+        visit: &Visit,
         running: &mut Running,
     ) -> Response {
-        let (head, incoming) = request.into_parts();
-        let address = caller.address.ip();
+        let (mut head, incoming) = request.into_parts();
+        let upgrade = head.extensions.remove::<OnUpgrade>();
+        let address = visit.caller.address.ip();
         let closing = Closing(self.closing.clone());
-        let mut request = Request::begin(method, head, caller, closing);
+        let mut request = Request::begin(method, head, visit.caller.clone(), closing);
         let mut share = self.budget.share(address);
         let limit = match self.handler.accept(&request) {
             Ok(limit) => limit,
@@ -238,6 +272,16 @@ impl Shared {
                 return refusal.closing();
             }
         };
+        if let Some(upgrade) = upgrade
+            && incoming.is_end_stream()
+            && request.header("upgrade") == Some(link::PROTOCOL)
+            && self.handler.takes_link(&request)
+        {
+            let head = request;
+            *visit.link() = Some(Agreed { head, upgrade });
+            let agreed = Response::empty(101).header("connection", "upgrade");
+            return agreed.header("upgrade", link::PROTOCOL);
+        }
         let read = body::read(incoming, limit, &mut share);
         let (status, message) = match timeout(BODY_LIMIT, read).await {
             Ok(Ok(body)) => {
@@ -245,7 +289,7 @@ impl Shared {
                 request.body = body;
                 return self.handler.handle(request).await;
             }
-            Ok(Err(ReadError::TooLarge)) => (413, format!("the body is larger than {limit} bytes")),
+            Ok(Err(ReadError::TooLarge)) => return self.too_large(limit).closing(),
             Ok(Err(ReadError::Broken)) => {
                 let message = "the body ended early or is not valid HTTP/1.1";
                 (400, String::from(message))

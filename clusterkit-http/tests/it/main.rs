@@ -12,6 +12,7 @@ mod damaged;
 mod exchange;
 mod fake;
 mod formats;
+mod links;
 mod net;
 mod operations;
 mod peers;

@@ -1,0 +1,183 @@
+//! Tests the links on which members send the messages of their program.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit_core::id::RaftId;
+use clusterkit_http::client::ClientLimits;
+use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
+use clusterkit_http::transport::HttpTransport;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+
+use crate::fake::{CLUSTER, Cluster};
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// Returns each message, and notes how it came.
+#[derive(Default)]
+struct Member {
+    is_old: bool,
+    refuses: AtomicBool,
+    /// For each message: the port of its link, if it came on one.
+    ways: Mutex<Vec<Option<u16>>>,
+    entered: Notify,
+    release: Notify,
+}
+
+#[async_trait]
+impl Handler for Member {
+    fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
+        match self.refuses.load(Ordering::SeqCst) {
+            true => Err(Box::new(Response::empty(403))),
+            false => Ok(8 << 20),
+        }
+    }
+
+    fn takes_link(&self, _head: &Request) -> bool {
+        !self.is_old
+    }
+
+    async fn handle(&self, request: Request) -> Response {
+        let port = request.caller().address.port();
+        let way = request.header("upgrade").map(|_| port);
+        self.ways.lock().unwrap().push(way);
+        assert_ne!(request.body(), "panic", "the test asks for it");
+        if request.body() == "wait" {
+            self.entered.notify_one();
+            self.release.notified().await;
+        }
+        Response::binary(200, request.body().clone())
+    }
+}
+
+struct Pair {
+    member: Arc<Member>,
+    to: PeerAddress,
+    transport: HttpTransport,
+}
+
+impl Pair {
+    async fn start(is_old: bool) -> (Self, RunningServer) {
+        let member = Arc::new(Member {
+            is_old,
+            ..Member::default()
+        });
+        let server = Server::bind("127.0.0.1:0").await.unwrap();
+        let server = server.serve(Arc::<Member>::clone(&member), ServerLimits::default());
+        let pair = Self {
+            member,
+            to: PeerAddress::member(RaftId(1), server.local_addr().to_string()),
+            transport: HttpTransport::new(&ClientLimits::default()),
+        };
+        (pair, server)
+    }
+
+    async fn echo(&self, message: impl Into<Bytes>) -> Result<(), TransportError> {
+        let (kind, message) = (RpcKind::Program, message.into());
+        let answer = self.transport.send(&self.to, kind, message.clone()).await?;
+        assert!(answer == message, "the answer belongs to another message");
+        Ok(())
+    }
+
+    async fn give_up(&self) {
+        tokio::select! {
+            _ = self.echo("wait") => panic!("it must wait"),
+            () = self.member.entered.notified() => {}
+        }
+    }
+
+    fn ways(&self) -> Vec<Option<u16>> {
+        self.member.ways.lock().unwrap().clone()
+    }
+}
+
+#[tokio::test]
+async fn messages_share_one_link_except_the_very_long() {
+    let (pair, server) = Pair::start(false).await;
+    for size in [0, 1, 70_000, 5 << 20, 3 << 20] {
+        pair.echo(vec![9; size]).await.unwrap();
+    }
+    let link = Some(pair.ways()[0].unwrap());
+    assert_eq!(pair.ways(), [link, link, link, None, link]);
+    assert!(server.shutdown(LIMIT).await, "a link delays no stop");
+}
+
+#[tokio::test]
+async fn a_member_that_takes_no_link_is_asked_once_and_gets_requests() {
+    let (pair, _server) = Pair::start(true).await;
+    pair.echo("one").await.unwrap();
+    pair.echo("two").await.unwrap();
+    assert!(matches!(pair.ways()[..], [Some(_), None, None]));
+}
+
+#[tokio::test]
+async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops() {
+    let (pair, server) = Pair::start(false).await;
+    let beside = async {
+        pair.member.entered.notified().await;
+        pair.echo("quick").await.unwrap();
+        let release = async { pair.member.release.notify_one() };
+        assert!(tokio::join!(biased; server.shutdown(LIMIT), release).0);
+    };
+    tokio::join!(pair.echo("wait"), beside).0.unwrap();
+    assert!(matches!(pair.ways()[..], [Some(_), None]));
+}
+
+#[tokio::test]
+async fn a_message_that_is_given_up_ends_its_link_and_its_handler() {
+    let (pair, server) = Pair::start(false).await;
+    pair.echo("first").await.unwrap();
+    pair.give_up().await;
+    pair.echo("next").await.unwrap();
+    assert!(matches!(pair.ways()[..], [_, Some(one), Some(two)] if one != two));
+    assert!(server.shutdown(LIMIT).await, "the handler still waits");
+}
+
+#[tokio::test]
+async fn messages_go_as_requests_after_a_link_that_never_answered() {
+    let (pair, _server) = Pair::start(false).await;
+    pair.give_up().await;
+    pair.echo("next").await.unwrap();
+    assert!(matches!(pair.ways()[..], [Some(_), None]));
+}
+
+#[tokio::test]
+async fn each_message_on_a_link_is_judged_and_a_panic_costs_one() {
+    let (pair, _server) = Pair::start(false).await;
+    let error = pair.echo("panic").await.unwrap_err().to_string();
+    assert!(error.contains("status 500"), "{error}");
+    pair.echo("one").await.unwrap();
+    pair.member.refuses.store(true, Ordering::SeqCst);
+    let error = pair.echo(vec![9; 4 << 20]).await.unwrap_err().to_string();
+    assert!(error.contains("status 403"), "{error}");
+    assert_eq!(pair.ways().len(), 2);
+}
+
+/// Other builds send these bytes.
+#[tokio::test]
+async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit() {
+    let served = Cluster::default().serve().await;
+    let mut stream = TcpStream::connect(&served.address).await.unwrap();
+    let head = format!(
+        "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-1\r\n\
+         x-clusterkit-wire: 1\r\nx-clusterkit-cluster: {CLUSTER}\r\nx-clusterkit-from: 2\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    while !answer.ends_with(b"\r\n\r\n") {
+        answer.push(stream.read_u8().await.unwrap());
+    }
+    assert!(answer.starts_with(b"HTTP/1.1 101"));
+    stream.write_all(b"\0\0\0\0\0\x02hi").await.unwrap();
+    let mut answer = [0; 8];
+    stream.read_exact(&mut answer).await.unwrap();
+    assert_eq!(&answer, b"\0\xc8\0\0\0\x02hi");
+    stream.write_all(b"\0\0\xff\xff\xff\xff").await.unwrap();
+    assert_eq!(stream.read_u16().await.unwrap(), 413);
+}
