@@ -8,14 +8,17 @@
 
 use std::error::Error;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 /// The version byte in front of every frame.
 const FRAME: u8 = 1;
 
 /// The version byte in front of every record.
 pub const RECORD: u8 = 2;
+
+/// The room with which a record begins, in bytes. Most records need no more.
+const RECORD_BYTES: usize = 256;
 
 /// The largest size that a decoded frame may have, in bytes (1 GiB). Without this limit, a damaged length
 /// could make the process allocate too much memory.
@@ -74,7 +77,8 @@ pub enum CodecError {
 /// # Errors
 /// [`CodecError::Encode`] if the value cannot be serialized.
 pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Vec<u8>, CodecError> {
-    let mut bytes = vec![RECORD];
+    let mut bytes = Vec::with_capacity(RECORD_BYTES);
+    bytes.push(RECORD);
     let written = rmp_serde::encode::write_named(&mut bytes, value);
     written.map_err(|error| CodecError::Encode {
         what,
@@ -89,6 +93,13 @@ pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Ve
 /// [`CodecError`] if `bytes` is not a valid record. Never panics, for any input.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     let mut rest = body(what, bytes, RECORD)?;
+    // This decoder copies no field names, but it cannot tell how many bytes are left. The one below explains an error.
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest);
+    if let Ok(value) = T::deserialize(&mut decoder)
+        && let Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) = bool::deserialize(&mut decoder)
+    {
+        return Ok(value);
+    }
     let value = rmp_serde::from_read(&mut rest).map_err(|error| CodecError::Malformed {
         what,
         length: bytes.len(),

@@ -17,6 +17,7 @@ use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::Proof;
 use clusterkit_core::time::UnixMillis;
+use futures_util::future::BoxFuture;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
@@ -152,6 +153,24 @@ impl RaftControlPlane {
     /// # Cancel safety
     /// The storage can be opened again after the future was dropped.
     pub async fn open(
+        storage: Arc<dyn Storage>,
+        transport: Arc<dyn Transport>,
+        options: RaftOptions,
+    ) -> Result<Self, OpenError> {
+        Self::open_boxed(storage, transport, options).await
+    }
+
+    /// Without the box, each crate that awaits [`Self::open`] would compile the Raft library again.
+    #[inline(never)]
+    fn open_boxed(
+        storage: Arc<dyn Storage>,
+        transport: Arc<dyn Transport>,
+        options: RaftOptions,
+    ) -> BoxFuture<'static, Result<Self, OpenError>> {
+        Box::pin(Self::open_log(storage, transport, options))
+    }
+
+    async fn open_log(
         storage: Arc<dyn Storage>,
         transport: Arc<dyn Transport>,
         options: RaftOptions,

@@ -35,7 +35,8 @@ impl Drop for Running<'_> {
             let running = table.running.get_mut(&self.ownership);
             let Some(running) = running.filter(|running| **running > 1) else {
                 table.running.remove(&self.ownership);
-                return true;
+                // A task that begins to wait after this looks at the table first.
+                return self.guards.0.receiver_count() > 0;
             };
             *running -= 1;
             false

@@ -61,8 +61,8 @@ impl ClusterKit {
                 "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
             ))
         })?;
-        let head = [&me.0.to_be_bytes()[..], &[length], protocol.as_bytes()];
-        let body = [&head.concat(), &message[..]].concat();
+        let from = me.0.to_be_bytes();
+        let body = [&from[..], &[length], protocol.as_bytes(), &message].concat();
         let sent = inner.transport.send(&peer, RpcKind::Program, body.into());
         match inner.runtimes.timeout(limit, sent).await {
             Ok(Ok(answer)) => Ok(answer),

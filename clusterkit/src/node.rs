@@ -146,6 +146,17 @@ impl ClusterKit {
     /// Dropping the future may leave a member in the cluster that never reports. The next start on
     /// the same directory takes over its membership.
     pub async fn start(options: Options) -> Result<Self, StartError> {
+        Self::start_boxed(options).await
+    }
+
+    /// The body of an `async fn` is compiled in each crate that awaits it, and this one leads to the whole node. Behind a
+    /// box it is compiled once, here.
+    #[inline(never)]
+    fn start_boxed(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::start_node(options).boxed()
+    }
+
+    async fn start_node(options: Options) -> Result<Self, StartError> {
         let settings = options.validate().map_err(StartError::Config)?;
         let started = Runtimes::start(settings.environment.execution);
         let (runtimes, runtime) = started.map_err(StartError::Runtime)?;

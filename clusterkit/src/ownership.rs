@@ -128,6 +128,9 @@ impl Inner {
         ask: impl Fn(&View) -> Result<OwnershipToken, NoToken>,
         no_time: impl Future<Output = ()>,
     ) -> Result<OwnershipToken, NoToken> {
+        if let Ok(token) = ask(&self.view()) {
+            return Ok(token);
+        }
         let limit = self.settings.timing.leases.wait() * 2;
         let asking = async {
             let mut no_time = pin!(no_time);
@@ -146,7 +149,8 @@ impl Inner {
                 }
             }
         };
-        let asked = self.runtimes.timeout(limit, asking).await;
+        // The box keeps the future of each write small.
+        let asked = Box::pin(self.runtimes.timeout(limit, asking)).await;
         asked.unwrap_or_else(|_| ask(&self.view()))
     }
 
