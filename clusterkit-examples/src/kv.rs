@@ -3,22 +3,23 @@
 //! The data of one partition is a map ([`Records`]). `clusterkit-replica` copies it to other nodes, and `OwnerLayer` sends
 //! each request to the node that owns its key. Clients use the port announced as `kv`, otherwise that of the cluster.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Bytes, to_bytes};
-use axum::extract::{Extension, Query, Request, State as Of};
+use axum::extract::{Extension, Request, State as Of};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use clap::ValueEnum;
 use clusterkit::{ClusterKit, Epoch, Options, PartitionId};
-use clusterkit_http::query::escape;
+use clusterkit_http::query::{Query, escape};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::TowerHandler;
 use clusterkit_replica::{
@@ -71,13 +72,21 @@ impl State for Records {
 type Kv = Replica<InMemory<Records>>;
 type Owned = Extension<OwnedKey>;
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Params {
-    key: String,
-    /// Not empty: read the copy of the node that is asked.
-    local: String,
-    partition: String,
+/// Returns the parameter `name` of a request, empty if it has none.
+fn parameter<'a>(uri: &'a Uri, name: &str) -> Cow<'a, str> {
+    let query = Query::new(uri.query().unwrap_or_default());
+    query.text(name).unwrap_or_default()
+}
+
+#[derive(Serialize)]
+struct Stored<'a> {
+    status: &'a str,
+    node_id: &'a str,
+    node: &'a str,
+    role: &'a str,
+    partition: PartitionId,
+    version: String,
+    token: Epoch,
 }
 
 #[derive(Deserialize)]
@@ -86,40 +95,32 @@ struct Document {
     value: String,
 }
 
-async fn set(
-    kv: Of<Kv>,
-    owned: Owned,
-    Query(params): Query<Params>,
-    value: Bytes,
-) -> Result<Json<Value>, Error> {
-    let write = kv.write(owned.partition(), Op::Set(params.key, value));
-    let (version, id) = (write.await?.position.to_string(), kv.cluster().node_id());
-    Ok(Json(json!({
-        "status": "ok", "node_id": id, "node": id, "role": "primary",
-        "partition": owned.partition(), "version": version, "token": owned.epoch(),
-    })))
+async fn set(kv: Of<Kv>, owned: Owned, uri: Uri, value: Bytes) -> Result<Response, Error> {
+    let op = Op::Set(parameter(&uri, "key").into(), value);
+    let position = kv.write(owned.partition(), op).await?.position;
+    let stored = Stored {
+        status: "ok",
+        node_id: kv.cluster().node_id().as_str(),
+        node: kv.cluster().node_id().as_str(),
+        role: "primary",
+        partition: owned.partition(),
+        version: position.to_string(),
+        token: owned.epoch(),
+    };
+    Ok(Json(stored).into_response())
 }
 
-async fn delete(
-    kv: Of<Kv>,
-    owned: Owned,
-    Query(params): Query<Params>,
-) -> Result<Json<Value>, Error> {
-    kv.write(owned.partition(), Op::Delete(params.key)).await?;
-    Ok(Json(
-        json!({"status": "deleted", "node_id": kv.cluster().node_id()}),
-    ))
+async fn delete(kv: Of<Kv>, owned: Owned, uri: Uri) -> Result<Json<Value>, Error> {
+    let (key, id) = (parameter(&uri, "key").into(), kv.cluster().node_id());
+    kv.write(owned.partition(), Op::Delete(key)).await?;
+    Ok(Json(json!({"status": "deleted", "node_id": id})))
 }
 
-async fn find(
-    kv: Of<Kv>,
-    owned: Option<Owned>,
-    Query(Params { key, .. }): Query<Params>,
-    headers: HeaderMap,
-) -> Result<Response, Error> {
+async fn find(kv: Of<Kv>, owned: Option<Owned>, head: Parts) -> Result<Response, Error> {
+    let (key, headers) = (&*parameter(&head.uri, "key"), &head.headers);
     let partition = kv.partition(key.as_bytes());
     let fresh = owned.map_or(COPY, |_| Fresh::Latest);
-    let record = kv.read(partition, fresh, |records| records.0.get(&key).cloned());
+    let record = kv.read(partition, fresh, |records| records.0.get(key).cloned());
     let Some(value) = record.await? else {
         return Ok((StatusCode::NOT_FOUND, "key not found\n").into_response());
     };
@@ -147,19 +148,12 @@ async fn stats(kv: Of<Kv>) -> Result<Json<Value>, Error> {
 }
 
 /// Returns the copy of one partition on this node.
-async fn migrate(kv: Of<Kv>, Query(params): Query<Params>) -> Result<Response, Error> {
-    let count = kv.cluster().topology().partition_count();
-    let name = &params.partition;
+async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
+    let last = kv.cluster().topology().partition_count() - 1;
+    let name = &*parameter(&uri, "partition");
     let number = name.strip_prefix("partition-").unwrap_or(name).parse();
-    let Some(partition) = number
-        .ok()
-        .filter(|number| *number < count)
-        .map(PartitionId)
-    else {
-        let message = format!(
-            "partition is `{name}`, must be partition-0 to partition-{}\n",
-            count - 1
-        );
+    let Some(partition) = number.ok().filter(|it| *it <= last).map(PartitionId) else {
+        let message = format!("partition is `{name}`, must be partition-0 to partition-{last}\n");
         return Ok((StatusCode::BAD_REQUEST, message).into_response());
     };
     let records = kv
@@ -176,7 +170,7 @@ async fn migrate(kv: Of<Kv>, Query(params): Query<Params>) -> Result<Response, E
 /// Puts the key into the query, where [`by_key`] finds it. Clients may send it in a document, together with the value.
 async fn with_key(request: Request) -> Result<Request, (StatusCode, String)> {
     let refused = |error: &dyn Display| (StatusCode::BAD_REQUEST, format!("{error}\n"));
-    let key = |uri: &Uri| Query::<Params>::try_from_uri(uri).map_or(0, |it| it.key.len());
+    let key = |uri: &Uri| parameter(uri, "key").len();
     let (mut head, mut body) = request.into_parts();
     if head.uri.path() == "/kv/set" && key(&head.uri) == 0 {
         let read = to_bytes(body, BODY_MAX_BYTES).await;
@@ -200,9 +194,10 @@ async fn with_key(request: Request) -> Result<Request, (StatusCode, String)> {
     }
 }
 
+/// With the parameter `local`, a request reads the copy of the node that is asked.
 fn by_key(request: &Parts) -> Option<Vec<u8>> {
-    let Query(params) = Query::<Params>::try_from_uri(&request.uri).ok()?;
-    (params.local.is_empty() && !params.key.is_empty()).then(|| params.key.into())
+    let [key, local] = ["key", "local"].map(|name| parameter(&request.uri, name));
+    (local.is_empty() && !key.is_empty()).then(|| key.into_owned().into())
 }
 
 fn router(kv: Kv) -> Router {
@@ -214,8 +209,7 @@ fn router(kv: Kv) -> Router {
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(migrate))
         .route("/health", get(healthy))
-        .layer(OwnerLayer::by(kv.cluster(), by_key))
-        .layer(map_request(with_key))
+        .layer((map_request(with_key), OwnerLayer::by(kv.cluster(), by_key)))
         .with_state(kv)
 }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Router;
-use axum::extract::{Extension, Path, Query, State as Service};
+use axum::extract::{Path, Query, State as Service};
 use axum::http::StatusCode;
 use axum::routing::put;
 use clusterkit_replica::{
@@ -53,7 +53,6 @@ impl State for Cache {
 }
 
 type Node = Replica<InMemory<Cache>>;
-type Owned = Extension<OwnedKey>;
 
 #[derive(Deserialize)]
 struct Lifetime {
@@ -62,7 +61,7 @@ struct Lifetime {
 
 async fn write(
     node: Service<Node>,
-    owned: Owned,
+    owned: OwnedKey,
     Path(key): Path<String>,
     Query(Lifetime { seconds }): Query<Lifetime>,
     value: String,
@@ -79,7 +78,7 @@ async fn write(
 
 async fn read(
     node: Service<Node>,
-    owned: Owned,
+    owned: OwnedKey,
     Path(key): Path<String>,
 ) -> Result<Result<String, StatusCode>, Error> {
     let now = node.cluster().wall();

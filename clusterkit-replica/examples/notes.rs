@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::Router;
-use axum::extract::{Extension, Path, State as Service};
+use axum::extract::{Path, State as Service};
 use axum::http::StatusCode;
 use axum::routing::put;
 use clusterkit_replica::{
@@ -24,24 +24,15 @@ impl State for Notes {
     }
 }
 
-type Node = Replica<InMemory<Notes>>;
-type Owned = Extension<OwnedKey>;
+type Node = Service<Replica<InMemory<Notes>>>;
+type Name = Path<String>;
 
-async fn write(
-    node: Service<Node>,
-    key: Owned,
-    name: Path<String>,
-    text: String,
-) -> Result<(), Error> {
+async fn write(node: Node, key: OwnedKey, name: Name, text: String) -> Result<(), Error> {
     node.write(key.partition(), (name.0, text)).await?;
     Ok(())
 }
 
-async fn read(
-    node: Service<Node>,
-    key: Owned,
-    name: Path<String>,
-) -> Result<Result<String, StatusCode>, Error> {
+async fn read(node: Node, key: OwnedKey, name: Name) -> Result<Result<String, StatusCode>, Error> {
     let find = |notes: &Notes| notes.0.get(&name.0).cloned();
     let found = node.read(key.partition(), Fresh::Latest, find).await?;
     Ok(found.ok_or(StatusCode::NOT_FOUND))

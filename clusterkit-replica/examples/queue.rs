@@ -10,7 +10,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use axum::Router;
-use axum::extract::{Extension, Path, State as Service};
+use axum::extract::{Path, State as Service};
 use axum::routing::post;
 use clusterkit_replica::{
     Error, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, Write,
@@ -54,7 +54,7 @@ pub(crate) type Node = Replica<InMemory<Queues>>;
 
 async fn add(
     node: Service<Node>,
-    key: Extension<OwnedKey>,
+    key: OwnedKey,
     Path(queue): Path<String>,
     message: String,
 ) -> Result<(), Error> {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Extension, Path, Query, State as Service};
+use axum::extract::{Path, Query, State as Service};
 use axum::routing::put;
 use clusterkit_replica::{
     Error, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, UnixMillis,
@@ -69,7 +69,7 @@ struct Every {
 
 async fn add(
     node: Service<Node>,
-    key: Extension<OwnedKey>,
+    key: OwnedKey,
     Path(name): Path<String>,
     Query(Every { every }): Query<Every>,
 ) -> Result<(), Error> {

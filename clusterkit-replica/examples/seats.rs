@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, UNIX_EPOCH};
 
-use axum::extract::{Extension, Path, State as Service};
+use axum::extract::{Path, State as Service};
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
@@ -136,11 +136,10 @@ fn due(events: &Events) -> (Option<Call>, Option<(u64, String)>) {
 }
 
 type Node = Service<(Replica<InMemory<Events>>, u64)>;
-type Key = Extension<OwnedKey>;
 
 async fn reserve(
     Service((node, unpaid_ms)): Node,
-    key: Key,
+    key: OwnedKey,
     Path((event, seat)): Path<(String, String)>,
     guest: String,
 ) -> Result<Result<(), (StatusCode, String)>, Error> {
@@ -156,7 +155,7 @@ async fn reserve(
 
 async fn pay(
     Service((node, _)): Node,
-    key: Key,
+    key: OwnedKey,
     Path((event, seat)): Path<(String, String)>,
 ) -> Result<StatusCode, Error> {
     let written = node.write(key.partition(), (event, Op::Pay(seat))).await?;
@@ -166,7 +165,7 @@ async fn pay(
 
 async fn wait(
     Service((node, _)): Node,
-    key: Key,
+    key: OwnedKey,
     Path(event): Path<String>,
     guest: String,
 ) -> Result<(), Error> {
@@ -177,7 +176,7 @@ async fn wait(
 
 async fn show(
     Service((node, _)): Node,
-    key: Key,
+    key: OwnedKey,
     Path(event): Path<String>,
 ) -> Result<Json<BTreeMap<String, String>>, Error> {
     let guests = |events: &Events| {

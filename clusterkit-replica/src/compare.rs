@@ -54,7 +54,8 @@ impl<S: Store> Engine<S> {
     pub(crate) async fn compare_copies(self: Arc<Self>) {
         let mut until = None;
         loop {
-            let due = self.unproven.take(usize::MAX).await;
+            self.unproven.filled().await;
+            let due = self.unproven.take(usize::MAX);
             let until = *until.get_or_insert_with(|| self.now() + MEMBERS_LIMIT);
             let view = self.running().log_view();
             let me = view.state.node_by_id(self.running().node_id().as_str());

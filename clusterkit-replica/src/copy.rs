@@ -193,6 +193,8 @@ pub(crate) struct Copy {
     admitted: Option<(StageId, Epoch)>,
     /// Whether the copy comes from a disk, and has not been compared with another one since.
     is_unproven: bool,
+    /// How many copies this node has. They share the memory for old operations.
+    pub(crate) on_node: usize,
 }
 
 impl Copy {
@@ -471,6 +473,13 @@ impl Copy {
         self.others(|it| it.told < self.commit)
     }
 
+    /// Returns whether time alone can give this copy nothing to do: nothing to tell, to report or to drop.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        let last = self.log.last().seq;
+        let mut behind = self.others(|it| it.held < last || it.told < self.commit);
+        behind.next().is_none() && self.primacy.iter().all(|it| it.pinned.is_empty())
+    }
+
     fn others<'a>(
         &'a self,
         test: impl Fn(&Progress) -> bool + 'a,
@@ -516,7 +525,7 @@ impl Copy {
         if let Some(stage) = append.admitted {
             self.admitted = Some((stage, append.epoch));
         }
-        self.log.trim(self.applied.seq);
+        self.log.trim(self.applied.seq, self.on_node);
         self.is_unproven = false;
         Reply::Held(seq)
     }
@@ -586,7 +595,7 @@ impl Copy {
         let held = primacy.others.values().map(|progress| progress.next - 1);
         let pinned = primacy.pinned.values().map(|(seq, _)| *seq);
         let needed = held.chain(pinned).fold(self.applied.seq, u64::min);
-        self.log.trim(needed);
+        self.log.trim(needed, self.on_node);
     }
 
     /// Returns the required copies that lack entries and have taken none for too long, each with the epoch of this

@@ -25,6 +25,7 @@ use crate::journal::{FILE, Journal};
 use crate::log::Entry;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Store, StoreError};
+use crate::tasks::run_apart;
 
 /// The size of a file that is never written anew, in bytes.
 const KEPT_BYTES: u64 = 8 << 20;
@@ -238,6 +239,7 @@ impl Disk {
         waiting.changes.push(change);
         waiting.marks.extend(mark);
         waiting.count += 1;
+        drop(waiting);
         self.news.notify_one();
     }
 
@@ -270,18 +272,22 @@ impl Disk {
         std::mem::replace(&mut waiting, rest)
     }
 
-    /// Runs `work` on the file.
+    /// Runs `work` on the file, and blocks the thread meanwhile.
     async fn run(
         &self,
-        work: impl FnOnce(&File) -> Result<(), StoreError> + Send + 'static,
+        work: impl FnOnce(&File) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let file = Arc::clone(&self.file);
-        self.execution.run(move || work(&file)).await??;
+        work(&self.file)?;
+        self.latency().await;
+        Ok(())
+    }
+
+    /// Waits for as long as a simulated disk needs for its last operations.
+    async fn latency(&self) {
         let late = self.file.journal.pending_latency();
         if !late.is_zero() {
             tokio::time::sleep(late).await;
         }
-        Ok(())
     }
 
     /// Returns whether the copies belong to `cluster`. Otherwise deletes them and notes the cluster, in one step.
@@ -290,8 +296,10 @@ impl Disk {
             return Ok(true);
         }
         let cluster = Some(cluster.to_owned());
-        let claimed = self.run(|file| Ok(file.set_owner(|owner| owner.cluster = cluster)?));
-        claimed.await?;
+        let file = Arc::clone(&self.file);
+        let claim = move || file.set_owner(|owner| owner.cluster = cluster);
+        self.execution.run(claim).await??;
+        self.latency().await;
         Ok(false)
     }
 
@@ -320,11 +328,18 @@ impl<S: Store> Engine<S> {
             lacking: None,
             data: disk.data,
         };
-        let error = loop {
-            if let Err(error) = self.write_next(&disk, &mut anew).await {
-                break describe(&*error);
+        let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
+        let writing = async move {
+            loop {
+                if let Err(error) = engine.write_next(&shared, &mut anew).await {
+                    break describe(&*error);
+                }
+                // The work can end here, even if changes never stop coming.
+                tokio::task::yield_now().await;
             }
         };
+        let ended = run_apart(disk.execution, writing).await;
+        let error = ended.unwrap_or_else(|error| describe(&error));
         tracing::error!(
             error,
             "cannot write the partitions to the disk: stopping this node"

@@ -3,8 +3,9 @@
 //! `copy` has the rules. Each access to a copy first shows it the newest record of its partition, and then applies what
 //! has been committed. `links` sends operations to other nodes, `catch_up` makes copies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use clusterkit::{ClusterKit, Epoch, NoToken, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ack::Ack;
 use crate::copy::{Copy, Record};
@@ -31,10 +32,13 @@ pub(crate) const OPERATION_MAX_BYTES: usize = 1 << 20;
 /// The operations of one partition that may be under way, in bytes.
 const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
 
+/// The operations of all partitions that may be under way from one node, in bytes.
+const ROOM_BYTES: usize = 64 << 20;
+
 /// How many partitions a node copies at the same time.
 const TURNS: usize = 8;
 
-/// How long a write or a read waits at most.
+/// How long a read waits at most. A write waits as long for room, and then again for its copies.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Engine<S: Store> {
@@ -43,12 +47,16 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) disk: Option<Arc<Disk>>,
     started: OnceLock<Started<S::Answer>>,
     starting: Notify,
+    /// One permit for each byte that may still be under way.
+    room: Arc<Semaphore>,
+    /// How many copies this node has.
+    copies: AtomicUsize,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
     pub(crate) sendings: Mutex<BTreeMap<(PartitionId, RaftId), Sending>>,
     /// The copies that this node may make at the same time.
     pub(crate) turns: Semaphore,
-    /// The partitions whose primary is this node.
-    primaries: Mutex<BTreeSet<PartitionId>>,
+    /// The partitions whose primary is this node, and that may not be at rest.
+    pub(crate) watched: Outbox,
     /// The partitions whose primary this node is to be, after a comparison with the other members.
     pub(crate) unproven: Outbox,
     /// When the log said last that copies do not follow.
@@ -71,6 +79,17 @@ struct Slot<A> {
     queue: Semaphore,
 }
 
+struct UnderWay<A> {
+    /// `None`: the writer asked only for the primary.
+    writer: Option<oneshot::Sender<A>>,
+    _room: OwnedSemaphorePermit,
+}
+
+/// Returns how much of the room of a node `op` takes.
+fn room_for(op: &Bytes) -> u32 {
+    u32::try_from(size_of::<Entry>() + op.len()).unwrap_or(u32::MAX)
+}
+
 /// The copy of one partition on this node.
 pub(crate) struct Held<A> {
     pub(crate) copy: Copy,
@@ -80,12 +99,14 @@ pub(crate) struct Held<A> {
     min_in_sync: u32,
     /// The number of copies, in sync or not.
     members: u32,
-    /// The writers that wait for their operation.
-    waiting: BTreeMap<u64, oneshot::Sender<A>>,
+    /// The operations that this primary has taken and not applied yet.
+    waiting: BTreeMap<u64, UnderWay<A>>,
     /// A position that contained every acknowledged write at this time.
     pub(crate) newest: Option<(Instant, Position)>,
     /// Whether the data is incomplete, because a snapshot is being restored.
     pub(crate) is_partial: bool,
+    /// Whether the partition is in [`Engine::watched`].
+    pub(crate) is_watched: bool,
 }
 
 impl<S: Store> Engine<S> {
@@ -95,10 +116,12 @@ impl<S: Store> Engine<S> {
             disk,
             started: OnceLock::new(),
             starting: Notify::new(),
+            room: Arc::new(Semaphore::new(ROOM_BYTES)),
+            copies: AtomicUsize::new(0),
             outboxes: Mutex::default(),
             sendings: Mutex::default(),
             turns: Semaphore::new(TURNS),
-            primaries: Mutex::default(),
+            watched: Outbox::default(),
             unproven: Outbox::default(),
             warned: Mutex::default(),
             tasks: Tasks::default(),
@@ -126,6 +149,7 @@ impl<S: Store> Engine<S> {
                 waiting: BTreeMap::new(),
                 newest: None,
                 is_partial: false,
+                is_watched: false,
             }),
             news: Notify::new(),
             queue: Semaphore::new(1),
@@ -167,15 +191,6 @@ impl<S: Store> Engine<S> {
         view.state.partition(partition)?.primary
     }
 
-    /// Returns the partitions whose primary is this node.
-    pub(crate) fn primaries(&self) -> BTreeSet<PartitionId> {
-        let primaries = self
-            .primaries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        primaries.clone()
-    }
-
     /// Gives `work` the copy of `partition` with its newest record. Afterwards applies what is committed, and sends what
     /// other copies lack. Returns `None` if there is no such partition, or before the node has started.
     pub(crate) fn with<T>(
@@ -187,8 +202,13 @@ impl<S: Store> Engine<S> {
         let slot = slots.get(partition.index())?;
         let view = node.log_view();
         let mut held = slot.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_primary = held.copy.is_primary();
+        let took_part = held.copy.takes_part();
         held.observe(node, partition, &view);
+        held.copy.on_node = match (took_part, held.copy.takes_part()) {
+            (false, true) => self.copies.fetch_add(1, Ordering::Relaxed) + 1,
+            (true, false) => self.copies.fetch_sub(1, Ordering::Relaxed) - 1,
+            _ => self.copies.load(Ordering::Relaxed),
+        };
         let done = work(&mut held);
         self.apply_committed(partition, &mut held);
         if let Some(disk) = &self.disk
@@ -197,17 +217,9 @@ impl<S: Store> Engine<S> {
             let change = Change::Log(partition, after, entries);
             disk.submit(change, Some((partition, mark)));
         }
-        let is_primary = held.copy.is_primary();
-        if is_primary != was_primary {
-            let mut all = self
-                .primaries
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            let _ = if is_primary {
-                all.insert(partition)
-            } else {
-                all.remove(&partition)
-            };
+        if held.copy.is_primary() && !held.is_watched {
+            held.is_watched = true;
+            self.watched.add([partition]);
         }
         let others: Vec<RaftId> = held.copy.lacking().collect();
         let must_compare = held.copy.must_compare();
@@ -271,7 +283,7 @@ impl<S: Store> Engine<S> {
     fn apply_committed(&self, partition: PartitionId, held: &mut Held<S::Answer>) {
         while let Some((position, Entry(_, time, op))) = held.copy.next_to_apply() {
             let Some(op) = op else { continue };
-            let waiting = held.waiting.remove(&position.seq);
+            let waiting = held.waiting.remove(&position.seq).and_then(|it| it.writer);
             let op = match codec::decode("operation", &op) {
                 Ok(op) => op,
                 // All copies run this code, so all of them skip it.
@@ -320,13 +332,15 @@ impl<S: Store> Engine<S> {
         tokio::time::timeout(limit, waiting).await.ok()?
     }
 
-    /// Adds an operation as the primary of `epoch`. Returns where its answer will arrive.
+    /// Adds an operation as the primary of `epoch`. Returns where its answer will arrive. Without `room`, takes
+    /// some if the node has it at once.
     fn take(
         self: &Arc<Self>,
         partition: PartitionId,
         epoch: Epoch,
         op: &Bytes,
         ack: Ack,
+        room: Option<OwnedSemaphorePermit>,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
         let wall = self.running().wall();
         let (waiting, answer) = oneshot::channel();
@@ -344,13 +358,13 @@ impl<S: Store> Engine<S> {
                     need,
                 });
             }
-            if !held.has_room() {
-                return Err(Error::Busy { partition });
-            }
+            let free = || Arc::clone(&self.room).try_acquire_many_owned(room_for(op));
+            let room = room.or_else(|| free().ok()).filter(|_| held.has_room());
+            let _room = room.ok_or(Error::Busy { partition })?;
             let position = held.copy.push(Some(op.clone()), wall);
-            if ack != Ack::Primary {
-                held.waiting.insert(position.seq, waiting);
-            }
+            let writer = (ack != Ack::Primary).then_some(waiting);
+            held.waiting
+                .insert(position.seq, UnderWay { writer, _room });
             Ok(position)
         });
         let reason = NoToken::NotPrimary { partition };
@@ -366,10 +380,10 @@ impl<S: Store> Engine<S> {
         op: Bytes,
         ack: Ack,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let mut taken = self.take(partition, epoch, &op, ack);
+        let mut taken = self.take(partition, epoch, &op, ack, None);
         if taken.is_err() && self.peek(partition, |held| held.copy.must_compare()) == Some(true) {
-            self.established(partition, epoch).await?;
-            taken = self.take(partition, epoch, &op, ack);
+            Box::pin(self.established(partition, epoch)).await?;
+            taken = self.take(partition, epoch, &op, ack, None);
         }
         if let (Err(Error::Busy { .. }), Some(slot)) = (&taken, self.slot(partition)) {
             let waiting = async {
@@ -379,7 +393,9 @@ impl<S: Store> Engine<S> {
                         (held.has_room() || !held.copy.is_primary_in(epoch)).then_some(())
                     });
                     room.await;
-                    taken = self.take(partition, epoch, &op, ack);
+                    // Only now, so that one full partition does not take the room of the others.
+                    let room = Arc::clone(&self.room).acquire_many_owned(room_for(&op));
+                    taken = self.take(partition, epoch, &op, ack, room.await.ok());
                 }
             };
             // At the limit, the answer is still `Busy`.
@@ -493,7 +509,7 @@ impl<A> Held<A> {
     /// read without it would tell the writer that it was not written.
     fn doubtful(&self) -> u64 {
         let mut waiting = self.waiting.iter().rev();
-        let doubtful = waiting.find(|(_, writer)| writer.is_closed());
+        let doubtful = waiting.find(|(_, it)| it.writer.iter().any(|it| it.is_closed()));
         doubtful.map_or(0, |(seq, _)| *seq)
     }
 

@@ -27,8 +27,9 @@ pub enum Error {
         /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync).
         need: u32,
     },
-    /// Too many operations of the partition have been under way for 5 s. Nothing was written; a retry can help.
-    #[error("partition {partition} has too many operations under way")]
+    /// Too many operations have been under way for 5 s: 4 MiB of the partition, or 64 MiB of this node.
+    /// Nothing was written; a retry can help.
+    #[error("partition {partition} or its node has too many operations under way")]
     Busy {
         /// The partition.
         partition: PartitionId,

@@ -48,14 +48,16 @@ impl<S: Store> Engine<S> {
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
         loop {
-            let due = outbox.take(BATCH_PARTITIONS).await;
+            outbox.filled().await;
+            // Requests that have arrived already can still add their operations.
+            tokio::task::yield_now().await;
+            let (due, now) = (outbox.take(BATCH_PARTITIONS), self.now());
             let (mut batch, mut sent, mut room) = (Vec::new(), Vec::new(), BATCH_BYTES);
             for &partition in &due {
                 if room == 0 {
                     outbox.add([partition]);
                     continue;
                 }
-                let now = self.now();
                 let next = self.peek(partition, |held| {
                     held.copy.next_append(partition, node, room, now)
                 });
@@ -79,12 +81,12 @@ impl<S: Store> Engine<S> {
                     continue;
                 }
             };
-            outbox.answered();
+            outbox.answered(sent.iter().map(|(partition, _)| *partition));
+            let now = self.now();
             let mut useless = Vec::new();
             let mut waits = false;
             for ((partition, sent), reply) in sent.into_iter().zip(replies) {
                 waits |= matches!(reply, Reply::Later | Reply::Refused);
-                let now = self.now();
                 let goes_on = self.with(partition, |held| {
                     let epoch = held.copy.epoch();
                     let goes_on = held.copy.handle_reply(node, sent, reply, now);
@@ -104,18 +106,21 @@ impl<S: Store> Engine<S> {
 
     /// Tells the other copies what is committed, and the cluster which copies do not follow.
     pub(crate) async fn look_after(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(TELL_EVERY);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            self.watched.filled().await;
+            tokio::time::sleep(TELL_EVERY).await;
             let now = self.now();
             let silent_since = self.silent_since();
             let mut stuck = Vec::new();
-            for partition in self.primaries() {
+            for partition in self.watched.take(usize::MAX) {
                 let found = self.peek(partition, |held| {
                     held.copy.trim(now);
                     let copies = held.copy.stuck(&silent_since, now).into_iter();
                     stuck.extend(copies.map(|(epoch, node)| (partition, epoch, node)));
+                    held.is_watched = !held.copy.is_at_rest();
+                    if held.is_watched {
+                        self.watched.add([partition]);
+                    }
                     held.copy.untold().collect::<Vec<_>>()
                 });
                 for node in found.into_iter().flatten() {

@@ -11,6 +11,9 @@ use crate::position::Position;
 /// The size of the log that is kept for copies that come back, in bytes.
 const TAIL_BYTES: usize = 64 * 1024;
 
+/// The size of the tails of all copies on a node, in bytes.
+const TAILS_BYTES: usize = 64 << 20;
+
 /// One operation: its epoch, its time, and its bytes. Each primary begins with an entry without an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry(
@@ -134,9 +137,10 @@ impl Log {
         slice
     }
 
-    /// Drops old entries up to `seq`, except a tail.
-    pub(crate) fn trim(&mut self, seq: u64) {
-        while self.bytes > TAIL_BYTES && self.base.seq < seq {
+    /// Drops old entries up to `seq`, except a tail. The node has `copies` such logs.
+    pub(crate) fn trim(&mut self, seq: u64, copies: usize) {
+        let tail = TAIL_BYTES.min(TAILS_BYTES / copies.max(1));
+        while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
                 return;
             };
@@ -160,6 +164,24 @@ impl Log {
                 return Some(known);
             }
             seq = seq.checked_sub(1)?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tails_of_a_node_stay_within_their_limit() {
+        let entry = Entry(Epoch(1), UnixMillis(1), Some(vec![0; 100].into()));
+        for (copies, tail) in [(1, 64 << 10), (1_024, 64 << 10), (16_384, 4 << 10)] {
+            let mut log = Log::default();
+            (0..1_000).for_each(|_| log.push(entry.clone()));
+            log.trim(10, copies);
+            assert!(log.entry(11).is_some(), "another copy needs it");
+            log.trim(1_000, copies);
+            assert_eq!(log.entries.len(), tail / entry.size());
         }
     }
 }

@@ -35,32 +35,29 @@ impl Outbox {
         let mut due = self.due();
         let before = due.partitions.len();
         due.partitions.extend(partitions);
-        if due.partitions.len() > before {
+        if before == 0 && !due.partitions.is_empty() {
             self.news.notify_one();
         }
     }
 
-    /// Waits for partitions, and takes at most `max` of them.
-    pub(crate) async fn take(&self, max: usize) -> Vec<PartitionId> {
-        loop {
-            {
-                let mut due = self.due();
-                let later = due.partitions.range(due.next..);
-                let taken = later.chain(due.partitions.range(..due.next)).take(max);
-                let taken: Vec<PartitionId> = taken.copied().collect();
-                if let Some(last) = taken.last() {
-                    due.next = PartitionId(last.value() + 1);
-                    for partition in &taken {
-                        due.partitions.remove(partition);
-                    }
-                    if !due.partitions.is_empty() {
-                        self.news.notify_one();
-                    }
-                    return taken;
-                }
-            }
+    /// Waits until there are partitions. Only one task may wait.
+    pub(crate) async fn filled(&self) {
+        while self.due().partitions.is_empty() {
             self.news.notified().await;
         }
+    }
+
+    /// Takes at most `max` partitions.
+    pub(crate) fn take(&self, max: usize) -> Vec<PartitionId> {
+        let mut due = self.due();
+        let later = due.partitions.range(due.next..);
+        let taken = later.chain(due.partitions.range(..due.next)).take(max);
+        let taken: Vec<PartitionId> = taken.copied().collect();
+        for partition in &taken {
+            due.partitions.remove(partition);
+            due.next = PartitionId(partition.value() + 1);
+        }
+        taken
     }
 
     /// Takes the news that a request was sent at `now`.
@@ -68,9 +65,14 @@ impl Outbox {
         self.due().silent_since.get_or_insert(now);
     }
 
-    /// Takes the news that the node has answered.
-    pub(crate) fn answered(&self) {
-        self.due().silent_since = None;
+    /// Takes the news that the node has answered about `partitions`. They were added again if they lacked this answer,
+    /// so they are removed: the caller adds those that still have something for the node.
+    pub(crate) fn answered(&self, partitions: impl Iterator<Item = PartitionId>) {
+        let mut due = self.due();
+        due.silent_since = None;
+        for partition in partitions {
+            due.partitions.remove(&partition);
+        }
     }
 
     /// Returns since when the node has not answered.

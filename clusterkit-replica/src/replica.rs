@@ -606,7 +606,8 @@ fn encode(op: &impl serde::Serialize) -> Result<Bytes, Error> {
     let (bytes, limit) = (op.len(), OPERATION_MAX_BYTES);
     match bytes > limit {
         true => Err(Error::TooLarge { bytes, limit }),
-        false => Ok(op.into()),
+        // The log keeps the operation, and counts only its length.
+        false => Ok(Bytes::copy_from_slice(&op)),
     }
 }
 

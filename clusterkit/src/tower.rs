@@ -108,6 +108,8 @@ pub struct OwnerLayer {
 }
 
 /// The ownership of the key of a request, for its handler: see [`OwnerLayer`].
+///
+/// It is an extension of the request. With the feature `axum`, a handler can take it as an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnedKey(OwnershipToken);
 
@@ -123,6 +125,17 @@ impl OwnedKey {
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.0.epoch()
+    }
+}
+
+#[cfg(feature = "axum")]
+impl<S: Sync> axum_core::extract::FromRequestParts<S> for OwnedKey {
+    type Rejection = (http::StatusCode, &'static str);
+
+    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
+        let missing = "this handler needs an `OwnedKey`: put its route behind an `OwnerLayer` that finds a key in the request\n";
+        let found = head.extensions.get().copied();
+        found.ok_or((http::StatusCode::INTERNAL_SERVER_ERROR, missing))
     }
 }
 
@@ -255,7 +268,7 @@ impl<S> Layer<S> for OwnerLayer {
     type Service = ByOwner<S>;
 
     fn layer(&self, inner: S) -> ByOwner<S> {
-        let layer = self.clone();
+        let layer = Arc::new(self.clone());
         ByOwner { inner, layer }
     }
 }
@@ -264,7 +277,8 @@ impl<S> Layer<S> for OwnerLayer {
 #[derive(Clone, Debug)]
 pub struct ByOwner<S> {
     inner: S,
-    layer: OwnerLayer,
+    /// Servers clone a service several times for each request.
+    layer: Arc<OwnerLayer>,
 }
 
 impl<S, B, R> Service<Request<B>> for ByOwner<S>
@@ -290,7 +304,7 @@ where
         // The clone may not be ready yet.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
-        let layer = self.layer.clone();
+        let layer = Arc::clone(&self.layer);
         let mut span = Span::current();
         if span.is_none() {
             // A server of the program that makes no spans itself.
@@ -327,7 +341,9 @@ where
                 }
                 (_, Some((head, body))) => {
                     match Limited::new(body, BODY_MAX_BYTES).collect().await {
-                        Ok(body) => layer.pass_on(partition, &head, body.to_bytes()).await,
+                        Ok(body) => {
+                            Box::pin(layer.pass_on(partition, &head, body.to_bytes())).await
+                        }
                         Err(error) => layer.refuse(is_grpc, ProblemCode::BodyTooLarge, &error),
                     }
                 }

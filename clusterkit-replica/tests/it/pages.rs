@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::vec;
 
@@ -10,14 +10,17 @@ use bytes::Bytes;
 use clusterkit_replica::{
     Error, Fresh, Options, PartitionId, Replica, Snapshot, Store, StoreError, Write,
 };
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::runtime::Builder;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Keeps each text twice. A snapshot has one page for each of them.
+/// Keeps each text twice. A snapshot has one page for each of them. The text `block` waits twice at the barrier.
 #[derive(Default)]
-struct Texts(Mutex<BTreeMap<PartitionId, Vec<String>>>);
+struct Texts(
+    Mutex<BTreeMap<PartitionId, Vec<String>>>,
+    Option<Arc<Barrier>>,
+);
 
 impl Texts {
     fn all(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Vec<String>>> {
@@ -32,6 +35,10 @@ impl Store for Texts {
 
     fn apply(&self, partition: PartitionId, write: Write<String>) -> usize {
         assert_ne!(write.op, "panic", "the test asks for it");
+        if let Some(barrier) = self.1.as_ref().filter(|_| write.op == "block") {
+            barrier.wait();
+            barrier.wait();
+        }
         let mut all = self.all();
         let texts = all.entry(partition).or_default();
         texts.push(write.op.repeat(2));
@@ -134,19 +141,47 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     node.shutdown().await;
 }
 
-#[test]
-fn a_write_that_finds_no_room_in_time_is_not_written() {
+/// Sends `each` writes of 800,000 bytes to each of `partitions` while nothing reaches the disk. Returns how many of them
+/// find no room.
+fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let (own, directory) = (runtime(), tempfile::tempdir().unwrap());
-    let node = own.block_on(start(1, None, directory.path()));
-    let partition = node.partition(b"any");
-    own.block_on(node.write(partition, String::new())).unwrap();
-    // Nothing reaches the disk while the runtime that started the node stands still.
-    let writes = (0..10).map(|number| node.write(partition, text(number)));
-    let writes = runtime().block_on(join_all(writes));
-    let is_busy = |write: &&Result<_, _>| matches!(write, Err(Error::Busy { .. }));
-    assert_eq!(writes.iter().filter(is_busy).count(), 4, "{writes:?}");
-    let found = own.block_on(node.read(partition, Fresh::Latest, <[_]>::len));
-    assert_eq!(found.unwrap(), 1 + 6);
+    let barrier = Arc::new(Barrier::new(2));
+    let options = Options::new("node-1", "127.0.0.1:0").partitions(partitions + 1);
+    let store = Texts(Mutex::default(), Some(Arc::clone(&barrier)));
+    let node = Replica::start(options.data_dir(directory.path()), store);
+    let node = own.block_on(node).unwrap();
+    for partition in (0..=partitions).map(PartitionId) {
+        own.block_on(node.write(partition, String::new())).unwrap();
+    }
+    // A lone node applies operations on the thread that writes its file.
+    let blocking = node.write(PartitionId(partitions), String::from("block"));
+    let blocking = async { assert!(matches!(blocking.await, Err(Error::Unknown { .. }))) };
+    let writes = (0..partitions * each).map(|at| node.write(PartitionId(at % partitions), text(0)));
+    let ((), writes) = runtime().block_on(join(blocking, async {
+        let blocked = Arc::clone(&barrier);
+        tokio::task::spawn_blocking(move || blocked.wait())
+            .await
+            .unwrap();
+        join_all(writes).await
+    }));
+    barrier.wait();
+    own.block_on(afterwards(&node));
     own.block_on(node.shutdown());
+    let is_busy = |write: &&Result<_, _>| matches!(write, Err(Error::Busy { .. }));
+    writes.iter().filter(is_busy).count()
+}
+
+#[test]
+fn a_write_that_finds_no_room_in_time_is_not_written() {
+    let refused = refused(1, 10, async |node| {
+        let found = node.read(PartitionId(0), Fresh::Latest, <[_]>::len).await;
+        assert_eq!(found.unwrap(), 1 + 6);
+    });
+    assert_eq!(refused, 4);
+}
+
+#[test]
+fn all_partitions_of_a_node_share_its_room() {
+    assert_eq!(refused(20, 5, async |_| ()), 100 - (64 << 20) / 800_000);
 }

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clusterkit::{
-    ChangeStage, ClusterEvent, ClusterKit, Event, EventKind, EventSeq, HealthChange, HookResult, Hooks, NodeJoined,
-    NodeLeft, NodeRejoined, Options, PartitionChange, PartitionId, Subscriber,
+    ChangeStage, ClusterEvent, ClusterKit, Event, EventKind, EventSeq, HealthChange, HookResult,
+    Hooks, NodeJoined, NodeLeft, NodeRejoined, Options, PartitionChange, PartitionId, Subscriber,
 };
 
 use crate::support::{LIMIT, Nodes, options, wait_until};
