@@ -349,9 +349,7 @@ impl<S: Store> Engine<S> {
                 Response::Entries(entries.flatten())
             }
             Request::Newest(partition) => {
-                let newest = self.with(partition, |held| {
-                    held.copy.is_established().then(|| held.copy.applied())
-                });
+                let newest = self.with(partition, |held| held.newest_acknowledged());
                 // Only a primary with a token knows the newest acknowledged write.
                 let owns = self.running().ownership(partition).is_ok();
                 match newest.flatten().filter(|_| owns) {

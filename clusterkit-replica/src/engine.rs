@@ -191,6 +191,14 @@ impl<S: Store> Engine<S> {
         view.state.partition(partition)?.primary
     }
 
+    /// Returns whether only other nodes have copies of `partition`, as the log of the cluster says now.
+    pub(crate) fn is_elsewhere(&self, partition: PartitionId) -> bool {
+        let (node, view) = (self.running(), self.running().log_view());
+        let me = view.state.node_by_id(node.node_id().as_str());
+        let record = view.state.partition(partition).zip(me);
+        record.is_some_and(|(it, me)| !it.is_unplaced() && !Record::of(it, me.raft_id).takes_part)
+    }
+
     /// Gives `work` the copy of `partition` with its newest record. Afterwards applies what is committed, and sends what
     /// other copies lack. Returns `None` if there is no such partition, or before the node has started.
     pub(crate) fn with<T>(
@@ -505,12 +513,21 @@ impl<A> Held<A> {
         self.copy.under_way() <= UNDER_WAY_MAX_BYTES
     }
 
-    /// Returns the last operation under way whose writer has stopped waiting: after a timeout, or because a job was dropped. A
-    /// read without it would tell the writer that it was not written.
+    /// Returns the last operation under way whose writer has stopped waiting: after a timeout, after [`Ack::Primary`], or
+    /// because a job was dropped. A read without it would tell the writer that it was not written.
     fn doubtful(&self) -> u64 {
         let mut waiting = self.waiting.iter().rev();
-        let doubtful = waiting.find(|(_, it)| it.writer.iter().any(|it| it.is_closed()));
+        let doubtful = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
         doubtful.map_or(0, |(seq, _)| *seq)
+    }
+
+    /// Returns the last position that a read must have applied, if this copy is an established primary.
+    pub(crate) fn newest_acknowledged(&self) -> Option<Position> {
+        let applied = self.copy.applied();
+        let seq = applied.seq.max(self.doubtful());
+        self.copy
+            .is_established()
+            .then_some(Position { seq, ..applied })
     }
 
     /// Shows the copy the newest record of its partition.

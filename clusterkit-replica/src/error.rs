@@ -17,6 +17,14 @@ pub enum Error {
         /// What is missing.
         reason: NoToken,
     },
+    /// Other nodes have the copies of the partition. The topology names them.
+    #[error(
+        "this node has no copy of partition {partition}: ask its primary or one of its replicas"
+    )]
+    NoCopy {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// Too few copies are in sync to acknowledge a write. Nothing was written.
     #[error("partition {partition} has {have} copies in sync, a write needs {need}")]
     TooFewCopies {
@@ -82,7 +90,7 @@ impl Error {
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
-            Self::NotPrimary { .. } => 421,
+            Self::NotPrimary { .. } | Self::NoCopy { .. } => 421,
             Self::TooLarge { .. } => 413,
             Self::TooFewCopies { .. }
             | Self::Busy { .. }

@@ -200,8 +200,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Writes `op` to `partition`, and waits for what `ack` says. Returns the answer of the store, except for
-    /// [`Ack::Primary`]: there the operation is applied later, when the other copies have it. A read sees it from then on,
-    /// and [`Fresh::After`] waits for it.
+    /// [`Ack::Primary`]: there the operation is applied later, when the other copies have it. A read that must see it
+    /// waits for that.
     ///
     /// # Errors
     /// As [`Self::write`].
@@ -252,7 +252,7 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::NotPrimary`] for [`Fresh::Latest`] on another node than the primary. [`Error::TooOld`] when the copy on
-    /// this node did not become new enough within 5 s.
+    /// this node did not become new enough within 5 s. [`Error::NoCopy`] on a node without a copy.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -264,6 +264,7 @@ impl<S: Store> Replica<S> {
     ) -> Result<T, Error> {
         let position = match fresh {
             Fresh::Latest => return self.read_latest(partition, read).await,
+            _ if self.0.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
             Fresh::After(position) => position,
             Fresh::Within(age) => self.newest(partition, age).await?,
         };
@@ -355,7 +356,7 @@ impl<S: Store> Replica<S> {
 
     /// Runs `job` for each partition that this node owns, as the only node that does so, until the node stops. When
     /// another node takes over, it runs the job there. A job that returns although this node still owns the partition is
-    /// called again.
+    /// called again. A job must return soon after [`OwnedPartition::is_releasing`]: until then, the partition takes no requests.
     ///
     /// # Examples
     /// A queue whose tasks are done one after the other, each by the node that owns its partition:

@@ -6,6 +6,9 @@ use async_trait::async_trait;
 
 use super::message::{Request, Response};
 
+/// The largest head of a request, in bytes.
+pub(super) const HEAD_BYTES: usize = 64 << 10;
+
 /// The limits of a [`Server`](super::Server).
 #[derive(Clone, Debug)]
 #[non_exhaustive]

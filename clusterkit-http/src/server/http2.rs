@@ -18,9 +18,8 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::body::QUIET_MAX;
-use super::handler::ServerLimits;
+use super::handler::{HEAD_BYTES, ServerLimits};
 use super::places::Served;
-use super::service::HEAD_BYTES;
 use super::stall::StallGuard;
 use crate::clock;
 

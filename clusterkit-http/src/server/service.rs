@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::body::{self, AnswerBody, ProgramBody, ReadError};
 use super::budget::Budget;
-use super::handler::{Handler, ServerLimits};
+use super::handler::{HEAD_BYTES, Handler, ServerLimits};
 #[cfg(feature = "tower")]
 use super::http2;
 use super::message::{Closing, Content, Request, Response};
@@ -38,9 +38,6 @@ use linked::Agreed;
 
 /// The answer to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
-
-/// The largest head of a request, in bytes.
-pub(super) const HEAD_BYTES: usize = 64 << 10;
 
 /// The memory for the bodies of all requests. One address gets at most half of it, and bodies below 16 KiB do not count.
 /// When it is used up, further bodies get the answer 429.

@@ -119,3 +119,36 @@ async fn a_quorum_needs_more_than_half_of_the_copies() {
     assert_eq!(read.await.unwrap(), [1, 3, 4]);
     one.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_see_what_only_the_primary_has_acknowledged_or_say_that_there_is_no_copy() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut nodes = Vec::new();
+    for id in 1..=4 {
+        nodes.push(start(id, nodes.first(), directory.path()).await);
+    }
+    for node in &nodes {
+        node.cluster().wait_settled(LIMIT).await.unwrap();
+    }
+    let partition = nodes[0].partition(b"a");
+    let last = |numbers: &Numbers| numbers.0.last().copied();
+    let kinds = [Fresh::Latest, Fresh::Within(Duration::ZERO)];
+    for (number, fresh) in (0..40).zip(kinds.into_iter().cycle()) {
+        let found = any(&nodes, async |node| {
+            node.write_with(partition, number, Ack::Primary).await?;
+            node.read(partition, fresh, last).await
+        });
+        assert_eq!(found.await, Some(number), "{fresh:?}");
+    }
+    let mut without = 0;
+    for node in &nodes {
+        match node.read(partition, kinds[1], last).await {
+            Err(Error::NoCopy { .. }) => without += 1,
+            found => assert_eq!(found.unwrap(), Some(39)),
+        }
+    }
+    assert_eq!(without, 1);
+    for node in nodes {
+        node.shutdown().await;
+    }
+}

@@ -19,9 +19,9 @@ const KEYS: u64 = 8;
 /// Maximum number of situations that the search for an order examines per key.
 const STEPS: u64 = 100_000;
 
-/// One partition: the value of each key.
+/// One partition: the value of each key, and the position of the last write.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Registers(BTreeMap<u64, u64>);
+struct Registers(BTreeMap<u64, u64>, Position);
 
 #[derive(Serialize, Deserialize)]
 struct Set(u64, u64);
@@ -33,6 +33,7 @@ impl State for Registers {
     fn apply(&mut self, write: Write<Set>) {
         let Set(key, value) = write.op;
         self.0.insert(key, value);
+        self.1 = write.position;
     }
 }
 
@@ -43,6 +44,8 @@ struct Seens {
     /// When a write to each partition was acknowledged last.
     written: BTreeMap<PartitionId, Duration>,
     next: u64,
+    /// A write that a read on its own primary did not see.
+    unseen: Option<(PartitionId, Position)>,
 }
 
 #[derive(Default)]
@@ -59,6 +62,15 @@ type Node = Replica<InMemory<Registers>>;
 impl Service {
     fn seen(&self) -> MutexGuard<'_, Seens> {
         self.seens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Checks that a primary reads the write that it has acknowledged alone, as long as it stays the primary.
+    async fn read_back(&self, node: &Node, partition: PartitionId, written: Position) {
+        let last = node.read(partition, Fresh::Latest, |it| it.1).await;
+        let token = node.cluster().ownership(partition);
+        if last.is_ok_and(|it| it < written) && token.is_ok_and(|it| it.epoch() == written.epoch) {
+            self.seen().unseen = Some((partition, written));
+        }
     }
 
     /// Reads and writes random keys through this node.
@@ -95,8 +107,9 @@ impl Service {
                     };
                     let written = node.write_with(partition, Set(key, value.0), ack).await;
                     match written {
-                        // It becomes visible later, or is lost with the primary.
+                        // It can be lost with the primary.
                         Ok(Written { position, .. }) if ack == Ack::Primary => {
+                            self.read_back(node, partition, position).await;
                             Err(Error::Unknown {
                                 partition,
                                 position,
@@ -161,6 +174,10 @@ impl Program for Service {
     }
 
     fn check(&self, now: Duration) -> Result<(), Violation> {
+        if let Some((id, position)) = self.seen().unseen {
+            let detail = format!("the primary of partition {id} did not read its write {position}");
+            return Err(Violation::new("reads-see-writes", detail, now));
+        }
         let Some(patience) = self.patience else {
             return Ok(());
         };
