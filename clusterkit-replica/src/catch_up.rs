@@ -54,6 +54,7 @@ impl<S: Store> Engine<S> {
     ) -> Result<ClusterKit, StartError> {
         let engine = Arc::clone(self);
         let options = options
+            .default_min_in_sync(|copies| if copies >= 3 { 2 } else { 1 })
             .wrap_hooks(|program| Tasked { engine, program })
             .answer(PROTOCOL, Answers(Arc::clone(self)));
         ClusterKit::start(options).await

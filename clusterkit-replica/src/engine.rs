@@ -82,6 +82,7 @@ struct Slot<A> {
 struct UnderWay<A> {
     /// `None`: the writer asked only for the primary.
     writer: Option<oneshot::Sender<A>>,
+    ack: Ack,
     _room: OwnedSemaphorePermit,
 }
 
@@ -128,8 +129,17 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Begins to work for `node`, which has just started, with the copies that were on the disk.
-    pub(crate) fn begin(&self, node: ClusterKit, mut copies: BTreeMap<PartitionId, Stored>) {
+    /// Begins to work for `node`, which has just started, with the copies that were on the disk. Empties all other
+    /// partitions of the store.
+    pub(crate) fn begin(
+        &self,
+        node: ClusterKit,
+        mut copies: BTreeMap<PartitionId, Stored>,
+    ) -> Result<(), StoreError> {
+        let partitions = node.topology().partitions();
+        for partition in partitions.filter(|it| !copies.contains_key(it)) {
+            self.store.clear(partition)?;
+        }
         let mut copy = |number| match self.disk {
             Some(_) => {
                 let stored = copies.remove(&PartitionId(number));
@@ -157,6 +167,7 @@ impl<S: Store> Engine<S> {
         let slots = (0..node.topology().partition_count()).map(slot).collect();
         let _ = self.started.set(Started { node, slots });
         self.starting.notify_waiters();
+        Ok(())
     }
 
     /// Returns the node, once it has started.
@@ -291,7 +302,10 @@ impl<S: Store> Engine<S> {
     fn apply_committed(&self, partition: PartitionId, held: &mut Held<S::Answer>) {
         while let Some((position, Entry(_, time, op))) = held.copy.next_to_apply() {
             let Some(op) = op else { continue };
-            let waiting = held.waiting.remove(&position.seq).and_then(|it| it.writer);
+            // A copy may have gone down since the operation was taken. With too few left, the outcome is unknown.
+            let waiting = held.waiting.remove(&position.seq);
+            let waiting = waiting.filter(|it| held.copy.copies() >= held.needs(it.ack));
+            let waiting = waiting.and_then(|it| it.writer);
             let op = match codec::decode("operation", &op) {
                 Ok(op) => op,
                 // All copies run this code, so all of them skip it.
@@ -357,8 +371,7 @@ impl<S: Store> Engine<S> {
                 let reason = NoToken::NotPrimary { partition };
                 return Err(Error::NotPrimary { partition, reason });
             }
-            let need = ack.needs(held.min_in_sync, held.members);
-            let have = held.copy.copies();
+            let (have, need) = (held.copy.copies(), held.needs(ack));
             if have < need {
                 return Err(Error::TooFewCopies {
                     partition,
@@ -372,7 +385,7 @@ impl<S: Store> Engine<S> {
             let position = held.copy.push(Some(op.clone()), wall);
             let writer = (ack != Ack::Primary).then_some(waiting);
             held.waiting
-                .insert(position.seq, UnderWay { writer, _room });
+                .insert(position.seq, UnderWay { writer, ack, _room });
             Ok(position)
         });
         let reason = NoToken::NotPrimary { partition };
@@ -508,6 +521,11 @@ impl<S: Store> Engine<S> {
 }
 
 impl<A> Held<A> {
+    /// Returns how many copies must be in sync when a write is taken, and when it is acknowledged.
+    fn needs(&self, ack: Ack) -> u32 {
+        ack.needs(self.min_in_sync, self.members)
+    }
+
     /// Returns whether a further operation may be under way.
     fn has_room(&self) -> bool {
         self.copy.under_way() <= UNDER_WAY_MAX_BYTES

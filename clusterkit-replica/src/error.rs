@@ -50,8 +50,8 @@ pub enum Error {
         /// The limit.
         limit: usize,
     },
-    /// It is not known whether the operation at `position` was written: this node lost the partition, or no answer came
-    /// in time. A later read tells.
+    /// It is not known whether the operation at `position` was written: this node lost the partition, too few copies
+    /// were left, or no answer came in time. A later read tells.
     #[error("partition {partition}: it is not known whether operation {position} was written")]
     Unknown {
         /// The partition.

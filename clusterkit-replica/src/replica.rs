@@ -98,7 +98,7 @@ impl<S: Store> fmt::Debug for Replica<S> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Starts a node with `options`, and replicates the data in `store`, which must be empty. It sets
+    /// Starts a node with `options`, and replicates the data in `store`. **What `store` has before is deleted.** It sets
     /// [`Options::store`] itself. The hooks in `options` are called, too, but the replica answers for the copies: a hook must
     /// not take [`PartitionChange::later`](clusterkit::PartitionChange::later).
     ///
@@ -107,7 +107,7 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start, or when `store` or its operations cannot read what an earlier
-    /// build of the program has written.
+    /// build of the program has written. [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -133,14 +133,10 @@ impl<S: Store> Replica<S> {
         match disk.claim(&node.cluster().id).await {
             Ok(true) => {}
             // The positions of another cluster mean nothing here.
-            Ok(false) => {
-                for (partition, _) in std::mem::take(&mut copies) {
-                    engine.store.clear(partition).map_err(Error::Store)?;
-                }
-            }
+            Ok(false) => copies.clear(),
             Err(error) => return Err(unusable(error).into()),
         }
-        engine.begin(node, copies);
+        engine.begin(node, copies).map_err(Error::Store)?;
         let writing = Arc::clone(&engine).write_changes(disk);
         engine.tasks.spawn(writing);
         Ok(Self::over(engine))
@@ -150,14 +146,14 @@ impl<S: Store> Replica<S> {
     /// survives as long as one of the processes that have it does.
     ///
     /// # Errors
-    /// [`Error::Start`] when the node does not start.
+    /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start_in_memory(options: Options, store: S) -> Result<Self, Error> {
         let engine = Arc::new(Engine::new(store, None));
         let node = engine.start_node(options.store(Volatile)).await?;
-        engine.begin(node, BTreeMap::new());
+        engine.begin(node, BTreeMap::new()).map_err(Error::Store)?;
         Ok(Self::over(engine))
     }
 
@@ -590,6 +586,7 @@ fn restore<S: Store>(
         format!("the program cannot read its data of partition {partition}: {error}")
     };
     for (&partition, copy) in copies {
+        store.clear(partition)?;
         for page in copy.pages.drain(..) {
             let restored = store.restore(partition, page);
             restored.map_err(|error| unreadable(partition, error))?;

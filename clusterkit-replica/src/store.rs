@@ -37,6 +37,9 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 
 /// The data of all partitions on one node, for programs that store them in a way of their own. [`InMemory`] makes a
 /// store from a [`State`].
+///
+/// The store need not be durable. Each start empties it with [`Self::clear`], and fills it again from `replica.log` or
+/// from other nodes.
 pub trait Store: Send + Sync + 'static {
     /// A change of the data.
     type Op: Serialize + DeserializeOwned + Send + 'static;
@@ -60,10 +63,10 @@ pub trait Store: Send + Sync + 'static {
     /// Any error of the store. The copy begins again.
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
 
-    /// Deletes the data of `partition`.
+    /// Deletes the data of `partition`, if there is any.
     ///
     /// # Errors
-    /// Any error of the store. The request is repeated.
+    /// Any error of the store. The request is repeated; during a start, the start fails.
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
 }
 

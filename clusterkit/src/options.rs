@@ -66,6 +66,7 @@ pub struct Options {
     data_dir: PathBuf,
     directory: Option<Arc<dyn Directory>>,
     config: ClusterConfig,
+    is_min_in_sync_set: bool,
     fixed: Fixed,
     services: BTreeMap<String, String>,
     zone: String,
@@ -204,6 +205,7 @@ impl Options {
             data_dir: PathBuf::from("./clusterkit-data"),
             directory: None,
             config: ClusterConfig::default(),
+            is_min_in_sync_set: false,
             fixed: Fixed::default(),
             services: BTreeMap::new(),
             zone: String::new(),
@@ -404,10 +406,21 @@ impl Options {
     /// waiting for [`repair_delay`](Self::repair_delay), and `clusterkit-replica` takes no writes.
     /// The copy of the primary counts. With 2, every acknowledged write is on two disks. Where a
     /// partition has fewer members, all of them are enough. Default 1, with which repair always
-    /// waits; 1 to the replication factor. Applies when the cluster is formed;
+    /// waits; `clusterkit-replica` takes 2 from a replication factor of 3 on. 1 to the replication
+    /// factor. Applies when the cluster is formed;
     /// [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn min_in_sync(mut self, copies: u32) -> Self {
         self.config.min_in_sync = copies;
+        self.is_min_in_sync_set = true;
+        self
+    }
+
+    /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts the node of a program.
+    /// `default` gets the replication factor. A value that the program has set stays.
+    pub fn default_min_in_sync(mut self, default: impl FnOnce(u32) -> u32) -> Self {
+        if !self.is_min_in_sync_set {
+            self.config.min_in_sync = default(self.config.replication_factor);
+        }
         self
     }
 

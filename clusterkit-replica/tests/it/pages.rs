@@ -123,6 +123,22 @@ async fn data_of_several_pages_is_copied_and_kept() {
 }
 
 #[tokio::test]
+async fn a_store_that_has_kept_its_data_gets_no_operation_twice() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = start(1, None, directory.path()).await;
+    let partition = node.partition(b"any");
+    node.write(partition, String::from("a")).await.unwrap();
+    node.shutdown().await;
+    let store = Texts::default();
+    store.all().insert(partition, vec![String::from("aa")]);
+    let options = Options::new("node-1", "127.0.0.1:0").data_dir(directory.path().join("1"));
+    let node = Replica::start(options, store).await.unwrap();
+    let found = node.read(partition, Fresh::Latest, <[_]>::to_vec).await;
+    assert_eq!(found.unwrap(), ["aa"]);
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(1, None, directory.path()).await;

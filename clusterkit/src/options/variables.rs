@@ -130,7 +130,7 @@ variables! {
             .ok_or_else(|| value.refuse("xxh3_64, md5, fnv1a_32 or sha256"))?);
     "CLUSTERKIT_KEY_GROUPS" "true|false" "Whether keys with the same `{tag}` belong to the same partition",
         |it, value| it.key_groups(value.is_true()?);
-    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "With fewer complete copies than this, repair starts at once, and replicated partitions take no writes. Default: 1",
+    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "With fewer complete copies than this, repair starts at once, and replicated partitions take no writes. Default: 1; for them 2 from three copies on",
         |it, value| it.min_in_sync(value.number()?);
     "CLUSTERKIT_STRICT_LEASE" "true|false" "Whether a primary stops without a majority. Default: true",
         |it, value| it.strict_lease(value.is_true()?);

@@ -46,6 +46,19 @@ struct Seens {
     next: u64,
     /// A write that a read on its own primary did not see.
     unseen: Option<(PartitionId, Position)>,
+    /// The nodes without a process, and since when.
+    ended: BTreeMap<String, Duration>,
+    /// A write that needed two copies, and was acknowledged with one.
+    lone: Option<(PartitionId, Position)>,
+}
+
+/// Notes the end of a process, also in a crash.
+struct Running<'a>(&'a Service, &'a Process);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.seen().ended.insert(self.1.id(), self.1.true_time());
+    }
 }
 
 #[derive(Default)]
@@ -53,6 +66,8 @@ struct Service {
     seens: Mutex<Seens>,
     /// Whether the copies are only in memory.
     in_memory: bool,
+    /// Whether the last copy takes writes with `Ack::All`.
+    goes_on_alone: bool,
     /// The longest time without a write to a partition.
     patience: Option<Duration>,
 }
@@ -70,6 +85,19 @@ impl Service {
         let token = node.cluster().ownership(partition);
         if last.is_ok_and(|it| it < written) && token.is_ok_and(|it| it.epoch() == written.epoch) {
             self.seen().unseen = Some((partition, written));
+        }
+    }
+
+    /// Checks that a node with another copy has run since an acknowledged write `began`.
+    fn count_copies(&self, node: &Node, written: (PartitionId, Position), began: Duration) {
+        let (topology, mut seen) = (node.cluster().topology(), self.seen());
+        let copies = topology
+            .members(written.0)
+            .chain(topology.joining(written.0));
+        let ends = copies.map(|it| seen.ended.get(it.id.as_str()));
+        let running = ends.filter(|end| end.is_none_or(|at| *at >= began));
+        if running.count() < topology.members(written.0).count().min(2) {
+            seen.lone = Some(written);
         }
     }
 
@@ -105,7 +133,13 @@ impl Service {
                         1..=9 => Ack::Quorum,
                         _ => Ack::All,
                     };
+                    let began = process.true_time();
                     let written = node.write_with(partition, Set(key, value.0), ack).await;
+                    if let Ok(written) = &written
+                        && (ack == Ack::Quorum || (ack == Ack::All && !self.goes_on_alone))
+                    {
+                        self.count_copies(node, (partition, written.position), began);
+                    }
                     match written {
                         // It can be lost with the primary.
                         Ok(Written { position, .. }) if ack == Ack::Primary => {
@@ -153,10 +187,15 @@ fn version(position: Position) -> WriteVersion {
 #[async_trait]
 impl Program for Service {
     async fn node(&self, process: Process) -> Result<(), ProgramError> {
-        let options = process
+        self.seen().ended.remove(&process.id());
+        let _running = Running(self, &process);
+        let mut options = process
             .options()
             .partitions(PARTITIONS)
             .replication_factor(3);
+        if self.goes_on_alone {
+            options = options.min_in_sync(1);
+        }
         let node = match self.in_memory {
             true => Replica::start_in_memory(options, InMemory::default()).await?,
             false => Replica::start(options, InMemory::default()).await?,
@@ -177,6 +216,10 @@ impl Program for Service {
         if let Some((id, position)) = self.seen().unseen {
             let detail = format!("the primary of partition {id} did not read its write {position}");
             return Err(Violation::new("reads-see-writes", detail, now));
+        }
+        if let Some((id, position)) = self.seen().lone {
+            let detail = format!("only the primary of partition {id} has the write {position}");
+            return Err(Violation::new("enough-copies", detail, now));
         }
         let Some(patience) = self.patience else {
             return Ok(());
@@ -223,6 +266,7 @@ impl Program for Service {
 fn every_answer_fits_into_one_order_under_faults() {
     let simulation = Simulation::new(|rng| Service {
         in_memory: rng.chance(300),
+        goes_on_alone: rng.chance(300),
         ..Service::default()
     });
     check(simulation.clients(0), 3);
@@ -241,4 +285,12 @@ fn writes_go_on_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
         let simulation = simulation.nodes(3).clients(0);
         check(simulation.faults(faults.parse().unwrap()), 1);
     }
+}
+
+/// The primary takes writes until it learns that the other copy has died. It must not acknowledge them.
+#[test]
+fn a_write_is_not_acknowledged_when_its_second_copy_dies_meanwhile() {
+    let faults = "4s crash node=2 unsynced=kept operation=0 lasts=3s";
+    let simulation = Simulation::new(|_| Service::default()).nodes(2).clients(0);
+    check(simulation.faults(faults.parse().unwrap()), 3);
 }
