@@ -336,7 +336,10 @@ async fn wait_until_empty(cluster: &Cluster, node: &str, leaves: bool) -> Result
                 )));
             }
             if held == 0 && !leaves {
-                return Ok(None);
+                // The node cannot be removed before the operation has ended. Its 404 ends the wait.
+                let path = format!("/v1/operations/{}", escape(&operation));
+                let found = cluster.get::<OperationDocument>(&path).await?.read;
+                return Ok(Some(format!("{node} deletes its copies{}", reason(&found))));
             }
             let left = counted(held, "partition");
             let slowest = slowest(cluster, &operation).await;

@@ -463,15 +463,7 @@ impl Coordinator {
                 decision.next = decision.next.min(now + at.saturating_since(wall));
             }
             let stale = state.primaries_outdated() || full_share_at.is_some_and(|at| at <= wall);
-            let roles = stale && !state.is_paused(Work::Balance);
-            // While a node hands its roles over and no node is eligible as primary, the present
-            // primaries stay.
-            let yields = state
-                .nodes()
-                .any(|node| state.hands_over_primaries(node.raft_id));
-            let roles =
-                roles && (!yields || state.nodes().any(|node| state.may_be_primary(node.raft_id)));
-            roles && state.plan().is_none() && is_steady(state)
+            stale && may_plan_roles(state)
         } else if !state.wants_plan() {
             self.basis = None;
             return;
@@ -520,6 +512,15 @@ fn activated(state: &ClusterState) -> usize {
     let members = state.nodes().map(|node| node.raft_id);
     let here = members.filter(|&node| !state.was_never_active(node));
     here.count() + state.departed().len()
+}
+
+/// Returns whether the leader may choose the primaries anew now.
+pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
+    let nodes = || state.nodes().map(|node| node.raft_id);
+    // While a node hands its roles over and no node is eligible as primary, the present primaries stay.
+    let must_stay = nodes().any(|node| state.hands_over_primaries(node))
+        && !nodes().any(|node| state.may_be_primary(node));
+    !state.is_paused(Work::Balance) && !must_stay && state.plan().is_none() && is_steady(state)
 }
 
 /// Returns whether every node is up and not stopping (evicted nodes do not count), every copy is in

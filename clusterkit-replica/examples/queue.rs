@@ -104,7 +104,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let handled = directory.join("handled");
     let work = move |queue: &str, message: &str| {
         let mut file = File::options().create(true).append(true).open(&handled)?;
-        writeln!(file, "{queue} {message}")
+        // One write for the whole line, because other jobs use the same file.
+        file.write_all(format!("{queue} {message}\n").as_bytes())
     };
     let node = Replica::start(Options::from_env()?, InMemory::default()).await?;
     node.cluster().serve(app(&node));

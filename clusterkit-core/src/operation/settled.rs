@@ -5,7 +5,7 @@
 use alloc::format;
 use alloc::string::String;
 
-use crate::coordinator::plan_request;
+use crate::coordinator::{may_plan_roles, plan_request};
 use crate::node::NodeStatus;
 use crate::partition::Partition;
 use crate::state::ClusterState;
@@ -82,7 +82,8 @@ pub(crate) fn planned(state: &ClusterState) -> Option<String> {
         return Some(String::from("a plan is being carried out"));
     }
     let basis = state.plan_basis();
-    let due =
-        basis != state.planned_basis() && plan_request(state, basis, state.planned_at()).is_some();
+    let is_outdated =
+        basis != state.planned_basis() || (state.primaries_outdated() && may_plan_roles(state));
+    let due = is_outdated && plan_request(state, basis, state.planned_at()).is_some();
     due.then(|| String::from("a new placement has to be computed"))
 }

@@ -11,6 +11,7 @@ use clusterkit_core::event::{ChangeReason, ChangeStage};
 use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::Intent;
 use clusterkit_core::node::NodeStatus;
+use clusterkit_core::operation::unsettled;
 use clusterkit_core::placement::MinimalMove;
 
 use crate::cluster::Cluster;
@@ -400,4 +401,18 @@ fn rule_10_a_restart_that_would_leave_too_few_copies_is_refused_unless_forced() 
         matches!(&refused, Rejected::MayNotStop { lost, .. } if !lost.is_empty()),
         "{refused}"
     );
+}
+
+#[test]
+fn a_cluster_is_not_settled_before_a_node_has_its_primaries_back() {
+    let mut world = Cluster::settled(4, 3);
+    let two = world.id("node-2");
+    declare(&mut world, "node-2", Some(Intent::Handover), false).unwrap();
+    world.run(Duration::from_secs(1));
+    declare(&mut world, "node-2", None, false).unwrap();
+    assert_eq!(primaries(&world, two), []);
+    assert!(unsettled(&world.state).is_some());
+    world.run(Duration::from_secs(1));
+    assert_eq!(primaries(&world, two).len(), 9);
+    assert_eq!(unsettled(&world.state), None);
 }
