@@ -116,9 +116,9 @@ impl Transport for ChannelTransport {
         kind: RpcKind,
         body: Bytes,
     ) -> Result<Bytes, TransportError> {
+        let link = (self.address.clone(), to.address.clone());
         let (handler, fault) = {
             let inner = self.network.lock();
-            let link = (self.address.clone(), to.address.clone());
             (
                 inner.handlers.get(&to.address).cloned(),
                 inner.faults.get(&link).copied(),
@@ -135,6 +135,11 @@ impl Transport for ChannelTransport {
         }
         let handler = handler.ok_or_else(unreachable)?;
         let answer = handler.handle(&Proof::Plain, kind, body).await;
+        // A request for news may have waited since before the cut. It changes nothing.
+        let is_cut = self.network.lock().faults.get(&link) == Some(&LinkFault::Cut);
+        if is_cut && kind == RpcKind::Follow {
+            return Err(unreachable());
+        }
         if fault == Some(LinkFault::LoseReplies) {
             return std::future::pending().await;
         }

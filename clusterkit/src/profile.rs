@@ -23,6 +23,9 @@ pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
 /// How fast the cluster detects failures and reacts. In each profile, the times fit together; for
 /// this reason, single values cannot be set.
 ///
+/// A round trip between voters must take less than 50 ms with `Lan`, 20 ms with `Fast` and 250 ms with
+/// `Wan`. A later answer does not confirm the leader, which then grants no leases.
+///
 /// Up to three other nodes also probe each node, once per heartbeat interval. If only the leader
 /// does not receive the heartbeats of a node, it does not mark the node down, but transfers
 /// leadership to a member that can reach it. If no member can reach all nodes, the leader waits 20

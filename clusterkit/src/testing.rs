@@ -33,7 +33,8 @@ const STOP_LIMIT: Duration = Duration::from_millis(500);
 type Change = Arc<dyn Fn(usize, Options) -> Options + Send + Sync>;
 
 /// Several nodes in this process, with the ids `node-1`, `node-2` and so on. They notice a failure after about 0.2 s
-/// ([`Profile::Fast`]).
+/// ([`Profile::Fast`]). So they also lose their leases for a moment when the machine stands still for that long. On a
+/// shared machine, set [`Profile::Lan`] in [`start_with`](Self::start_with), or repeat requests that get 503.
 ///
 /// # Examples
 /// ```
@@ -111,8 +112,8 @@ impl TestCluster {
         for node in join_all(others).await {
             cluster.keep(node?);
         }
-        cluster.settled().await;
         cluster.all_vote().await;
+        cluster.settled().await;
         Ok(cluster)
     }
 

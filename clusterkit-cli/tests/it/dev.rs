@@ -32,6 +32,12 @@ fn service() -> PathBuf {
     service
 }
 
+/// Asks for the `status` until three nodes vote. A new cluster is healthy before that.
+pub(crate) fn wait_for_voters(status: impl Fn() -> String) {
+    let all_vote = (0..600).any(|_| status().contains("3 of 3 voters up"));
+    assert!(all_vote, "{}", status());
+}
+
 /// A running `clusterkit dev`. Dropping it stops its nodes.
 pub(crate) struct Dev {
     child: Child,
@@ -168,6 +174,7 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     let keys = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
     check_sample("node-1  http", &format!("{}\n{keys}", told.join("\n")));
 
+    wait_for_voters(|| dev.ask(0, &["status"]));
     dev.tell("k 2");
     dev.hear("node-2 is killed");
     dev.hear("node-2 is down");
@@ -348,6 +355,7 @@ fn the_program_of_a_script_ends_with_it() {
 fn the_last_node_goes_on_without_a_lost_majority() {
     let mut dev = Dev::start(4, 3, &[], None);
     dev.hear("healthy");
+    wait_for_voters(|| dev.ask(0, &["status"]));
     assert!(dev.ask(0, &["ready", "--wait"]).contains("ready"));
     let refused = dev.ask(1, &["recover", "node-3", "--yes"]);
     assert!(refused.contains("the cluster has a majority"), "{refused}");

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use clusterkit::{Grant, Token};
 
-use crate::dev::{Dev, program};
+use crate::dev::{Dev, program, wait_for_voters};
 
 /// How many lines of a long answer the page has.
 const SHOWN: usize = 6;
@@ -31,6 +31,7 @@ fn compare(page_name: &str) {
     let token = Token::generate(Grant::Join).unwrap().to_string();
     let dev = Dev::start(6, 4, &[], Some(&token));
     dev.hear("healthy");
+    wait_for_voters(|| run(&dev, "clusterkit status"));
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let path = path.join(page_name);
     let page = std::fs::read_to_string(&path).unwrap();

@@ -43,7 +43,16 @@ async fn set(node: &KvNode, key: &str, value: &str) -> HttpResponse {
 }
 
 async fn get(node: &KvNode, key: &str) -> Option<String> {
-    let answer = send(node, HttpRequest::get(format!("/kv/get?key={key}"))).await;
+    // With `Profile::Fast`, a pause of the machine can change the primary.
+    let asking = async {
+        loop {
+            let answer = send(node, HttpRequest::get(format!("/kv/get?key={key}"))).await;
+            if !matches!(answer.status(), 421 | 503 | 504) {
+                return answer;
+            }
+        }
+    };
+    let answer = tokio::time::timeout(LIMIT, asking).await.unwrap();
     if answer.status() == 404 {
         return None;
     }

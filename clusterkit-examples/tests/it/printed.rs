@@ -186,6 +186,9 @@ fn run_notes() {
             &format!("{CURL} --retry-all-errors 127.0.0.1:{port}/v1/ready"),
             dir.path(),
         );
+        // The program sets its service a moment later. Until then the answer is 503, which curl repeats.
+        let served = format!("curl --silent --retry 30 --retry-delay 1 127.0.0.1:{port}/");
+        answer(&served, dir.path());
     }
     let answers = blocks[1].iter().map(|request| answer(request, dir.path()));
     let answers: Vec<String> = answers.collect();

@@ -250,7 +250,7 @@ async fn every_queue_is_handled_in_its_order_while_nodes_fail() {
     let last = format!(" {}\n", messages - 1);
     let all_handled = async {
         let mut looks = tokio::time::interval(Duration::from_millis(50));
-        while handled().matches(&last).count() < QUEUES {
+        while !(0..QUEUES).all(|queue| handled().contains(&format!("q{queue}{last}"))) {
             looks.tick().await;
         }
     };
@@ -293,6 +293,15 @@ async fn entries_of_the_cache_expire_on_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seat_that_is_not_paid_goes_to_one_who_waits() {
     let mut fleet = Fleet::start("seats");
+    let may_fail = async {
+        let mut looks = tokio::time::interval(Duration::from_millis(20));
+        let look = HttpRequest::get("/v1/may-stop?nodes=node-1");
+        while !fleet.ask(0, &look).await.1.contains(r#""may_stop":true"#) {
+            looks.tick().await;
+        }
+    };
+    let grown = tokio::time::timeout(LIMIT, may_fail).await;
+    assert!(grown.is_ok(), "{}", fleet.logs());
     let put = |seat: &str, guest: &'static str| {
         let path = format!("/events/gala/seats/{seat}");
         HttpRequest::new(Method::Put, path).body(guest)

@@ -108,7 +108,7 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     let late = copies.recv().await.unwrap();
     late.progress(1, None, "").unwrap();
     let moves = || {
-        let operations = cluster.nodes[0].admin().operations();
+        let operations = cluster.nodes[1].admin().operations();
         let moves = operations.into_iter();
         let moves = moves.filter(|it| it.kind == OperationKind::Migration);
         moves.map(|it| it.id).collect::<Vec<_>>()

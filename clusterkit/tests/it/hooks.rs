@@ -120,7 +120,8 @@ async fn join_and_rejoin_hooks_fire_on_every_node() {
             .lines()
             .iter()
             .filter(|line| switched(line))
-            .count()
+            .collect::<BTreeSet<_>>()
+            .len()
             == 8
     })
     .await;

@@ -1,9 +1,9 @@
 //! Tests of two nodes that do not reach each other, while a third one reaches both.
 
 use clusterkit::testing::TestCluster;
-use clusterkit::{ClusterKit, NoToken, Options, Profile};
+use clusterkit::{ClusterKit, NoToken};
 
-use crate::support::wait_until;
+use crate::support::{steady_cluster, wait_until};
 
 fn leads(node: &ClusterKit) -> bool {
     node.log_view().leadership.is_leader
@@ -17,8 +17,7 @@ fn owns(node: &ClusterKit) -> bool {
 
 /// Forms a cluster of three nodes. Every node owns partitions.
 async fn form() -> TestCluster {
-    let options = |_, options: Options| options.partitions(16).profile(Profile::Lan);
-    let cluster = TestCluster::start_with(3, options).await.unwrap();
+    let cluster = steady_cluster(3, |options| options.partitions(16)).await;
     wait_until("every node has a token", || cluster.running().all(owns)).await;
     cluster
 }

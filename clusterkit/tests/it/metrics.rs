@@ -8,7 +8,7 @@ use clusterkit::{Options, Subscriber};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::time::{interval, timeout};
 
-use crate::support::LIMIT;
+use crate::support::{LIMIT, steady_cluster};
 
 const TEXTS: [(&str, &str); 3] = [
     ("docs/metrics.md", include_str!("../../../docs/metrics.md")),
@@ -45,14 +45,27 @@ fn total(text: &str, name: &str) -> f64 {
     values.sum()
 }
 
+/// Returns the metrics of node-1 and node-3, as soon as their series `name` have this `sum`.
+async fn until_total(cluster: &TestCluster, name: &str, sum: f64) -> String {
+    let mut text = String::new();
+    let waiting = async {
+        let mut ticks = interval(Duration::from_millis(20));
+        while total(&text, name) != sum {
+            ticks.tick().await;
+            text = [metrics(cluster, 1).await, metrics(cluster, 3).await].concat();
+        }
+    };
+    let waited = timeout(LIMIT, waiting).await;
+    assert!(waited.is_ok(), "{name} is not {sum}: {text}");
+    text
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_metrics_exist_and_a_failover_is_measured() {
-    let mut cluster = TestCluster::start(3).await.unwrap();
-    cluster.settled().await;
+    let mut cluster = steady_cluster(3, |options| options).await;
     cluster.kill(2).await;
     cluster.settled().await;
-    let texts = [metrics(&cluster, 1).await, metrics(&cluster, 3).await];
-    let text = texts.concat();
+    let text = until_total(&cluster, "clusterkit_failover_seconds_count", 1.0).await;
     let mut served = names(&text);
     // Only secured nodes have this one: see `rotation.rs`.
     served.insert("clusterkit_certificate_ends_timestamp_seconds");
@@ -70,27 +83,11 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
         let is_documented = documented.iter().any(|name| name.starts_with(family));
         assert!(is_documented, "docs/metrics.md does not name {family}");
     }
-    assert_eq!(
-        total(&text, "clusterkit_failover_seconds_count"),
-        1.0,
-        "{text}"
-    );
     assert_eq!(total(&text, "clusterkit_failovers_total"), 1.0, "{text}");
     assert!(total(&text, "clusterkit_commit_duration_seconds_count") > 0.0);
     assert!(total(&text, "clusterkit_heartbeat_seconds_count") > 0.0);
     // Only the leader tells how many voters answer. The killed node still has its vote.
-    let waiting = async {
-        let mut ticks = interval(Duration::from_millis(20));
-        let name = "clusterkit_voters_answering";
-        while total(
-            &[metrics(&cluster, 1).await, metrics(&cluster, 3).await].concat(),
-            name,
-        ) != 2.0
-        {
-            ticks.tick().await;
-        }
-    };
-    timeout(LIMIT, waiting).await.expect("two voters answer");
+    until_total(&cluster, "clusterkit_voters_answering", 2.0).await;
     cluster.shutdown().await;
 }
 
@@ -101,8 +98,8 @@ impl Subscriber for Empty {}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_are_counted_and_the_share_of_a_node_follows_the_topology() {
-    let hooks = |_, options: Options| options.partitions(16).hooks(Empty);
-    let mut cluster = TestCluster::start_with(3, hooks).await.unwrap();
+    let hooks = |options: Options| options.partitions(16).hooks(Empty);
+    let mut cluster = steady_cluster(3, hooks).await;
     let share = "clusterkit_share_copies{bound=\"ceiling\"}";
     assert_eq!(total(&metrics(&cluster, 1).await, share), 16.0);
     let new = cluster.add().await.unwrap();

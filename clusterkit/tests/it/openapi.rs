@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use clusterkit::testing::TestCluster;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::routes::openapi;
 use serde_json::{Value, json};
+
+use crate::support::steady_cluster;
 
 #[test]
 fn the_openapi_document_is_that_of_the_types() {
@@ -170,8 +171,7 @@ const NOT_TRIED: [(&str, &str); 9] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn answers_have_the_form_of_the_openapi_document() {
-    let cluster = TestCluster::start(3).await.unwrap();
-    cluster.settled().await;
+    let cluster = steady_cluster(3, |options| options).await;
     let (document, http) = (openapi(), HttpClient::default());
     let address = cluster.node(1).address();
     let mut tried = BTreeSet::from(NOT_TRIED.map(|(method, path)| (method.to_owned(), path)));

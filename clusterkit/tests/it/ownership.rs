@@ -62,6 +62,7 @@ async fn rule_03_every_partition_gets_one_owner_and_another_one_only_after_its_l
         let owned = &owners(&cluster.nodes)[token.partition().index()];
         assert!(owned[0].1.epoch() > token.epoch());
     }
+    cluster.nodes[0].read_barrier().await.unwrap();
     let status = cluster.nodes[0]
         .topology()
         .node("node-3")

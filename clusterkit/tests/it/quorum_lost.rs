@@ -65,6 +65,10 @@ async fn through_the_loss_of_the_quorum_and_a_restart(strict: bool) {
     cluster.nodes.clear();
     let known = alone.topology();
     still_routes(&alone, &known, strict).await;
+    wait_until("a strict node has lost its lease", || {
+        !strict || !alone.is_ready()
+    })
+    .await;
     assert_eq!(alone.is_ready(), !strict, "a node that serves is ready");
     alone.shutdown().await;
 

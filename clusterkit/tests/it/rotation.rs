@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clusterkit::client::http::HttpRequest;
 use clusterkit::client::secured_http;
-use clusterkit::testing::TestCluster;
 use clusterkit::{ClusterKit, Grant, NodeError, Options, Overlap, Permission, Token};
 
-use crate::support::{LIMIT, Nodes, wait_until, work_for};
+use crate::support::{LIMIT, Nodes, steady_cluster, wait_until, work_for};
 
 /// Forms a secured cluster. Its voters and one standby keep the key of the authority.
 async fn form(count: usize, voters: u32) -> (Nodes, Token) {
@@ -149,11 +148,11 @@ async fn metric(node: &ClusterKit, token: &Token, metric: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_renew_their_certificates_without_a_majority() {
     let joining = Token::generate(Grant::Join).unwrap().to_string();
-    let change = move |_, options: Options| {
+    let change = move |options: Options| {
         let options = options.token(joining.clone()).partitions(8);
         options.max_voters(3).standbys(1)
     };
-    let cluster = TestCluster::start_with(5, change).await.unwrap();
+    let cluster = steady_cluster(5, change).await;
     let state = |number: usize| cluster.node(number).metrics().log.state;
     let find = |wanted: &str| (1..=5).find(|&number| state(number) == wanted);
     wait_until("one node observes", || find("Observer").is_some()).await;

@@ -227,6 +227,7 @@ async fn the_only_seed_finds_its_cluster_again_after_it_lost_its_disk() {
     let third = ClusterKit::start(node(3, 2)).await.unwrap();
     second.wait_settled(LIMIT).await.unwrap();
     first.shutdown().await;
+    second.read_barrier().await.unwrap();
     // It knows no other address, so the others have to contact it, also while the state always changes.
     let returned = ClusterKit::start(node(1, 3).bootstrap(false));
     let writes = async {

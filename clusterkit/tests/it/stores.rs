@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use clusterkit::{
     ChangeStage, ClusterEvent, ClusterKit, EventKind, Hooks, Options, PartitionId, ProgramStore,
 };
+use tokio::sync::RwLock;
 
 use crate::support::{Nodes, is_settled, wait_until};
 
@@ -26,15 +27,19 @@ impl ProgramStore for Labelled {
 }
 
 /// Returns hooks that note which partitions the node was asked to copy, and whether it needs only
-/// later writes.
-fn noting(asked: &Arc<Mutex<Vec<(PartitionId, bool)>>>) -> Hooks {
-    let asked = Arc::clone(asked);
+/// later writes. They do not answer while `gate` is locked.
+fn noting(asked: &Arc<Mutex<Vec<(PartitionId, bool)>>>, gate: &Arc<RwLock<()>>) -> Hooks {
+    let (asked, gate) = (Arc::clone(asked), Arc::clone(gate));
     Hooks::new().on_partition_change(move |change| {
         if change.local && change.stage == ChangeStage::Syncing {
             let note = (change.partition, change.behind_since.is_some());
             asked.lock().unwrap().push(note);
         }
-        async { Ok(()) }
+        let gate = Arc::clone(&gate);
+        async move {
+            drop(gate.read().await);
+            Ok(())
+        }
     })
 }
 
@@ -61,7 +66,7 @@ async fn a_node_whose_store_is_lost_or_old_copies_all_its_partitions_again() {
         let again = Options::new("node-2", address)
             .data_dir(cluster.dir(1))
             .store(stores[1].clone())
-            .hooks(noting(&asked));
+            .hooks(noting(&asked, &Arc::default()));
         cluster
             .nodes
             .insert(1, ClusterKit::start(again).await.unwrap());
@@ -82,9 +87,9 @@ async fn a_node_whose_store_is_lost_or_old_copies_all_its_partitions_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_program_that_reports_a_damaged_copy_is_asked_to_copy_it_again() {
     let mut cluster = Nodes::none();
-    let asked = Arc::default();
+    let (asked, gate) = (Arc::default(), Arc::<RwLock<()>>::default());
     for number in 1..=3 {
-        let noted = |options: Options| options.partitions(8).expect(3).hooks(noting(&asked));
+        let noted = |options: Options| options.partitions(8).expect(3).hooks(noting(&asked, &gate));
         cluster.add(&format!("node-{number}"), noted).await.unwrap();
     }
     cluster.settled().await;
@@ -96,8 +101,11 @@ async fn a_program_that_reports_a_damaged_copy_is_asked_to_copy_it_again() {
         .iter()
         .find(|node| *node.node_id() == primary.id);
     let node = node.unwrap();
+    // After its copy, the node may be the primary again.
+    let locked = gate.write().await;
     node.report_lost(&[partition]).await.unwrap();
     let successor = node.primary(partition).unwrap();
+    drop(locked);
     assert_ne!(
         successor.id, primary.id,
         "it is not the primary any more when the call returns"

@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Options, StartError};
+use clusterkit::testing::TestCluster;
+use clusterkit::{ClusterKit, Options, Profile, StartError};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tracing_subscriber::EnvFilter;
@@ -96,6 +97,16 @@ pub(crate) fn options(id: &str, dir: &Path) -> Options {
     Options::new(id, "127.0.0.1:0")
         .data_dir(dir)
         .join_timeout(Duration::from_secs(20))
+}
+
+/// Starts a [`TestCluster`] with the default profile, for a test that expects no failure but its own. With
+/// `Profile::Fast`, a pause of the machine of 0.2 s is one.
+pub(crate) async fn steady_cluster(
+    count: usize,
+    change: impl Fn(Options) -> Options + Send + Sync + 'static,
+) -> TestCluster {
+    let change = move |_, options: Options| change(options.profile(Profile::default()));
+    TestCluster::start_with(count, change).await.unwrap()
 }
 
 /// Returns whether every partition has as many in-sync copies as `nodes` nodes allow.

@@ -33,6 +33,7 @@ async fn a_test_cluster_loses_a_node_its_network_and_its_data_survives() {
 
     cluster.partition_network(&[1]);
     wait_until("a node alone is not ready", || !first.is_ready()).await;
+    cluster.node(2).read_barrier().await.unwrap();
     assert!(cluster.node(2).set_data("c", &b"3"[..]).await.is_ok());
     cluster.heal_network();
     cluster.settled().await;

@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Path};
 use axum::http::request::Parts;
 use axum::routing::{get, post};
-use clusterkit::{ClusterKit, Options, OwnedKey, OwnerLayer, Profile};
+use clusterkit::{ClusterKit, Options, OwnedKey, OwnerLayer};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::server::{Server, ServerLimits};
@@ -40,7 +40,6 @@ async fn start(
 ) -> ClusterKit {
     let mut options = Options::new(format!("node-{id}"), "127.0.0.1:0")
         .data_dir(dir.join(id.to_string()))
-        .profile(Profile::Fast)
         .partitions(16);
     if let Some(seed) = seed {
         options = options.join(seed.address());

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
-use clusterkit::testing::TestCluster;
 use clusterkit::{OwnedKey, OwnerLayer};
 use clusterkit_client::Client;
 use clusterkit_client::http::{HttpClient, HttpRequest};
@@ -12,6 +11,8 @@ use opentelemetry::trace::{SpanId, TracerProvider as _};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 use tracing_subscriber::layer::SubscriberExt as _;
+
+use crate::support::steady_cluster;
 
 /// Returns the span in `spans` with this id.
 fn by_id(spans: &[SpanData], id: SpanId) -> Option<&SpanData> {
@@ -28,8 +29,7 @@ async fn a_request_keeps_its_trace_to_the_owner_of_its_key() {
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
     let _scope = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
-    let cluster = TestCluster::start(2).await.unwrap();
-    cluster.settled().await;
+    let cluster = steady_cluster(2, |options| options).await;
     for node in cluster.running() {
         let handler = get(|_: axum::Extension<OwnedKey>| async {
             tracing::info_span!("handler").in_scope(|| "done")
