@@ -13,7 +13,7 @@ mod stores;
 use std::path::Path;
 use std::time::Duration;
 
-use clusterkit::{Epoch, NodeStatus, Options, Profile};
+use clusterkit::{Epoch, NodeStatus, Options};
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 
@@ -24,7 +24,6 @@ async fn start(id: u64, seed: Option<&KvNode>, dir: &Path, store: Medium) -> KvN
     let mut options = Options::new(format!("node-{id}"), "127.0.0.1:0")
         .data_dir(dir.join(format!("node-{id}")))
         .partitions(PARTITIONS)
-        .profile(Profile::Fast)
         .leave_timeout(LIMIT);
     if let Some(seed) = seed {
         options = options.join(seed.cluster().address());
@@ -43,16 +42,7 @@ async fn set(node: &KvNode, key: &str, value: &str) -> HttpResponse {
 }
 
 async fn get(node: &KvNode, key: &str) -> Option<String> {
-    // With `Profile::Fast`, a pause of the machine can change the primary.
-    let asking = async {
-        loop {
-            let answer = send(node, HttpRequest::get(format!("/kv/get?key={key}"))).await;
-            if !matches!(answer.status(), 421 | 503 | 504) {
-                return answer;
-            }
-        }
-    };
-    let answer = tokio::time::timeout(LIMIT, asking).await.unwrap();
+    let answer = send(node, HttpRequest::get(format!("/kv/get?key={key}"))).await;
     if answer.status() == 404 {
         return None;
     }
@@ -263,8 +253,7 @@ async fn stopped_and_started(at_once: bool) {
     }
     let again = (1..).zip(&addresses).map(|(id, address)| {
         let options = Options::new(format!("node-{id}"), address.as_str())
-            .data_dir(dir.path().join(format!("node-{id}")))
-            .profile(Profile::Fast);
+            .data_dir(dir.path().join(format!("node-{id}")));
         KvNode::start(options, "127.0.0.1:0", None, Medium::Disk)
     });
     let nodes = futures_util::future::try_join_all(again).await.unwrap();
