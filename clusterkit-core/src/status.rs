@@ -88,7 +88,7 @@ pub struct Status {
     pub short: usize,
     /// Number of partitions that no node serves.
     pub unserved: usize,
-    /// How many nodes may fail, whichever they are, before some data cannot be used.
+    /// How many nodes may fail, whichever they are, before some data cannot be used, or has fewer than `min_in_sync` copies.
     pub may_fail: usize,
     /// Whether the voters set this limit. Otherwise the copies do.
     pub is_limited_by_voters: bool,
@@ -120,7 +120,7 @@ impl Status {
         let up = votes.voters.iter().filter(|&&voter| state.is_live(voter));
         let spare_votes = up.count().saturating_sub(votes.voters.len() / 2 + 1);
         let spare_votes = if votes.have_majority { spare_votes } else { 0 };
-        let spare_copies = least.saturating_sub(1);
+        let spare_copies = least.saturating_sub(state.config().min_in_sync as usize);
         let mut status = Self {
             verdict: Verdict::Unavailable,
             since: None,
@@ -164,7 +164,7 @@ impl Status {
             status.verdict = Verdict::Degraded;
             status.since = since(&members);
             let verb = if members.len() == 1 { "is" } else { "are" };
-            status.text = format!("{} {verb} down", names(&members));
+            status.text = format!("{} {verb} down{}", names(&members), scarce(state, &copies));
             status.next = Some(repair(state, &members, now));
         } else if short > 0 && !grows(state) {
             status.verdict = Verdict::Degraded;
@@ -213,6 +213,20 @@ impl Status {
     }
 }
 
+/// Returns the end of a sentence that counts the partitions below `min_in_sync`. `copies` has a number for each partition.
+fn scarce(state: &ClusterState, copies: &[usize]) -> String {
+    let min = state.config().min_in_sync as usize;
+    let all = state.partitions().iter().zip(copies);
+    let below = all.filter(|(it, copies)| **copies < min.min(it.members().count()));
+    match below.count() {
+        0 => String::new(),
+        count => format!(
+            ", which leaves {} with too few copies for writes (min_in_sync is {min})",
+            counted(count, "partition")
+        ),
+    }
+}
+
 /// Returns whether copies are only missing because a new node is about to get them.
 fn grows(state: &ClusterState) -> bool {
     let mut homes = state.home().zip(state.partitions().iter());
@@ -247,6 +261,12 @@ fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis) -> String 
         );
     }
     let waited_for = down.iter().filter(|node| !node.evicted);
+    let limit = state.config().max_down_permille as usize * state.nodes().len();
+    if waited_for.clone().count() * 1_000 > limit {
+        return String::from(
+            "no copies are replaced while so many nodes are down (max_down_permille): start them again, or remove them",
+        );
+    }
     let left = waited_for.map(|node| {
         let waited = now.saturating_since(node.status_since);
         state.repair_delay(node).saturating_sub(waited)

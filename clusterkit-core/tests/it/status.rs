@@ -149,3 +149,24 @@ fn a_cluster_whose_node_catches_up_says_since_when() {
     assert_eq!(status.text, "4 partitions lack complete copies");
     assert_eq!(status.since, Some(AT));
 }
+
+#[test]
+fn the_status_counts_the_copies_that_writes_need() {
+    let mut world = World::placed(5, 4, &[1, 2, 3]);
+    let votes = Votes {
+        standbys: Vec::new(),
+        voters: (1..=5).map(RaftId).collect(),
+        have_majority: true,
+    };
+    assert_eq!(Status::of(&world.state, &votes, AT).may_fail, 2);
+    world.configure(ConfigChange {
+        min_in_sync: Some(2),
+        ..ConfigChange::default()
+    });
+    assert_eq!(Status::of(&world.state, &votes, AT).may_fail, 1);
+    world.down(&[2, 3]);
+    let status = Status::of(&world.state, &votes, AT);
+    let text = "n2, n3 are down, which leaves 4 partitions with too few copies for writes (min_in_sync is 2)";
+    assert_eq!(status.text, text);
+    assert!(status.next.unwrap().starts_with("no copies are replaced"));
+}
