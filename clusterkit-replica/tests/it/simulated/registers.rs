@@ -46,8 +46,8 @@ struct Seens {
     next: u64,
     /// A write that a read on its own primary did not see.
     unseen: Option<(PartitionId, Position)>,
-    /// The nodes without a process, and since when.
-    ended: BTreeMap<String, Duration>,
+    /// How many processes of each node run (two with a copied directory), and when the last one ended.
+    processes: BTreeMap<String, (u32, Duration)>,
     /// A write that needed two copies, and was acknowledged with one.
     lone: Option<(PartitionId, Position)>,
 }
@@ -57,7 +57,9 @@ struct Running<'a>(&'a Service, &'a Process);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.0.seen().ended.insert(self.1.id(), self.1.true_time());
+        let mut seen = self.0.seen();
+        let known = seen.processes.entry(self.1.id()).or_default();
+        *known = (known.0 - 1, self.1.true_time());
     }
 }
 
@@ -94,8 +96,8 @@ impl Service {
         let copies = topology
             .members(written.0)
             .chain(topology.joining(written.0));
-        let ends = copies.map(|it| seen.ended.get(it.id.as_str()));
-        let running = ends.filter(|end| end.is_none_or(|at| *at >= began));
+        let processes = copies.filter_map(|it| seen.processes.get(it.id.as_str()));
+        let running = processes.filter(|(count, ended)| *count > 0 || *ended >= began);
         if running.count() < topology.members(written.0).count().min(2) {
             seen.lone = Some(written);
         }
@@ -187,7 +189,7 @@ fn version(position: Position) -> WriteVersion {
 #[async_trait]
 impl Program for Service {
     async fn node(&self, process: Process) -> Result<(), ProgramError> {
-        self.seen().ended.remove(&process.id());
+        self.seen().processes.entry(process.id()).or_default().0 += 1;
         let _running = Running(self, &process);
         let mut options = process
             .options()
