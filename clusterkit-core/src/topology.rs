@@ -120,6 +120,7 @@ impl Block {
         Ok(())
     }
 
+    #[inline]
     fn slots_of(&self, row: &Row) -> &[Slot] {
         let start = row.start as usize;
         &self.slots[start..start + row.len()]
@@ -415,6 +416,7 @@ impl Topology {
 
     /// Returns the partition of `key`.
     #[must_use]
+    #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
         self.partitioner.partition(key)
     }
@@ -423,6 +425,7 @@ impl Topology {
     ///
     /// # Errors
     /// [`LookupError::NoPrimary`] while no in-sync member of its partition is up.
+    #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Location<'_>, LookupError> {
         self.location(self.partition(key))
     }
@@ -432,6 +435,7 @@ impl Topology {
     /// # Errors
     /// [`LookupError::NoPrimary`] while no in-sync member is up, [`LookupError::NoSuchPartition`]
     /// beyond the partition count.
+    #[inline]
     pub fn location(&self, partition: PartitionId) -> Result<Location<'_>, LookupError> {
         let Some((_, row)) = self.row(partition) else {
             return Err(LookupError::NoSuchPartition {
@@ -461,6 +465,7 @@ impl Topology {
     }
 
     /// Returns the other members of `partition` in order of preference, live or not.
+    #[inline]
     pub fn replicas(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let replicas = self.replica_slots(partition);
         replicas.iter().map(|slot| self.node_at(slot))
@@ -591,6 +596,7 @@ impl Topology {
         }
     }
 
+    #[inline]
     fn row(&self, partition: PartitionId) -> Option<(&Block, &Row)> {
         // The last block has unused rows.
         if partition.0 >= self.partition_count() {
@@ -601,6 +607,7 @@ impl Topology {
     }
 
     /// Returns the members and the joining nodes of `partition`. Both are empty if it does not exist.
+    #[inline]
     fn slots(&self, partition: PartitionId) -> (&[Slot], &[Slot]) {
         self.row(partition).map_or((&[], &[]), |(block, row)| {
             block.slots_of(row).split_at(usize::from(row.members))
@@ -608,6 +615,7 @@ impl Topology {
     }
 
     /// Returns the members of `partition` except the primary.
+    #[inline]
     fn replica_slots(&self, partition: PartitionId) -> &[Slot] {
         let (members, _) = self.slots(partition);
         let has_primary = self
@@ -616,11 +624,13 @@ impl Topology {
         &members[usize::from(has_primary)..]
     }
 
+    #[inline]
     fn primary_of(&self, row: &Row) -> Option<&Node> {
         // `NO_NODE` is beyond the end of `nodes`.
         self.nodes.get(usize::from(row.primary)).map(|node| &**node)
     }
 
+    #[inline]
     fn node_at(&self, slot: &Slot) -> &Node {
         &self.nodes[usize::from(slot.node)]
     }
