@@ -1,4 +1,4 @@
-//! What answers the messages of a program: see `mail.rs`.
+//! What answers the messages and requests of a program: see `mail.rs` and `tower.rs`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,6 +7,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
+use clusterkit_http::server::Handler;
+
+use crate::runtime::Runtimes;
+
+/// Makes what answers the requests to paths that are not the cluster's, once the node has its runtimes.
+pub(crate) type Program = Arc<dyn Fn(&Runtimes) -> Arc<dyn Handler> + Send + Sync>;
 
 /// Answers the messages of the same program on other members: see [`Options::answer`](crate::Options::answer).
 #[async_trait]

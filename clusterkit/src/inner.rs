@@ -130,6 +130,7 @@ impl Inner {
         joining: ClusterSearch,
     ) -> Self {
         let started = clock.now();
+        let program = settings.program.as_ref().map(|make| make(&runtimes));
         Self {
             settings,
             runtimes,
@@ -159,7 +160,7 @@ impl Inner {
             waits_for: Mutex::new(String::from("this node has not joined a cluster yet")),
             guards: Arc::default(),
             measured: Arc::default(),
-            program: ArcSwapOption::empty(),
+            program: ArcSwapOption::from_pointee(program),
         }
     }
 

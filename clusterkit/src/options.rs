@@ -20,7 +20,7 @@ use clusterkit_raft::storage::Storage;
 use clusterkit_raft::{Execution, STANDBYS_MAX};
 
 use crate::address::HostPort;
-use crate::answerers::{Answerer, Answerers};
+use crate::answerers::{Answerer, Answerers, Program};
 use crate::environment::Environment;
 use crate::hooks::{HookSettings, Hooks, Subscriber};
 use crate::profile::{BLOCKED_LIMITS, Profile, STOP_LIMIT, STOP_LIMITS, Timing, check_time, grace};
@@ -86,6 +86,7 @@ pub struct Options {
     storage: Option<Arc<dyn Storage>>,
     store: Option<Arc<dyn ProgramStore>>,
     answerers: Answerers,
+    pub(crate) program: Option<Program>,
     environment: Environment,
     token: Option<String>,
     is_secure: bool,
@@ -125,6 +126,7 @@ pub struct Settings {
     pub(crate) storage: Option<Arc<dyn Storage>>,
     pub(crate) store: Option<Arc<dyn ProgramStore>>,
     pub(crate) answerers: Answerers,
+    pub(crate) program: Option<Program>,
     pub(crate) environment: Environment,
     /// The network without the protection of the cluster, for ports of the program.
     #[cfg(feature = "tower")]
@@ -163,6 +165,12 @@ impl fmt::Debug for Settings {
 }
 
 impl Settings {
+    /// Returns the number of partitions of a cluster that this node forms.
+    #[must_use]
+    pub const fn partitions(&self) -> u32 {
+        self.config.partition_count
+    }
+
     /// Returns the directory of the node's files. The program may keep files of its own there.
     #[must_use]
     pub fn directory(&self) -> Arc<dyn Directory> {
@@ -225,6 +233,7 @@ impl Options {
             storage: None,
             store: None,
             answerers: Answerers::default(),
+            program: None,
             environment: Environment::default(),
             token: None,
             is_secure: false,
@@ -698,6 +707,7 @@ impl Options {
             storage: self.storage.clone(),
             store: self.store.clone(),
             answerers: self.answerers.clone(),
+            program: self.program.clone(),
             environment: self.environment.clone(),
             #[cfg(feature = "tower")]
             open_network: Arc::clone(&self.environment.network),

@@ -33,6 +33,7 @@ use tracing::{Instrument as _, Span};
 
 use crate::backend::NodeBackend;
 use crate::node::ClusterKit;
+use crate::options::Options;
 use crate::runtime::Runtimes;
 use crate::tasks::{Ended, Task};
 
@@ -355,6 +356,27 @@ where
     }
 }
 
+impl Options {
+    /// Lets `service` answer all requests to the port of the cluster whose paths are not the cluster's, also while the node
+    /// still looks for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service that needs the node,
+    /// as [`OwnerLayer`] does.
+    pub fn serve<S, R>(mut self, service: S) -> Self
+    where
+        S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
+        S::Future: Send,
+        S::Error: fmt::Display + Send,
+        R: Body<Data = Bytes> + Send + 'static,
+        R::Error: Into<BodyError>,
+    {
+        let handler = Arc::new(TowerHandler::new(service, BODY_MAX_BYTES));
+        self.program = Some(Arc::new(move |runtimes| {
+            let (handler, runtimes) = (Arc::clone(&handler), runtimes.clone());
+            Arc::new(OnProgram { handler, runtimes })
+        }));
+        self
+    }
+}
+
 impl ClusterKit {
     /// Lets `service` answer all requests to the port of the cluster whose paths are not the cluster's: an axum `Router`,
     /// for example. It replaces an earlier service. These paths stay the cluster's: everything below `/v1/` and `/peer/`,
@@ -365,7 +387,7 @@ impl ClusterKit {
     /// a port of its own, with [`Options::service`](crate::Options::service) and [`OwnerLayer::service`]. ClusterKit does not
     /// check from which web pages requests to the service come.
     ///
-    /// Until this function is called, these requests get the answer 503.
+    /// Until this function is called, these requests go to the service of [`Options::serve`], or get the answer 503.
     ///
     /// Requests run on the async runtime that started the node, with their whole body, up to 16 MiB. Clients may use
     /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, they must begin with HTTP/2 at once. The service can send a

@@ -327,3 +327,31 @@ async fn the_endpoints_can_stand_in_a_server_of_the_program() {
     server.shutdown(LIMIT).await;
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn the_service_of_the_options_answers_until_another_one_replaces_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let says = |text: &'static str| Router::new().fallback(move || async move { text });
+    let options = Options::new("node-1", "127.0.0.1:0").data_dir(dir.path());
+    let node = ClusterKit::start(options.serve(says("first")))
+        .await
+        .unwrap();
+    assert_eq!(send(&node, HttpRequest::get("/any")).await.1, "first");
+    let (_, topology) = send(&node, HttpRequest::get("/v1/topology")).await;
+    assert!(topology.contains("node-1"), "{topology}");
+    node.serve(says("second"));
+    assert_eq!(send(&node, HttpRequest::get("/any")).await.1, "second");
+    node.shutdown().await;
+}
+
+#[cfg(feature = "axum")]
+#[tokio::test]
+async fn a_handler_that_needs_the_ownership_does_not_run_without_the_layer() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(1, None, &Seen::default(), dir.path()).await;
+    node.serve(Router::new().fallback(|_: OwnedKey| async { "written" }));
+    let (status, text) = send(&node, HttpRequest::post("/count/a")).await;
+    assert_eq!(status, 500);
+    assert!(text.contains("`OwnerLayer`"), "{text}");
+    node.shutdown().await;
+}
