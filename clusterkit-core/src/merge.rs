@@ -274,6 +274,18 @@ mod tests {
         Version { value, ..version }
     }
 
+    #[test]
+    fn the_later_write_stays_or_the_higher_number() {
+        let mut clock = HybridClock::new(1);
+        let [earlier, later] = [7, 3].map(|number| Version {
+            number,
+            stamp: clock.stamp(UnixMillis(1)),
+            value: Some(number),
+        });
+        assert_eq!(last_write(earlier.clone(), later.clone()), later);
+        assert_eq!(highest_version(earlier.clone(), later), earlier);
+    }
+
     proptest! {
         #[test]
         fn copies_with_the_same_writes_are_the_same(

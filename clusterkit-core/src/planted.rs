@@ -97,6 +97,10 @@ bugs! {
     BelieveLateGoodbye = "believe-late-goodbye",
     /// A copy that an earlier primary has admitted counts as in sync.
     AdmissionOutlivesPrimary = "admission-outlives-primary",
+    /// A primary that has been replaced can still report copies as unreached.
+    FormerPrimaryReports = "former-primary-reports",
+    /// A report of unreached copies may leave fewer in sync than writes need.
+    ReportIgnoresMinimum = "report-ignores-minimum",
     /// A primary that is asked again to let its work end gets the whole time again.
     HandoverForgetsLimit = "handover-forgets-limit",
     /// The log file is never synced: acknowledged entries are lost when the power fails.

@@ -193,6 +193,16 @@ const TABLE: &[Row] = &[
         "a member lacks acknowledged writes",
     ),
     core(
+        "former-primary-reports",
+        500,
+        "a copy that has everything stops counting",
+    ),
+    core(
+        "report-ignores-minimum",
+        500,
+        "a partition takes no writes although its copies are complete",
+    ),
+    core(
         "handover-forgets-limit",
         200,
         "a primary keeps its role for longer than allowed",

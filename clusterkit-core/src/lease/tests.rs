@@ -308,7 +308,7 @@ fn a_node_gets_leases_again_when_the_log_refused_to_mark_it_down() {
 }
 
 #[test]
-fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change() {
+fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change_and_ended_its_work() {
     let (mut log, mut book, mut old) = led();
     let members = log.members();
     let mut new = Lease::new(members[1], Incarnation::first(0), LEASE);
@@ -347,14 +347,18 @@ fn a_new_primary_gets_no_token_before_the_old_one_has_applied_the_change() {
         "{refused:?}"
     );
     assert_eq!(old.check(&token, at(2_030)), Ok(()));
-    // The old primary applies the change, and its token ends. After its next request the new
-    // primary gets a token.
+    // The old primary applies the change, and its token ends.
     let lost = old.observe(log.last());
-    old.work_ended(&lost);
     assert_eq!(
         old.check(&token, at(2_040)),
         Err(NoToken::NotPrimary { partition })
     );
+    // Its work still runs.
+    renew(&mut book, &mut old, &log, 2_042);
+    renew(&mut book, &mut new, &log, 2_044);
+    assert!(new.token(partition, at(2_045)).is_err());
+    // After its next request the new primary gets a token.
+    old.work_ended(&lost);
     renew(&mut book, &mut old, &log, 2_050);
     renew(&mut book, &mut new, &log, 2_060);
     assert!(new.token(partition, at(2_061)).is_ok());

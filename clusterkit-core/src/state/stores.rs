@@ -75,8 +75,10 @@ impl ClusterState {
     ) {
         for &(id, epoch, node) in copies {
             let known = self.partition(id);
-            let is_primary =
-                known.is_some_and(|it| (it.primary, it.epoch) == (Some(reporter), epoch));
+            let is_primary = known.is_some_and(|it| {
+                (it.primary, it.epoch) == (Some(reporter), epoch)
+                    || (it.primary != Some(node) && planted::is_on(Bug::FormerPrimaryReports))
+            });
             if !is_primary || node == reporter {
                 continue;
             }
@@ -84,7 +86,8 @@ impl ClusterState {
             if partition.is_in_sync(node) {
                 let others = partition.in_sync().filter(|&other| other != node);
                 let left = others.filter(|&other| self.is_live(other)).count();
-                if left < self.config.min_in_sync as usize {
+                let needed = planted::pick(Bug::ReportIgnoresMinimum, 1, self.config.min_in_sync);
+                if left < needed as usize {
                     continue;
                 }
                 mark_behind(&mut partition, &[node], epoch);

@@ -59,7 +59,7 @@ fn told(applied: &Applied) -> Vec<(u64, ChangeStage, Role)> {
 }
 
 #[test]
-fn a_primary_keeps_its_role_and_its_epoch_until_its_work_has_ended() {
+fn rule_17_a_primary_keeps_its_role_and_its_epoch_until_its_work_has_ended() {
     let mut world = patient();
     let epoch = world.state.partition(ZERO).unwrap().epoch;
     let asked = hand_over(&mut world, 1, true);

@@ -209,7 +209,7 @@ fn a_report_about_another_node_or_an_earlier_epoch_is_refused() {
 }
 
 #[test]
-fn a_copy_that_its_primary_does_not_reach_is_behind_but_not_below_the_minimum() {
+fn rule_19_a_copy_that_its_primary_does_not_reach_is_behind_but_not_below_the_minimum() {
     let mut world = placed(3, 1, &[1, 2, 3]);
     let primary = world.row(0)[0];
     let others: Vec<u64> = (1..=3).filter(|node| *node != primary).collect();

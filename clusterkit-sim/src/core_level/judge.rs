@@ -5,6 +5,7 @@
 //! checks the final state of a run.
 
 mod handovers;
+mod reports;
 mod told;
 
 use std::collections::BTreeSet;
@@ -73,6 +74,7 @@ impl World {
                     )
                 })?;
                 handovers::check(step, &told)?;
+                reports::check(step)?;
                 let published = self.check_partitions(step, &told)?;
                 check_epoch(step, published)
             }

@@ -64,10 +64,11 @@ impl World {
         }
         let told = |event: &Event| matches!(event.kind, EventKind::PartitionLost { .. });
         if self.committed.iter().any(told) {
-            // The cluster reported the loss. The simulator does not work out which records it
-            // concerns.
             self.note(format_args!("a partition was lost"));
             self.wiped(0);
+            self.excuse_losses();
+        } else if self.is_lost || self.shared.disks_lost.load(Ordering::Relaxed) > 1 {
+            self.excuse_losses();
         }
         self.verify()
     }

@@ -345,8 +345,8 @@ impl World {
             .is_some_and(|&(_, starts, _)| starts == self.nodes[index].starts);
         let copy = copy.filter(|_| !young || !all || self.is_undisturbed(until));
         if self.was_spoiled || !self.others_hold(index) {
-            // The simulator does not work out which records are lost for good.
             self.wiped(node);
+            self.excuse_losses();
         }
         self.was_spoiled = true;
         for other in 0..self.nodes.len() {

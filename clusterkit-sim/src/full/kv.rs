@@ -17,9 +17,9 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use super::program::{Cast, Process, Program, ProgramError, SimClient};
 use super::workload::{self, Workload};
-use crate::check::Value;
 use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
+use crate::check::{History, Value};
 use crate::{Rng, Violation};
 
 /// Port of the key-value service.
@@ -96,17 +96,13 @@ impl Program for Kv {
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         let (history, data) = self.workload.take();
-        if let Linear::Undecided(keys) = linear::check(&data, LINEAR_STEPS)? {
-            client.observer().note(format_args!(
-                "the linearizability check reached its limit for {keys:?}"
-            ));
-        }
-        if client.disks_lost() > 0 {
-            // The simulator does not work out whether a lost disk had the last copy of a record.
+        check_order(&client, &data)?;
+        if client.may_have_lost_data() {
             return Ok(());
         }
         let losses = Losses::new();
         records::check(&history, &losses)?;
+        check_order(&client, &history)?;
         let router = self.router(&client).await?;
         self.check_tags(&client, &router).await?;
         check_balanced(&client, &router).await?;
@@ -200,6 +196,16 @@ impl Kv {
         }
         Ok(all)
     }
+}
+
+/// Checks that one order explains all answers in `history`.
+fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
+    if let Linear::Undecided(keys) = linear::check(history, LINEAR_STEPS)? {
+        client.observer().note(format_args!(
+            "the linearizability check reached its limit for {keys:?}"
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that a new plan would change nothing.

@@ -134,6 +134,8 @@ pub(super) struct Shared {
     pub(super) closing: AtomicBool,
     /// Number of disks that were lost for good.
     pub(super) disks_lost: AtomicUsize,
+    /// Whether the faults may have destroyed every copy of an acknowledged write.
+    pub(super) may_have_lost_data: AtomicBool,
     /// Lines for the trace.
     pub(super) notes: Mutex<Vec<String>>,
 }
@@ -455,6 +457,13 @@ impl SimClient {
     #[must_use]
     pub fn disks_lost(&self) -> usize {
         self.shared.disks_lost.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the faults may have destroyed every copy of an acknowledged write, or the cluster has reported such a
+    /// loss. Otherwise a program that replicates its data must still have all of it, also after the loss of one disk.
+    #[must_use]
+    pub fn may_have_lost_data(&self) -> bool {
+        self.shared.may_have_lost_data.load(Ordering::Relaxed)
     }
 }
 

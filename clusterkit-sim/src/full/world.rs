@@ -192,6 +192,7 @@ impl World {
             clocks_are_kept,
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
+            may_have_lost_data: AtomicBool::new(false),
             notes: Mutex::default(),
         });
         let mut world = Self {
@@ -721,6 +722,13 @@ impl World {
         self.shared
             .disks_lost
             .store(self.wiped.len(), Ordering::Relaxed);
+    }
+
+    /// Records that acknowledged writes may be lost. The simulator does not work out which ones.
+    pub(super) fn excuse_losses(&mut self) {
+        self.note(format_args!("acknowledged writes may be lost"));
+        let excused = &self.shared.may_have_lost_data;
+        excused.store(true, Ordering::Relaxed);
     }
 
     /// Ends the process of node `index`. Unless unsynced data is kept, its machine crashes, too.

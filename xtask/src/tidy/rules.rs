@@ -6,8 +6,6 @@ use super::finding::Finding;
 
 /// Number of rules in section 3 of the design.
 const RULES: u8 = 21;
-/// Rules without a test. The commit that adds the test removes the number.
-const OPEN: [u8; 2] = [17, 19];
 const PREFIX: &str = "fn rule_";
 
 /// The rules for which a test was found.
@@ -31,9 +29,7 @@ impl Tested {
         let known = 1..=RULES;
         let strays = self.0.iter().filter(|rule| !known.contains(rule));
         let strays = strays.map(|rule| format!("a test names rule {rule}, which does not exist"));
-        let missing = known
-            .clone()
-            .filter(|rule| !self.0.contains(rule) && !OPEN.contains(rule));
+        let missing = known.clone().filter(|rule| !self.0.contains(rule));
         let missing = missing.map(|rule| format!("rule {rule} has no test `rule_{rule:02}_..`"));
         let all = strays.chain(missing);
         all.map(|it| Finding::error("DESIGN.md section 3", "rules", it))
