@@ -10,8 +10,12 @@ pub enum Ack {
     /// [`Options::min_in_sync`](clusterkit::Options::min_in_sync) of them. The write survives as long as one of them does.
     #[default]
     All,
-    /// As [`Self::All`], and more than half of all copies must be in sync. The write then survives the loss of any smaller
-    /// half. Without such a majority, nothing is written.
+    /// More than half of all copies have the operation, so a slow copy does not delay the write. It survives the loss of any
+    /// smaller half. Without such a majority nothing is written, and a new primary serves nothing.
+    ///
+    /// The write waits as for [`Self::All`] behind a write with another `Ack`, while a node copies the partition, and until the
+    /// copies have heard that this primary takes such writes. As always, only a copy in sync becomes primary: if the last one
+    /// is down, the partition waits for it.
     Quorum,
     /// The primary has the operation, and sends it to the other copies afterwards. The write survives the loss of the
     /// primary only if they had it by then. So this is for data that may be lost, such as a cache or measurements.

@@ -18,12 +18,14 @@ use clusterkit::{
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 
-use crate::copy::{NotFollowed, Reply};
+use crate::copy::{Copy, NotFollowed, Reply};
 use crate::disk::Change;
 use crate::engine::{Engine, Held, WAIT_MAX};
+use crate::log::Entry;
 use crate::message::{PROTOCOL, Request, Response};
 use crate::outgoing::Sending;
 use crate::position::Position;
+use crate::restore::fill;
 use crate::store::{PAGE_BYTES, Store, StoreError};
 
 /// How long the primary may take to answer.
@@ -35,6 +37,9 @@ const GIVEN_UP: Duration = Duration::from_secs(30);
 /// The pause before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// The pause after the store has refused data. Each attempt writes all of it to the disk.
+const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+
 /// How often a copy that waits for its admission checks whether the primary is still the same.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -45,6 +50,17 @@ const SENDINGS_MAX: usize = 32;
 const ASK_AFTER: Duration = Duration::from_secs(10);
 
 const REPLACED: &str = "another node has become the primary";
+const NOT_NEEDED: &str = "the copy is not needed any more";
+
+/// The data of a partition from another node, as of `position`.
+#[derive(Default)]
+pub(crate) struct Fetched {
+    pub(crate) position: Position,
+    time: UnixMillis,
+    pages: Vec<Bytes>,
+    /// The log after it.
+    pub(crate) entries: Vec<Entry>,
+}
 
 impl<S: Store> Engine<S> {
     /// Starts the node whose copies these are.
@@ -132,7 +148,8 @@ impl<S: Store> Engine<S> {
         Err("the primary has not admitted it".into())
     }
 
-    /// As [`Self::take_all`], from the primary, as soon as few other partitions are being copied.
+    /// Replaces the data of `partition` by that of its primary, as soon as few other partitions are being copied. Returns the
+    /// ends of the copy. Keeps the old data until the new data arrives.
     async fn take_turn(
         self: &Arc<Self>,
         primary: RaftId,
@@ -143,17 +160,19 @@ impl<S: Store> Engine<S> {
         if self.primary(partition) != Some(primary) {
             return Err(REPLACED.into());
         }
-        self.take_all(primary, partition, Some(stage)).await
+        let data = self.fetch(primary, partition, Some(stage)).await?;
+        let position = data.position;
+        self.replace(partition, data, Copy::takes_part).await?;
+        Ok((position, position))
     }
 
-    /// Replaces the data of `partition` by that of the member `from`: the primary, if this node copies under `stage`.
-    /// Returns the ends of the copy. Keeps the old data until the new data arrives.
-    pub(crate) async fn take_all(
-        self: &Arc<Self>,
+    /// Returns the data of `partition` on the member `from`: the primary, if this node copies under `stage`.
+    pub(crate) async fn fetch(
+        &self,
         from: RaftId,
         partition: PartitionId,
         stage: Option<StageId>,
-    ) -> Result<(Position, Position), StoreError> {
+    ) -> Result<Fetched, StoreError> {
         let (mut page, mut pages) = (BytesMut::new(), Vec::new());
         for part in 0.. {
             let request = Request::Copy {
@@ -169,32 +188,17 @@ impl<S: Store> Engine<S> {
                     ends_page,
                     is_last,
                 } => {
-                    if part == 0 {
-                        let emptied = self.with(partition, |held| {
-                            // Otherwise this copy has followed another primary since.
-                            let is_due = stage.is_some() || held.copy.must_compare();
-                            is_due.then(|| self.empty(partition, held, true))
-                        });
-                        emptied
-                            .flatten()
-                            .ok_or("the copy is not needed any more")??;
-                    }
                     page.extend_from_slice(&bytes);
                     if ends_page {
-                        let page = page.split().freeze();
-                        if self.disk.is_some() {
-                            pages.push(page.clone());
-                        }
-                        self.store.restore(partition, page)?;
+                        pages.push(page.split().freeze());
                     }
                     if is_last {
-                        self.with(partition, |held| {
-                            held.copy.restart_at(position);
-                            held.copy.begins_at(time);
-                            held.is_partial = false;
-                            self.save(Change::Data(partition, position, time, pages));
+                        return Ok(Fetched {
+                            position,
+                            time,
+                            pages,
+                            entries: Vec::new(),
                         });
-                        return Ok((position, position));
                     }
                 }
                 Response::NotFollowed(reason) => return Err(reason.into()),
@@ -204,18 +208,51 @@ impl<S: Store> Engine<S> {
         Err("the data has too many parts".into())
     }
 
-    /// Deletes the copy of `partition`, which is `held`. `is_partial`: data without a position follows.
-    fn empty(
-        &self,
+    /// Replaces the copy of `partition` by `data`, if that is still due. The disk changes before the store: after a crash, the
+    /// store gets all pages from it.
+    pub(crate) async fn replace(
+        self: &Arc<Self>,
         partition: PartitionId,
-        held: &mut Held<S::Answer>,
-        is_partial: bool,
+        data: Fetched,
+        is_due: impl FnOnce(&Copy) -> bool,
     ) -> Result<(), StoreError> {
-        held.is_partial = is_partial;
-        held.copy.restart_at(Position::default());
-        let nothing = (Position::default(), UnixMillis::default());
-        self.save(Change::Data(partition, nothing.0, nothing.1, Vec::new()));
-        self.store.clear(partition)
+        let (position, pages) = (data.position, data.pages.clone());
+        let begun = self.with(partition, |held| {
+            is_due(&held.copy).then(|| self.begin_anew(partition, held, data))
+        });
+        begun.flatten().ok_or(NOT_NEEDED)?;
+        self.flushed().await?;
+        let restored = self.with(partition, |held| {
+            (held.is_partial && held.copy.applied() == position).then(|| {
+                let restored = fill(&self.store, partition, pages);
+                match restored {
+                    Ok(()) => held.is_partial = false,
+                    // Pages that the program cannot read would prevent its next start.
+                    Err(_) => self.begin_anew(partition, held, Fetched::default()),
+                }
+                restored
+            })
+        });
+        let restored = restored.flatten().ok_or(NOT_NEEDED)?;
+        if let Err(error) = &restored {
+            tracing::warn!(%partition, %error, "the store did not take the data of a copy: trying again in {REFUSED_PAUSE:?}");
+            tokio::time::sleep(REFUSED_PAUSE).await;
+        }
+        restored
+    }
+
+    /// Lets the log and the disk begin with `data`. The store does not have it yet.
+    fn begin_anew(&self, partition: PartitionId, held: &mut Held<S::Answer>, data: Fetched) {
+        held.is_partial = true;
+        held.copy.restart_at(data.position);
+        held.copy.begins_at(data.time);
+        held.copy.take_over(data.position, data.entries);
+        self.save(Change::Data(
+            partition,
+            data.position,
+            data.time,
+            data.pages,
+        ));
     }
 
     /// Returns whether another node can begin to copy from this one.
@@ -345,6 +382,14 @@ impl<S: Store> Engine<S> {
                 };
                 Response::Compared(asked.into_iter().map(compare).collect())
             }
+            Request::Intact(mut asked) => {
+                asked.retain(|partition| {
+                    let is_intact =
+                        self.with(*partition, |held| !held.is_partial && held.copy.is_intact());
+                    is_intact == Some(true)
+                });
+                Response::Intact(asked)
+            }
             Request::After(partition, position) => {
                 let entries = self.peek(partition, |held| held.copy.after(position, PAGE_BYTES));
                 Response::Entries(entries.flatten())
@@ -395,9 +440,8 @@ impl<S: Store> Tasked<S> {
                 engine.tasks.spawn(Arc::clone(engine).copy(copying));
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
-                let partition = change.partition;
-                let emptied = engine.with(partition, |held| engine.empty(partition, held, false));
-                emptied.unwrap_or(Ok(()))?;
+                let emptied = engine.replace(change.partition, Fetched::default(), |_| true);
+                emptied.await?;
             }
             // Writes have ended before this call. The other copies may lack those for which only the primary was asked.
             ChangeStage::Releasing => {

@@ -1,7 +1,8 @@
-//! Compares copies from the disk with those of the other members, before this node becomes their primary.
+//! Compares copies with those of the other members, before this node becomes their primary.
 //!
 //! The disk may have been replaced by an old copy of itself. If all nodes were stopped, the cluster cannot tell, and lets
-//! this node be primary. Rule 7 of `copy` says when a comparison is due.
+//! this node be primary. Rule 7 of `copy` says when a comparison is due. It is also due after a primary that has
+//! waited only for a majority: see `copy/quorum`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +11,9 @@ use std::time::Duration;
 use clusterkit::{Epoch, PartitionId, RaftId, View};
 use futures_util::future::join_all;
 
-use crate::engine::Engine;
+use crate::copy::Copy;
+use crate::engine::{Engine, Held};
+use crate::log::Entry;
 use crate::message::{Request, Response};
 use crate::position::Position;
 use crate::store::{Store, StoreError};
@@ -21,8 +24,13 @@ const MEMBERS_LIMIT: Duration = Duration::from_secs(3);
 /// How long one member may take to answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
+/// The time between two warnings about partitions without a majority.
+const WARN_PAUSE: Duration = Duration::from_secs(30);
+
 /// The pause before members are asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+const CHANGED: &str = "a copy or the primary has changed meanwhile";
 
 /// A partition whose primary this node is to be.
 struct Comparison {
@@ -32,10 +40,29 @@ struct Comparison {
     live: BTreeSet<RaftId>,
     /// Whether another member is down, and expected back.
     is_awaited: bool,
+    /// Whether members may lack acknowledged operations although they are in sync.
+    needs_majority: bool,
+}
+
+/// What another member has.
+#[derive(Clone, Copy)]
+struct Found {
+    last: Position,
+    is_intact: bool,
 }
 
 impl Comparison {
-    fn of(partition: PartitionId, view: &View, me: Option<RaftId>) -> Option<Self> {
+    /// Returns whether `copy` still waits for this comparison.
+    fn is_due(&self, copy: &Copy) -> bool {
+        copy.must_compare() && copy.epoch() == self.epoch
+    }
+
+    fn of(
+        partition: PartitionId,
+        view: &View,
+        me: Option<RaftId>,
+        needs_majority: bool,
+    ) -> Option<Self> {
         let record = view.state.partition(partition)?;
         let others = record.members().filter(|node| Some(*node) != me);
         let others = others.filter_map(|node| view.state.node(node));
@@ -45,6 +72,7 @@ impl Comparison {
             epoch: record.epoch,
             live: live.iter().map(|node| node.raft_id).collect(),
             is_awaited: down.iter().any(|node| !node.evicted),
+            needs_majority,
         })
     }
 }
@@ -52,7 +80,7 @@ impl Comparison {
 impl<S: Store> Engine<S> {
     /// Compares copies whenever this is due.
     pub(crate) async fn compare_copies(self: Arc<Self>) {
-        let mut until = None;
+        let (mut until, mut warn_at) = (None, None);
         loop {
             self.unproven.filled().await;
             let due = self.unproven.take(usize::MAX);
@@ -60,32 +88,47 @@ impl<S: Store> Engine<S> {
             let view = self.running().log_view();
             let me = view.state.node_by_id(self.running().node_id().as_str());
             let me = me.map(|me| me.raft_id);
-            let due = due.into_iter().filter(|partition| {
-                let is_due = self.peek(*partition, |held| held.copy.must_compare());
-                is_due == Some(true)
+            let due = due.into_iter().filter_map(|partition| {
+                let may_lack = self.peek(partition, |held| {
+                    held.copy.must_compare().then(|| held.copy.may_lack())
+                });
+                Comparison::of(partition, &view, me, may_lack?? > 0)
             });
-            let due: Vec<Comparison> = due
-                .filter_map(|partition| Comparison::of(partition, &view, me))
-                .collect();
+            let due: Vec<Comparison> = due.collect();
             let answers = self.ask_members(&due).await;
-            let mut left = Vec::new();
+            let (mut left, mut without_majority) = (Vec::new(), Vec::new());
             for comparison in due {
                 let partition = comparison.partition;
-                let answer = |node: &RaftId| answers.get(&(partition, *node));
-                let found: Vec<(Position, RaftId)> = comparison
-                    .live
-                    .iter()
-                    .filter_map(|node| answer(node).map(|last| (*last, *node)))
-                    .collect();
+                let answer = |node: &RaftId| Some((*answers.get(&(partition, *node))?, *node));
+                let found: Vec<(Found, RaftId)> =
+                    comparison.live.iter().filter_map(answer).collect();
+                let intact = found.iter().filter(|(it, _)| it.is_intact).count();
+                let is_enough = self.peek(partition, |held| {
+                    comparison.is_due(&held.copy) && held.copy.has_heard_enough(found.len(), intact)
+                });
+                let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
                 // One other member is enough to compare with.
                 let is_alone = comparison.live.is_empty() && comparison.is_awaited;
-                if (found.len() < comparison.live.len() || is_alone) && self.now() < until {
+                if is_enough != Some(true) {
+                    without_majority.push(partition);
+                } else if (found.len() < comparison.live.len() || is_alone) && self.now() < until {
                     left.push(partition);
-                } else if let Err(error) = self.end_comparison(partition, found).await {
+                } else if let Err(error) = self.end_comparison(&comparison, newest).await {
                     tracing::debug!(%partition, %error, "could not take over the newest copy yet");
                     left.push(partition);
                 }
             }
+            if without_majority.is_empty() {
+                warn_at = None;
+            } else if self.now() >= *warn_at.get_or_insert_with(|| self.now() + MEMBERS_LIMIT) {
+                warn_at = Some(self.now() + WARN_PAUSE);
+                tracing::warn!(
+                    partitions = without_majority.len(), first = %without_majority[0],
+                    "some partitions are not served, because their last writes may be only on nodes that do not answer: \
+                     start these nodes, or remove them to go on without those writes"
+                );
+            }
+            left.extend(without_majority);
             if !left.is_empty() {
                 self.unproven.add(left);
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -94,7 +137,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// Asks each member once for the ends of its logs.
-    async fn ask_members(&self, due: &[Comparison]) -> BTreeMap<(PartitionId, RaftId), Position> {
+    async fn ask_members(&self, due: &[Comparison]) -> BTreeMap<(PartitionId, RaftId), Found> {
         let mut asked: BTreeMap<RaftId, Vec<(PartitionId, Epoch)>> = BTreeMap::new();
         for comparison in due {
             for &node in &comparison.live {
@@ -111,77 +154,103 @@ impl<S: Store> Engine<S> {
                     Vec::new()
                 }
             };
+            let doubted = due
+                .iter()
+                .filter(|it| it.needs_majority && it.live.contains(&node));
+            let doubted: Vec<PartitionId> = doubted.map(|it| it.partition).collect();
+            let mut intact = BTreeSet::new();
+            if !doubted.is_empty()
+                && !answers.is_empty()
+                && let Ok(Response::Intact(found)) = self
+                    .ask(node, &Request::Intact(doubted), ANSWER_LIMIT)
+                    .await
+            {
+                intact.extend(found);
+            }
             let answers = asked.into_iter().zip(answers);
-            let answers =
-                answers.filter_map(|((partition, _), last)| Some(((partition, node), last?)));
+            let answers = answers.filter_map(|((partition, _), last)| {
+                let (last, is_intact) = (last?, intact.contains(&partition));
+                Some(((partition, node), Found { last, is_intact }))
+            });
             answers.collect::<Vec<_>>()
         });
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Lets this node be the primary of `partition`, after it has taken over the newest log of the `others`.
+    /// Lets this node be the primary, after it has taken over the `newest` log of the other members.
     async fn end_comparison(
         self: &Arc<Self>,
-        partition: PartitionId,
-        others: Vec<(Position, RaftId)>,
+        comparison: &Comparison,
+        newest: Option<(Position, RaftId)>,
     ) -> Result<(), StoreError> {
-        let newest = others.into_iter().max();
-        let mine = self.peek(partition, |held| held.copy.ends().1);
+        let partition = comparison.partition;
+        let has_all = |held: &Held<_>| {
+            !held.is_partial && newest.is_none_or(|(last, _)| last <= held.copy.ends().1)
+        };
         if let Some((last, node)) = newest
-            && Some(last) > mine
+            && self.peek(partition, |held| has_all(held)) == Some(false)
         {
             // Often only operations that were never acknowledged.
-            tracing::debug!(%partition, %node, "taking over operations that this disk does not have");
-            self.take_newer(partition, node).await?;
+            tracing::debug!(%partition, %node, "taking over operations that this copy does not have");
+            self.take_newer(comparison, (last, node)).await?;
         }
         let wall = self.running().wall();
-        let is_partial = self.with(partition, |held| {
-            if held.copy.must_compare() && !held.is_partial {
-                held.copy.prove(wall);
-            }
-            held.is_partial
+        let proven = self.with(partition, |held| {
+            (comparison.is_due(&held.copy) && has_all(held)).then(|| held.copy.prove(wall))
         });
-        match is_partial {
-            // An earlier attempt has replaced a part of the data. The member that has all of it must return.
-            Some(true) => Err("the copy is not complete".into()),
-            _ => Ok(()),
-        }
+        Ok(proven.flatten().ok_or(CHANGED)?)
     }
 
-    /// Takes over what `node` has in `partition` and this copy does not.
+    /// Takes over the log of `node`, which ends at `last`.
     async fn take_newer(
         self: &Arc<Self>,
-        partition: PartitionId,
-        node: RaftId,
+        comparison: &Comparison,
+        (last, node): (Position, RaftId),
     ) -> Result<(), StoreError> {
-        loop {
-            let ends = self.peek(partition, |held| {
-                let ends = (!held.is_partial).then(|| held.copy.ends());
-                (held.copy.must_compare(), ends)
-            });
-            let Some((true, ends)) = ends else {
-                return Err("this node is not the primary any more".into());
-            };
-            let mut is_known = false;
-            for position in ends.into_iter().flat_map(|(applied, last)| [last, applied]) {
-                let request = Request::After(partition, position);
-                match self.ask(node, &request, ANSWER_LIMIT).await? {
-                    Response::Entries(Some(entries)) if entries.is_empty() => return Ok(()),
-                    Response::Entries(Some(entries)) => {
-                        self.with(partition, |held| {
-                            if held.copy.must_compare() {
-                                held.copy.take_over(position, entries);
-                            }
-                        });
-                        is_known = true;
-                        break;
-                    }
-                    _ => {}
-                }
-            }
-            if !is_known {
-                self.take_all(node, partition, None).await?;
+        let partition = comparison.partition;
+        let ends = self.peek(partition, |held| {
+            (!held.is_partial).then(|| held.copy.ends())
+        });
+        // The positions that both logs may have, the best one first.
+        let shared = ends.flatten().map(|(applied, last)| [last, applied]);
+        for after in shared.into_iter().flatten() {
+            if let Some(entries) = self.fetch_log(partition, after, (last, node)).await? {
+                let taken = self.with(partition, |held| {
+                    let is_due = comparison.is_due(&held.copy);
+                    is_due.then(|| held.copy.take_over(after, entries))?
+                });
+                return Ok(taken.flatten().map(drop).ok_or(CHANGED)?);
             }
         }
+        // This copy stays as it is until everything has arrived: `node` may fail, or delete its own.
+        let mut data = self.fetch(node, partition, None).await?;
+        let entries = self.fetch_log(partition, data.position, (last, node));
+        data.entries = entries.await?.ok_or(CHANGED)?;
+        self.replace(partition, data, |copy| comparison.is_due(copy))
+            .await
+    }
+
+    /// Returns the entries of `node` from `after` up to `last` at least, or `None` if its log does not have them.
+    async fn fetch_log(
+        &self,
+        partition: PartitionId,
+        mut after: Position,
+        (last, node): (Position, RaftId),
+    ) -> Result<Option<Vec<Entry>>, StoreError> {
+        let mut all = Vec::new();
+        while after < last {
+            let request = Request::After(partition, after);
+            let Response::Entries(Some(entries)) = self.ask(node, &request, ANSWER_LIMIT).await?
+            else {
+                return Ok(None);
+            };
+            let Some(&Entry(epoch, ..)) = entries.last() else {
+                return Ok(None);
+            };
+            let seq = after.seq + entries.len() as u64;
+            after = Position { epoch, seq };
+            all.extend(entries);
+        }
+        Ok(Some(all))
     }
 }

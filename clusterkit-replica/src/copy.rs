@@ -16,12 +16,13 @@
 //! 6. A required copy leaves only when the cluster counts it as behind, because it may be promoted until then.
 //! 7. A copy from a disk may be an old one, without any sign of it. It becomes primary only after it has followed a primary, or
 //!    after a comparison with the other members: then it has taken over the log with the highest last position.
+//!
+//! `quorum` has the rules for operations that the primary applies before they are committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
-use clusterkit_core::partition::Partition;
 use clusterkit_core::planted::{Bug as Simulated, pick};
 use clusterkit_core::time::Instant;
 use serde::{Deserialize, Serialize};
@@ -34,10 +35,14 @@ mod formats;
 #[cfg(test)]
 mod model;
 mod planted;
+mod quorum;
+mod record;
 #[cfg(test)]
 mod tests;
 
 use planted::{Bug, is_on};
+pub(crate) use quorum::Quorum;
+pub(crate) use record::Record;
 
 /// How long a required copy may stay behind before the cluster is told.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -47,41 +52,6 @@ const PINNED: Duration = Duration::from_secs(60);
 
 /// The longest log that the primary keeps for copies that may not be promoted, in bytes.
 const KEPT_BYTES: usize = 256 << 20;
-
-/// What the log of the cluster says about the partition.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Record {
-    pub(crate) epoch: Epoch,
-    /// Whether this node is the primary.
-    pub(crate) is_primary: bool,
-    /// Whether this node has a copy, or makes one.
-    pub(crate) takes_part: bool,
-    /// The other copies that may be promoted: members in sync, and joining nodes that have reported.
-    complete: Vec<RaftId>,
-    /// The nodes that copy, each with its stage.
-    copying: BTreeMap<RaftId, StageId>,
-}
-
-impl Record {
-    pub(crate) fn of(partition: &Partition, me: RaftId) -> Self {
-        let joining = partition.joining().iter();
-        let synced = joining.clone().filter(|joining| joining.synced);
-        let complete = partition
-            .in_sync()
-            .chain(synced.map(|joining| joining.node));
-        let joining = joining.map(|joining| (joining.node, joining.stage));
-        let behind = partition.behind.iter();
-        let behind = behind.filter_map(|behind| Some((behind.node, behind.stage?)));
-        let copying: BTreeMap<RaftId, StageId> = joining.chain(behind).collect();
-        Self {
-            epoch: partition.epoch,
-            is_primary: partition.primary == Some(me),
-            takes_part: partition.is_member(me) || copying.contains_key(&me),
-            complete: complete.filter(|node| *node != me).collect(),
-            copying,
-        }
-    }
-}
 
 /// Operations for another copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -94,6 +64,9 @@ pub(crate) struct Append {
     commit: u64,
     /// The stage under which the primary has admitted the copy.
     admitted: Option<StageId>,
+    /// Sent until the copy keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    quorum: Option<Quorum>,
     /// The stage under which the copy follows. Only the primary uses it.
     #[serde(skip)]
     follows: Option<StageId>,
@@ -105,6 +78,7 @@ pub(crate) struct Sent {
     epoch: Epoch,
     commit: u64,
     tells_admission: bool,
+    quorum: Option<Quorum>,
     follows: Option<StageId>,
 }
 
@@ -114,6 +88,7 @@ impl Append {
             epoch: self.epoch,
             commit: self.commit,
             tells_admission: self.admitted.is_some(),
+            quorum: self.quorum,
             follows: self.follows,
         }
     }
@@ -129,6 +104,8 @@ impl Append {
 pub(crate) enum Reply {
     /// The copy has the log of the primary up to this number.
     Held(u64),
+    /// As `Held`, and the copy keeps the [`Quorum`] that came with the operations.
+    Keeps(u64),
     /// The logs differ. They may be the same up to this position.
     Differs(Position),
     /// The copy has applied operations that the primary does not have, or too few for its log.
@@ -153,6 +130,9 @@ struct Progress {
     is_admitted: bool,
     /// Whether the copy knows that.
     knows_admission: bool,
+    /// The newest one that the copy has received. An earlier build does not keep it.
+    heard: Option<Quorum>,
+    keeps: Option<Quorum>,
     /// Since when the copy answers without taking entries.
     refuses_since: Option<Instant>,
     /// When the cluster was told last that the copy does not follow.
@@ -167,6 +147,8 @@ struct Primacy {
     others: BTreeMap<RaftId, Progress>,
     /// The logs that nodes need which copy the data, and until when.
     pinned: BTreeMap<RaftId, (u64, Instant)>,
+    /// The entries that wait only for a majority. `None`: this primary never had one.
+    for_majority: Option<VecDeque<u64>>,
 }
 
 /// A point in the log of one copy.
@@ -191,7 +173,8 @@ pub(crate) struct Copy {
     primacy: Option<Primacy>,
     /// The stage and the epoch in which a primary has admitted this copy.
     admitted: Option<(StageId, Epoch)>,
-    /// Whether the copy comes from a disk, and has not been compared with another one since.
+    quorum: Option<Quorum>,
+    /// Whether the copy may lack acknowledged operations: it comes from a disk, or its primary waits only for a majority.
     is_unproven: bool,
     /// How many copies this node has. They share the memory for old operations.
     pub(crate) on_node: usize,
@@ -214,6 +197,27 @@ impl Copy {
         copy
     }
 
+    /// Takes the news that the store has kept its data up to `position`, which is in the log.
+    pub(crate) const fn has_applied(&mut self, position: Position) {
+        self.applied = position;
+    }
+
+    /// Returns the last entry that this copy has, on its disk if it has one.
+    fn held(&self) -> u64 {
+        let stored = self.stored.filter(|_| !is_on(Bug::HeldBeforeFsync));
+        stored.unwrap_or_else(|| self.mark()).seq
+    }
+
+    /// Returns whether the log knows `position`.
+    pub(crate) fn knows(&self, position: Position) -> bool {
+        self.log.position(position.seq) == Some(position)
+    }
+
+    /// Returns the last entry that is both committed and applied. The log must keep the later ones.
+    pub(crate) fn finished(&self) -> u64 {
+        self.commit.min(self.applied.seq)
+    }
+
     fn mark(&self) -> Mark {
         let cuts = self.stored.map_or(0, |stored| stored.cuts);
         let seq = self.log.last().seq;
@@ -228,9 +232,9 @@ impl Copy {
         Some((after, entries, self.mark()))
     }
 
-    /// Lets [`Self::unsaved`] return all entries that are not applied.
-    pub(crate) fn save_log_again(&mut self) {
-        self.log.save_again(self.applied.seq);
+    /// Lets [`Self::unsaved`] return all entries after `seq`.
+    pub(crate) fn save_log_again(&mut self, seq: u64) {
+        self.log.save_again(seq);
     }
 
     /// Takes the news that the log up to `mark` is durable.
@@ -275,6 +279,7 @@ impl Copy {
                 first,
                 others: BTreeMap::new(),
                 pinned: BTreeMap::new(),
+                for_majority: None,
             });
             self.push(None, wall);
         }
@@ -316,16 +321,26 @@ impl Copy {
 
     /// Returns the entries after `position`, about `max_bytes` long, or `None` if this log does not have `position`.
     pub(crate) fn after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
-        let is_known = self.log.position(position.seq) == Some(position);
-        is_known.then(|| self.log.slice(position.seq, max_bytes))
+        self.knows(position)
+            .then(|| self.log.slice(position.seq, max_bytes))
     }
 
-    /// Takes over entries of another copy after `position`, during the comparison.
-    pub(crate) fn take_over(&mut self, position: Position, entries: Vec<Entry>) {
-        self.cut_after(position.seq);
+    /// Takes over entries of another copy after `position`, and cuts the log only where it differs. Returns the number of
+    /// the last of them, or `None` if this copy has applied other ones.
+    pub(crate) fn take_over(&mut self, position: Position, entries: Vec<Entry>) -> Option<u64> {
+        let mut seq = position.seq;
         for entry in entries {
+            seq += 1;
+            if self.log.entry(seq).is_some_and(|known| known.0 == entry.0) {
+                continue;
+            }
+            if seq <= self.applied.seq {
+                return None;
+            }
+            self.cut_after(seq - 1);
             self.log.push(entry);
         }
+        Some(seq)
     }
 
     /// Ends the comparison: this copy has everything that the others have.
@@ -374,9 +389,9 @@ impl Copy {
         self.record.epoch
     }
 
-    /// Returns the size of the operations that are not applied yet.
-    pub(crate) fn under_way(&self) -> usize {
-        self.log.size_after(self.applied.seq)
+    /// Returns whether the operations that are not finished yet have at most `max_bytes`.
+    pub(crate) fn has_under_way_at_most(&self, max_bytes: usize) -> bool {
+        self.log.size() <= max_bytes || self.log.size_after(self.finished()) <= max_bytes
     }
 
     /// Returns the number of copies that may become primary, with this one.
@@ -391,8 +406,7 @@ impl Copy {
 
     /// Returns whether this copy has the operation at `position`, and has it on its disk if it has one.
     pub(crate) fn has(&self, position: Position) -> bool {
-        let own = self.stored.unwrap_or_else(|| self.mark()).seq;
-        position.seq <= own && position <= self.log.last()
+        position.seq <= self.held() && position <= self.log.last()
     }
 
     /// Returns whether all required copies have everything that this primary has.
@@ -415,21 +429,28 @@ impl Copy {
         let others = primacy.others.iter();
         let required = others.filter(|(node, it)| it.is_admitted || is_complete(node));
         let required = required.filter(|(node, it)| !planted::forgets(it, is_complete(node)));
-        let stored = self.stored.filter(|_| !is_on(Bug::HeldBeforeFsync));
-        let own = stored.unwrap_or_else(|| self.mark()).seq;
+        let own = self.held();
         let held = required.map(|(_, it)| it.held).fold(own, u64::min);
         let held = pick(Simulated::AckBeforeCopies, own, held);
         if held >= primacy.first || is_on(Bug::CommitEarlierEpochByCount) {
             self.commit = self.commit.max(held);
         }
+        self.revise_quorum();
     }
 
-    /// Returns the next committed entry that is not applied yet, and counts it as applied.
+    /// Returns the next entry that may be applied, and counts it as applied. A store is never ahead of the disk.
     pub(crate) fn next_to_apply(&mut self) -> Option<(Position, Entry)> {
-        if self.applied.seq >= self.commit {
+        let seq = self.applied.seq + 1;
+        if seq > self.held() || (seq > self.commit && !self.has_majority(seq)) {
             return None;
         }
-        let seq = self.applied.seq + 1;
+        if let Some(waiting) = self
+            .primacy
+            .as_mut()
+            .and_then(|it| it.for_majority.as_mut())
+        {
+            waiting.pop_front_if(|next| *next == seq);
+        }
         let entry = self.log.entry(seq)?.clone();
         self.applied = self.log.position(seq)?;
         Some((self.applied, entry))
@@ -444,12 +465,13 @@ impl Copy {
         now: Instant,
     ) -> Option<Append> {
         planted::keep_all(self, node, now)?;
+        let quorum = self.own_quorum();
         let primacy = self.primacy.as_mut()?;
         let progress = primacy.others.get_mut(&node)?;
         let entries = self.log.slice(progress.next - 1, max_bytes);
         let is_told =
             progress.told >= self.commit && (progress.knows_admission || !progress.is_admitted);
-        if entries.is_empty() && is_told {
+        if entries.is_empty() && is_told && progress.heard == quorum {
             return None;
         }
         Some(Append {
@@ -459,6 +481,7 @@ impl Copy {
             entries,
             commit: self.commit,
             admitted: progress.follows.filter(|_| progress.is_admitted),
+            quorum: quorum.filter(|_| progress.keeps != quorum),
             follows: progress.follows,
         })
     }
@@ -468,15 +491,15 @@ impl Copy {
         self.others(|it| it.next <= self.log.last().seq || (it.is_admitted && !it.knows_admission))
     }
 
-    /// Returns the copies that do not know yet what is committed.
+    /// Returns the copies that do not know yet what is committed, or how many members may lack an operation.
     pub(crate) fn untold(&self) -> impl Iterator<Item = RaftId> + '_ {
-        self.others(|it| it.told < self.commit)
+        self.others(|it| it.told < self.commit || it.heard != self.own_quorum())
     }
 
     /// Returns whether time alone can give this copy nothing to do: nothing to tell, to report or to drop.
     pub(crate) fn is_at_rest(&self) -> bool {
         let last = self.log.last().seq;
-        let mut behind = self.others(|it| it.held < last || it.told < self.commit);
+        let mut behind = self.others(|it| it.held < last).chain(self.untold());
         behind.next().is_none() && self.primacy.iter().all(|it| it.pinned.is_empty())
     }
 
@@ -509,25 +532,20 @@ impl Copy {
                 _ => Reply::Useless,
             };
         }
-        let mut seq = after.seq;
-        for entry in append.entries {
-            seq += 1;
-            if self.log.entry(seq).is_some_and(|known| known.0 == entry.0) {
-                continue;
-            }
-            if seq <= self.applied.seq {
-                return Reply::Useless;
-            }
-            self.cut_after(seq - 1);
-            self.log.push(entry);
-        }
+        let Some(seq) = self.take_over(after, append.entries) else {
+            return Reply::Useless;
+        };
         self.commit = self.commit.max(append.commit.min(seq));
         if let Some(stage) = append.admitted {
             self.admitted = Some((stage, append.epoch));
         }
-        self.log.trim(self.applied.seq, self.on_node);
-        self.is_unproven = false;
-        Reply::Held(seq)
+        let keeps = self.take_quorum(append.quorum);
+        self.log.trim(self.finished(), self.on_node);
+        self.is_unproven = self.may_lack() > 0;
+        match keeps {
+            true => Reply::Keeps(seq),
+            false => Reply::Held(seq),
+        }
     }
 
     /// Takes the answer of `node` to `sent`. Returns false if `node` must copy everything again.
@@ -538,7 +556,7 @@ impl Copy {
         reply: Reply,
         now: Instant,
     ) -> bool {
-        let commit_now = self.commit;
+        let (commit_now, applied) = (self.commit, self.applied.seq);
         let Some(primacy) = self
             .primacy
             .as_mut()
@@ -553,7 +571,11 @@ impl Copy {
             return true;
         };
         match reply {
-            Reply::Held(seq) => {
+            Reply::Held(seq) | Reply::Keeps(seq) => {
+                progress.heard = progress.heard.max(sent.quorum);
+                if reply == Reply::Keeps(seq) {
+                    progress.keeps = progress.keeps.max(sent.quorum);
+                }
                 progress.next = progress.next.max(seq + 1);
                 progress.told = progress.told.max(sent.commit);
                 progress.knows_admission |= sent.tells_admission;
@@ -561,7 +583,10 @@ impl Copy {
                     progress.held = seq;
                     progress.refuses_since = None;
                 }
-                if progress.follows.is_some() && is_established && progress.held >= commit_now {
+                if progress.follows.is_some()
+                    && is_established
+                    && progress.held >= commit_now.max(applied)
+                {
                     progress.is_admitted = true;
                 }
                 self.advance();
@@ -581,6 +606,7 @@ impl Copy {
 
     /// Drops the part of the log that no other copy needs.
     pub(crate) fn trim(&mut self, now: Instant) {
+        let finished = self.finished();
         let Some(primacy) = &mut self.primacy else {
             return;
         };
@@ -594,7 +620,7 @@ impl Copy {
         }
         let held = primacy.others.values().map(|progress| progress.next - 1);
         let pinned = primacy.pinned.values().map(|(seq, _)| *seq);
-        let needed = held.chain(pinned).fold(self.applied.seq, u64::min);
+        let needed = held.chain(pinned).fold(finished, u64::min);
         self.log.trim(needed, self.on_node);
     }
 
@@ -677,6 +703,10 @@ impl Copy {
     ) -> Result<Position, NotFollowed> {
         let primacy = self.primacy.as_mut().ok_or(NotFollowed::NotPrimary)?;
         if self.record.copying.get(&node) != Some(&stage) {
+            return Err(NotFollowed::UnknownStage);
+        }
+        if !(primacy.first..=self.commit).contains(&self.applied.seq) {
+            // The node asks again. Earlier builds know no better answer.
             return Err(NotFollowed::UnknownStage);
         }
         primacy

@@ -19,7 +19,7 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::copy::Mark;
+use crate::copy::{Mark, Quorum};
 use crate::engine::Engine;
 use crate::journal::{FILE, Journal};
 use crate::log::Entry;
@@ -40,6 +40,10 @@ pub(crate) enum Change {
     /// As `Data`, but only the second file needs it: the first has the changes that led to this data.
     Again(PartitionId, Position, UnixMillis, Vec<Bytes>),
     Owner(Owner),
+    /// As `Again`, but the store of the program keeps the data.
+    Kept(PartitionId, Position, UnixMillis),
+    /// What the copy has heard from its primary. It stays when the data is replaced.
+    Quorum(PartitionId, Option<Quorum>),
 }
 
 /// Whose file it is. What stands before it belongs to the same cluster, or is void.
@@ -57,7 +61,14 @@ pub(crate) struct Stored {
     pub(crate) time: UnixMillis,
     /// The pages of the snapshot.
     pub(crate) pages: Vec<Bytes>,
+    /// Whether the store has the data, and the file has no pages.
+    pub(crate) is_in_store: bool,
+    /// Whether the copy was deleted before these entries. A crash may have undone that in the store.
+    pub(crate) was_emptied: bool,
     pub(crate) entries: Vec<Entry>,
+    /// The last of the entries that the store has kept.
+    pub(crate) applied: Option<Position>,
+    pub(crate) quorum: Option<Quorum>,
 }
 
 pub(crate) struct Disk {
@@ -93,23 +104,46 @@ struct Content {
 }
 
 impl Content {
+    /// Lets the log of a copy begin after `position`.
+    fn restart(
+        &mut self,
+        partition: PartitionId,
+        position: Position,
+        time: UnixMillis,
+    ) -> &mut Stored {
+        let copy = self.copies.entry(partition).or_default();
+        *copy = Stored {
+            position,
+            time,
+            quorum: copy.quorum,
+            ..Stored::default()
+        };
+        copy
+    }
+
     fn take(&mut self, change: Change) {
         match change {
             Change::Log(partition, after, entries) => {
                 let copy = self.copies.entry(partition).or_default();
                 let kept = after.saturating_sub(copy.position.seq);
                 copy.entries.truncate(usize::try_from(kept).unwrap_or(0));
-                copy.entries.extend(entries);
+                // The data has these entries already.
+                let known = usize::try_from(copy.position.seq.saturating_sub(after));
+                let new = entries.into_iter().skip(known.unwrap_or(usize::MAX));
+                copy.entries.extend(new);
             }
-            Change::Data(partition, position, time, pages)
-            | Change::Again(partition, position, time, pages) => {
-                let copy = Stored {
-                    position,
-                    time,
-                    pages,
-                    entries: Vec::new(),
-                };
-                self.copies.insert(partition, copy);
+            Change::Data(partition, position, time, pages) => {
+                let copy = self.restart(partition, position, time);
+                (copy.pages, copy.was_emptied) = (pages, position == Position::default());
+            }
+            Change::Again(partition, position, time, pages) => {
+                self.restart(partition, position, time).pages = pages;
+            }
+            Change::Kept(partition, position, time) => {
+                self.restart(partition, position, time).is_in_store = true;
+            }
+            Change::Quorum(partition, quorum) => {
+                self.copies.entry(partition).or_default().quorum = quorum;
             }
             Change::Owner(owner) => {
                 if owner.cluster != self.owner.cluster {
@@ -163,7 +197,7 @@ impl File {
     /// Writes `changes`, durably.
     fn write(&self, changes: &[Change]) -> Result<(), StoreError> {
         let record = encode(changes)?;
-        let is_again = |change: &Change| matches!(change, Change::Again(..));
+        let is_again = |change: &Change| matches!(change, Change::Again(..) | Change::Kept(..));
         if !changes.iter().any(is_again) {
             return Ok(self.journal.add(&record, &record)?);
         }
@@ -290,9 +324,14 @@ impl Disk {
         }
     }
 
+    /// Returns the cluster to which the copies belong.
+    pub(crate) fn cluster(&self) -> Option<String> {
+        self.file.owner().cluster.clone()
+    }
+
     /// Returns whether the copies belong to `cluster`. Otherwise deletes them and notes the cluster, in one step.
     pub(crate) async fn claim(&self, cluster: &str) -> Result<bool, StoreError> {
-        if self.file.owner().cluster.as_deref() == Some(cluster) {
+        if self.cluster().as_deref() == Some(cluster) {
             return Ok(true);
         }
         let cluster = Some(cluster.to_owned());
@@ -317,6 +356,8 @@ impl Disk {
 struct Anew {
     /// The partitions whose data it lacks, while there is one.
     lacking: Option<BTreeSet<PartitionId>>,
+    /// The data in it that was not committed yet. Until it is, other copies may need the log in the present file.
+    ahead: Vec<(PartitionId, u64)>,
     /// The size of the data in the present file, in bytes.
     data: u64,
 }
@@ -326,6 +367,7 @@ impl<S: Store> Engine<S> {
     pub(crate) async fn write_changes(self: Arc<Self>, disk: Arc<Disk>) {
         let mut anew = Anew {
             lacking: None,
+            ahead: Vec::new(),
             data: disk.data,
         };
         let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
@@ -365,8 +407,12 @@ impl<S: Store> Engine<S> {
             self.with(partition, |held| held.copy.handle_stored(mark));
         }
         let journal = &disk.file.journal;
+        anew.ahead.retain(|&(partition, seq)| {
+            let is_ahead = self.peek(partition, |held| held.copy.is_ahead(seq));
+            is_ahead == Some(true)
+        });
         let lacking = match &mut anew.lacking {
-            Some(lacking) if lacking.is_empty() => {
+            Some(lacking) if lacking.is_empty() && anew.ahead.is_empty() => {
                 disk.run(|file| Ok(file.journal.finish_next()?)).await?;
                 (anew.lacking, anew.data) = (None, journal.size());
                 return Ok(());
@@ -378,14 +424,18 @@ impl<S: Store> Engine<S> {
                 anew.lacking.insert(self.partitions().collect())
             }
         };
-        let mut added = 0;
+        let (mut added, mut later) = (0, Vec::new());
         while added < PAGE_BYTES
             && let Some(partition) = lacking.pop_first()
         {
             // A panic of the program must not end this task.
             let again = catch_unwind(AssertUnwindSafe(|| self.add_again(disk, partition)));
             match again.unwrap_or_else(|_| Err("the program panicked".into())) {
-                Ok(bytes) => added += bytes,
+                Ok(Some((bytes, seq))) => {
+                    added += bytes;
+                    anew.ahead.push((partition, seq));
+                }
+                Ok(None) => later.push(partition),
                 Err(error) => {
                     // The next attempt comes when the file has doubled.
                     (anew.lacking, anew.data) = (None, journal.size());
@@ -397,19 +447,33 @@ impl<S: Store> Engine<S> {
                 }
             }
         }
+        lacking.extend(later);
         Ok(())
     }
 
-    /// Adds the data of `partition` to the second file, and returns its size. Writes to the partition wait meanwhile.
+    /// Adds the data of `partition` to the second file. Writes to the partition wait meanwhile. Returns its size and its last
+    /// entry, or `None` while it is being restored.
     fn add_again(
         self: &Arc<Self>,
         disk: &Disk,
         partition: PartitionId,
-    ) -> Result<usize, StoreError> {
+    ) -> Result<Option<(usize, u64)>, StoreError> {
         let added = self.with(partition, |held| {
-            // Data that is still being restored is written when it is complete.
-            if held.is_partial || held.copy.ends().1 == Position::default() {
-                return Ok(0);
+            if held.copy.quorum().is_some() {
+                disk.submit(Change::Quorum(partition, held.copy.quorum()), None);
+            }
+            if held.copy.ends().1 == Position::default() {
+                return Ok(Some((0, 0)));
+            }
+            if held.is_partial {
+                return Ok(None);
+            }
+            let kept = self.store.kept(partition);
+            if let Some(kept) = kept.filter(|it| held.copy.knows(*it) && *it <= held.copy.applied())
+            {
+                disk.submit(Change::Kept(partition, kept, held.copy.time()), None);
+                held.copy.save_log_again(kept.seq);
+                return Ok(Some((0, kept.seq)));
             }
             let (mut pages, applied) = (Vec::new(), held.copy.applied());
             if applied != Position::default() {
@@ -421,10 +485,10 @@ impl<S: Store> Engine<S> {
             let size = pages.iter().map(Bytes::len).sum();
             let again = Change::Again(partition, applied, held.copy.time(), pages);
             disk.submit(again, None);
-            held.copy.save_log_again();
-            Ok(size)
+            held.copy.save_log_again(applied.seq);
+            Ok(Some((size, applied.seq)))
         });
-        added.unwrap_or(Ok(0))
+        added.unwrap_or(Ok(None))
     }
 }
 
@@ -492,6 +556,15 @@ mod tests {
         assert_eq!((copy.position, &copy.pages), (at(2), &vec![page]));
         assert_eq!(copy.entries, entries(&["e"]));
         assert!(copies[&Q].entries.is_empty());
+    }
+
+    #[test]
+    fn entries_that_the_data_has_already_do_not_follow_it_again() {
+        let mut content = Content::default();
+        content.take(Change::Again(P, at(2), UnixMillis(1), Vec::new()));
+        content.take(log(P, 2, &["c"]));
+        content.take(log(P, 1, &["b", "c", "d"]));
+        assert_eq!(content.copies[&P].entries, entries(&["c", "d"]));
     }
 
     #[test]

@@ -80,7 +80,7 @@ struct Slot<A> {
 }
 
 struct UnderWay<A> {
-    /// `None`: the writer asked only for the primary.
+    /// `None`: the writer asked only for the primary, or has its answer.
     writer: Option<oneshot::Sender<A>>,
     ack: Ack,
     _room: OwnedSemaphorePermit,
@@ -100,7 +100,7 @@ pub(crate) struct Held<A> {
     min_in_sync: u32,
     /// The number of copies, in sync or not.
     members: u32,
-    /// The operations that this primary has taken and not applied yet.
+    /// The operations that this primary has taken and not finished yet.
     waiting: BTreeMap<u64, UnderWay<A>>,
     /// A position that contained every acknowledged write at this time.
     pub(crate) newest: Option<(Instant, Position)>,
@@ -146,6 +146,8 @@ impl<S: Store> Engine<S> {
                 let stored = stored.unwrap_or_default();
                 let mut copy = Copy::on_disk(stored.position, stored.entries);
                 copy.begins_at(stored.time);
+                copy.has_applied(stored.applied.unwrap_or(stored.position));
+                copy.set_quorum(stored.quorum);
                 copy
             }
             None => Copy::default(),
@@ -221,7 +223,7 @@ impl<S: Store> Engine<S> {
         let slot = slots.get(partition.index())?;
         let view = node.log_view();
         let mut held = slot.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let took_part = held.copy.takes_part();
+        let (took_part, quorum) = (held.copy.takes_part(), held.copy.quorum());
         held.observe(node, partition, &view);
         held.copy.on_node = match (took_part, held.copy.takes_part()) {
             (false, true) => self.copies.fetch_add(1, Ordering::Relaxed) + 1,
@@ -235,6 +237,9 @@ impl<S: Store> Engine<S> {
         {
             let change = Change::Log(partition, after, entries);
             disk.submit(change, Some((partition, mark)));
+        }
+        if held.copy.quorum() != quorum {
+            self.save(Change::Quorum(partition, held.copy.quorum()));
         }
         if held.copy.is_primary() && !held.is_watched {
             held.is_watched = true;
@@ -303,9 +308,9 @@ impl<S: Store> Engine<S> {
         while let Some((position, Entry(_, time, op))) = held.copy.next_to_apply() {
             let Some(op) = op else { continue };
             // A copy may have gone down since the operation was taken. With too few left, the outcome is unknown.
-            let waiting = held.waiting.remove(&position.seq);
-            let waiting = waiting.filter(|it| held.copy.copies() >= held.needs(it.ack));
-            let waiting = waiting.and_then(|it| it.writer);
+            let waiting = held.waiting.get_mut(&position.seq);
+            let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
+            let waiting = waiting.filter(|(_, ack)| held.copy.copies() >= held.needs(*ack));
             let op = match codec::decode("operation", &op) {
                 Ok(op) => op,
                 // All copies run this code, so all of them skip it.
@@ -317,12 +322,17 @@ impl<S: Store> Engine<S> {
             let write = Write::new(position, time, op);
             match catch_unwind(AssertUnwindSafe(|| self.store.apply(partition, write))) {
                 // The writer may have stopped waiting.
-                Ok(answer) => drop(waiting.map(|waiting| waiting.send(answer))),
+                Ok(answer) => drop(waiting.map(|(writer, _)| writer.send(answer))),
                 Err(_) => tracing::error!(
                     %partition, %position,
                     "the program panicked when it applied an operation: what it had changed by then stays, on every copy"
                 ),
             }
+        }
+        while let Some(first) = held.waiting.first_entry()
+            && *first.key() <= held.copy.finished()
+        {
+            first.remove();
         }
         let has_failed = || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
         if !held.waiting.is_empty() && (!held.copy.is_primary() || has_failed()) {
@@ -383,6 +393,9 @@ impl<S: Store> Engine<S> {
             let room = room.or_else(|| free().ok()).filter(|_| held.has_room());
             let _room = room.ok_or(Error::Busy { partition })?;
             let position = held.copy.push(Some(op.clone()), wall);
+            if ack == Ack::Quorum {
+                held.copy.wait_for_majority();
+            }
             let writer = (ack != Ack::Primary).then_some(waiting);
             held.waiting
                 .insert(position.seq, UnderWay { writer, ack, _room });
@@ -425,7 +438,7 @@ impl<S: Store> Engine<S> {
         taken
     }
 
-    /// Adds an operation as the primary of `epoch`, and waits until it is committed and applied.
+    /// Adds an operation as the primary of `epoch`, and waits until it is applied.
     pub(crate) async fn submit(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -528,7 +541,7 @@ impl<A> Held<A> {
 
     /// Returns whether a further operation may be under way.
     fn has_room(&self) -> bool {
-        self.copy.under_way() <= UNDER_WAY_MAX_BYTES
+        self.copy.has_under_way_at_most(UNDER_WAY_MAX_BYTES)
     }
 
     /// Returns the last operation under way whose writer has stopped waiting: after a timeout, after [`Ack::Primary`], or
@@ -558,10 +571,10 @@ impl<A> Held<A> {
         // Before its start is in the log, this process takes part in nothing.
         let me = me.filter(|me| me.incarnation == node.incarnation());
         let record = view.state.partition(partition).zip(me);
-        let record =
-            record.map(|(record, me)| (record.members().count(), Record::of(record, me.raft_id)));
-        let (members, record) = record.unwrap_or_default();
-        self.members = u32::try_from(members).unwrap_or(u32::MAX);
+        let record = record.map(|(record, me)| Record::of(record, me.raft_id));
+        let mut record = record.unwrap_or_default();
+        self.members = u32::try_from(record.members).unwrap_or(u32::MAX);
+        record.shrinks = self.members > view.state.config().replication_factor;
         self.min_in_sync = view.state.config().min_in_sync;
         self.copy.take_record(record, node.wall());
     }

@@ -21,6 +21,7 @@ mod message;
 mod outgoing;
 mod position;
 mod replica;
+mod restore;
 mod store;
 mod tasks;
 

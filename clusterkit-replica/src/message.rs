@@ -36,6 +36,8 @@ pub(crate) enum Request {
     After(PartitionId, Position),
     /// A node asks for a position that every present read must have applied.
     Newest(PartitionId),
+    /// After a comparison, the primary asks which of these copies have lost nothing.
+    Intact(Vec<PartitionId>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,4 +65,5 @@ pub(crate) enum Response {
     NotFollowed(NotFollowed),
     /// The node has too much to do now.
     Busy,
+    Intact(Vec<PartitionId>),
 }

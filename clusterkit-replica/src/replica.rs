@@ -13,11 +13,12 @@ use clusterkit::{
 use clusterkit_raft::codec;
 
 use crate::ack::Ack;
-use crate::disk::{Disk, Stored};
+use crate::disk::Disk;
 use crate::engine::{Engine, OPERATION_MAX_BYTES, WAIT_MAX};
 use crate::error::Error;
 use crate::message::{Request, Response};
 use crate::position::{Position, Written};
+use crate::restore::{expect_empty, restore};
 use crate::store::{Store, StoreError};
 
 /// The pause before a job that has ended early begins again, while this node still owns its partition.
@@ -98,7 +99,8 @@ impl<S: Store> fmt::Debug for Replica<S> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Starts a node with `options`, and replicates the data in `store`. **What `store` has before is deleted.** It sets
+    /// Starts a node with `options`, and replicates the data in `store`. **What `store` has before is deleted**, unless
+    /// [`Store::kept`] names it. It sets
     /// [`Options::store`] itself. The hooks in `options` are called, too, but the replica answers for the copies: a hook must
     /// not take [`PartitionChange::later`](clusterkit::PartitionChange::later).
     ///
@@ -107,7 +109,8 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start, or when `store` or its operations cannot read what an earlier
-    /// build of the program has written. [`Error::Store`] when `store` cannot be emptied.
+    /// build of the program has written, or when what `store` has kept does not fit `replica.log`: nothing is deleted then.
+    /// [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -123,13 +126,25 @@ impl<S: Store> Replica<S> {
             Ok(opened) => opened,
             Err(error) => return Err(unusable(error).into()),
         };
-        if let Err(error) = restore(&store, &mut copies) {
+        // Before the node starts, which may form a cluster or replace a member.
+        let restored = match disk.cluster() {
+            Some(_) => restore(&store, &mut copies),
+            None => expect_empty(&store, (0..settings.partitions()).map(PartitionId)),
+        };
+        if let Err(error) = restored {
             return Err(unusable(error).into());
         }
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
         let engine = Arc::new(Engine::new(store, Some(Arc::clone(&disk))));
         let node = engine.start_node(options).await?;
+        if disk.cluster().as_deref() != Some(&node.cluster().id)
+            && let Err(error) = expect_empty(&engine.store, node.topology().partitions())
+        {
+            node.shutdown().await;
+            disk.close();
+            return Err(unusable(error).into());
+        }
         match disk.claim(&node.cluster().id).await {
             Ok(true) => {}
             // The positions of another cluster mean nothing here.
@@ -143,7 +158,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Starts a node as [`Self::start`] does, but keeps the data only in memory. A write is acknowledged sooner, and
-    /// survives as long as one of the processes that have it does.
+    /// survives as long as one of the processes that have it does. `store` is emptied, whatever it has kept.
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
@@ -575,28 +590,6 @@ impl<S: Store> OwnedPartition<S> {
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = seen;
         Ok(engine.store.view(partition, read))
     }
-}
-
-/// Gives `store` the data that was on the disk, and checks that it can read the operations.
-fn restore<S: Store>(
-    store: &S,
-    copies: &mut BTreeMap<PartitionId, Stored>,
-) -> Result<(), StoreError> {
-    let unreadable = |partition, error: StoreError| {
-        format!("the program cannot read its data of partition {partition}: {error}")
-    };
-    for (&partition, copy) in copies {
-        store.clear(partition)?;
-        for page in copy.pages.drain(..) {
-            let restored = store.restore(partition, page);
-            restored.map_err(|error| unreadable(partition, error))?;
-        }
-        for op in copy.entries.iter().filter_map(|entry| entry.2.as_deref()) {
-            let read = codec::decode::<S::Op>("operation", op);
-            read.map_err(|error| unreadable(partition, error.into()))?;
-        }
-    }
-    Ok(())
 }
 
 fn encode(op: &impl serde::Serialize) -> Result<Bytes, Error> {

@@ -11,7 +11,7 @@ use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::position::Write;
+use crate::position::{Position, Write};
 
 /// The size of a page of a snapshot, in bytes.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
@@ -38,8 +38,8 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 /// The data of all partitions on one node, for programs that store them in a way of their own. [`InMemory`] makes a
 /// store from a [`State`].
 ///
-/// The store need not be durable. Each start empties it with [`Self::clear`], and fills it again from `replica.log` or
-/// from other nodes.
+/// The store need not be durable: each start then empties it with [`Self::clear`], and fills it again from `replica.log` or
+/// from other nodes. A store that keeps its data over a restart says so in [`Self::kept`].
 pub trait Store: Send + Sync + 'static {
     /// A change of the data.
     type Op: Serialize + DeserializeOwned + Send + 'static;
@@ -53,6 +53,18 @@ pub trait Store: Send + Sync + 'static {
 
     /// Lets `read` see the present data of `partition`.
     fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
+
+    /// Returns the [position](Write::position) of the last operation of `partition` that would survive a power failure now.
+    /// `replica.log` then needs no copy of the data, and after a restart the store gets only the later operations. The default
+    /// is `None`: the store keeps nothing.
+    ///
+    /// - [`Self::apply`] must write the position in one transaction with the change, and [`Self::clear`] must delete it in one
+    ///   transaction with the data. Neither needs to sync, if a crash loses only the last transactions.
+    /// - This function is called rarely: at the start, and between two operations when `replica.log` is shortened. It may sync
+    ///   the store first. If the position is far behind, `replica.log` gets a snapshot instead.
+    fn kept(&self, _partition: PartitionId) -> Option<Position> {
+        None
+    }
 
     /// Returns the present data of `partition`, to be read while operations go on. Called between two operations.
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;

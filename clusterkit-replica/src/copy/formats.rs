@@ -17,6 +17,11 @@ const AT: Position = Position {
     epoch: Epoch(11),
     seq: 500,
 };
+const QUORUM: Quorum = Quorum {
+    epoch: Epoch(11),
+    version: 2,
+    may_lack: 1,
+};
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
@@ -40,7 +45,12 @@ fn requests_of_every_level_are_read() {
         entries: entries(),
         commit: 499,
         admitted: Some(STAGE),
+        quorum: None,
         follows: None,
+    };
+    let with_quorum = Append {
+        quorum: Some(QUORUM),
+        ..append.clone()
     };
     let requests = [
         Request::Append(vec![append]),
@@ -58,6 +68,8 @@ fn requests_of_every_level_are_read() {
         Request::Compare(vec![(P, Epoch(11))]),
         Request::After(P, AT),
         Request::Newest(P),
+        Request::Append(vec![with_quorum]),
+        Request::Intact(vec![P]),
     ];
     check("request", &requests);
 }
@@ -88,6 +100,8 @@ fn answers_of_every_level_are_read() {
         Response::NotFollowed(NotFollowed::UnknownStage),
         Response::NotFollowed(NotFollowed::NeedsData),
         Response::Busy,
+        Response::Appended(vec![Reply::Keeps(501)]),
+        Response::Intact(vec![P]),
     ];
     check("response", &answers);
 }
@@ -102,6 +116,8 @@ fn files_of_every_level_are_read() {
             cluster: Some("prod".into()),
             label: Some("n1".into()),
         }),
+        Change::Kept(P, AT, UnixMillis(7)),
+        Change::Quorum(P, Some(QUORUM)),
     ];
     check("change", &changes);
 }

@@ -5,15 +5,18 @@
 
 use std::collections::BTreeSet;
 
-use clusterkit_core::partition::{Behind, Joining, Migration, Stage};
+use clusterkit_core::partition::{Behind, Joining, Migration, Partition, Stage};
 
 use super::planted::plant;
 use super::*;
+
+mod control;
 
 const P: PartitionId = PartitionId(0);
 const WALL: UnixMillis = UnixMillis(1);
 const NODES: usize = 4;
 const STEPS: usize = 900;
+const CALM_EVERY: usize = 300;
 /// Rounds after the last fault in which all copies must become the same.
 const ROUNDS: usize = 400;
 
@@ -23,6 +26,7 @@ type Broken = Result<(), String>;
 enum Change {
     Log(u64, Vec<Entry>),
     Data(Position, Vec<Entry>),
+    Quorum(Option<Quorum>),
 }
 
 #[derive(Clone, Default)]
@@ -30,6 +34,7 @@ struct Disk {
     position: Position,
     data: Vec<Entry>,
     log: Vec<Entry>,
+    quorum: Option<Quorum>,
 }
 
 #[derive(Default)]
@@ -42,6 +47,8 @@ struct Node {
     disk: Disk,
     unsaved: Vec<Change>,
     mark: Option<Mark>,
+    /// What the disk was given last.
+    quorum: Option<Quorum>,
     /// Answers that wait for the disk.
     answers: Vec<Message>,
     /// The version of the record that the node has seen. `None`: the start of the process is not in the log yet.
@@ -87,6 +94,10 @@ struct World {
     next_op: u64,
     /// The size of an operation. Logs of large ones are trimmed soon.
     op_bytes: usize,
+    /// How many of 100 writes wait only for a majority.
+    for_majority: u32,
+    /// Whether the next node that starts while it is behind has lost its disk.
+    loses_disk: bool,
     /// Whether a disk was replaced by an old copy of itself.
     is_restored: bool,
     /// Whether to print what happens.
@@ -127,6 +138,8 @@ impl World {
             order: Vec::new(),
             next_op: 0,
             op_bytes: [8, 20_000][rng.usize(0..2)],
+            for_majority: [0, 90, 100][rng.usize(0..3)],
+            loses_disk: false,
             is_restored: false,
             is_told: false,
             rng,
@@ -154,185 +167,6 @@ impl World {
 
     fn chance(&mut self, percent: u32) -> bool {
         self.rng.u32(0..100) < percent
-    }
-
-    // The control plane.
-
-    fn change(&mut self, change: impl FnOnce(&mut Self, &mut Partition)) {
-        let mut record = self.record();
-        change(self, &mut record);
-        assert_eq!(record.broken_invariant(), None, "the model is wrong");
-        self.add_version(record);
-    }
-
-    fn add_version(&mut self, record: Partition) {
-        self.tell(|| format!("version {}: {record:?}", self.versions.len()));
-        self.versions.push(record);
-    }
-
-    /// Gives the partition another primary, if a live one is in sync.
-    fn promote(&mut self, record: &mut Partition) {
-        let in_sync = record.in_sync().filter(|node| !self.down[number(*node)]);
-        let next = self.rng.choice(in_sync.collect::<Vec<_>>());
-        let mut members: Vec<RaftId> = record.members().collect();
-        members.retain(|member| Some(*member) != next);
-        (record.primary, record.replicas) = (next, members);
-        record.epoch.0 += 1;
-    }
-
-    fn mark_down(&mut self, node: usize) {
-        if self.down[node] {
-            return;
-        }
-        self.down[node] = true;
-        self.change(|world, record| {
-            if record.joining().iter().any(|it| it.node == id(node)) {
-                record.stage = Stage::Stable;
-                record.epoch.0 += 1;
-            }
-            for behind in &mut record.behind {
-                if behind.node == id(node) {
-                    behind.stage = None;
-                }
-            }
-            let others = record.in_sync().filter(|it| *it != id(node)).count();
-            if record.is_in_sync(id(node)) && others > 0 {
-                record.behind.push(Behind {
-                    node: id(node),
-                    since: record.epoch,
-                    diverged: false,
-                    empty: false,
-                    stage: None,
-                    asked_at: WALL,
-                });
-            }
-            if record.primary == Some(id(node)) {
-                record.primary = None;
-                record.replicas.push(id(node));
-                world.promote(record);
-            }
-        });
-    }
-
-    /// Counts `node` as live again. `is_new`: as a new process, whose start is now in the log.
-    fn mark_up(&mut self, node: usize, is_new: bool) {
-        if is_new {
-            self.mark_down(node);
-        }
-        if !self.down[node] {
-            return;
-        }
-        self.down[node] = false;
-        let stage = self.stage();
-        self.change(|world, record| {
-            for behind in &mut record.behind {
-                if behind.node == id(node) {
-                    behind.stage = Some(stage);
-                }
-            }
-            if record.primary.is_none() {
-                world.promote(record);
-            }
-        });
-        if is_new {
-            self.show(node, self.versions.len() - 1);
-        }
-    }
-
-    fn take_report(&mut self, report: &Report) {
-        let (stage, mut record) = (self.stage(), self.record());
-        match *report {
-            Report::Unreached(by, epoch, node) => {
-                if record.primary != Some(id(by)) || record.epoch != epoch || node == id(by) {
-                    return;
-                }
-                let stage = (!self.down[number(node)]).then_some(stage);
-                if record.is_in_sync(node) {
-                    record.behind.push(Behind {
-                        node,
-                        since: epoch,
-                        diverged: false,
-                        empty: false,
-                        stage,
-                        asked_at: WALL,
-                    });
-                } else if let Some(behind) = record.behind.iter_mut().find(|it| it.node == node) {
-                    behind.stage = stage;
-                } else if let Stage::Syncing(migration) = &mut record.stage
-                    && let Some(joining) = migration.joining.iter_mut().find(|it| it.node == node)
-                    && let Some(stage) = stage
-                {
-                    (joining.stage, joining.synced) = (stage, false);
-                } else {
-                    return;
-                }
-            }
-            Report::Admitted(node, stage, epoch) => {
-                if record.epoch != epoch || !record.is_syncing(id(node), stage) {
-                    return;
-                }
-                record.behind.retain(|behind| behind.node != id(node));
-                if let Stage::Syncing(migration) = &mut record.stage {
-                    for joining in &mut migration.joining {
-                        joining.synced |= joining.node == id(node);
-                    }
-                }
-            }
-        }
-        self.add_version(record);
-    }
-
-    /// Begins, ends or cancels a move, or hands the partition over.
-    fn place(&mut self) {
-        let (stage, choice) = (self.stage(), self.rng.u32(0..4));
-        let record = self.record();
-        let joining = match &record.stage {
-            Stage::Syncing(migration) => migration.joining.clone(),
-            _ => Vec::new(),
-        };
-        let spare = (0..NODES).find(|node| !record.is_member(id(*node)) && !self.down[*node]);
-        if record.primary.is_none() {
-        } else if let Some(joining) = joining.first() {
-            if joining.synced {
-                self.change(|world, record| {
-                    let Stage::Syncing(migration) = std::mem::take(&mut record.stage) else {
-                        return;
-                    };
-                    record
-                        .behind
-                        .retain(|it| migration.target.contains(&it.node));
-                    (record.primary, record.replicas) = (None, migration.target);
-                    world.promote(record);
-                });
-            } else if choice == 0 {
-                self.change(|_, record| {
-                    record.stage = Stage::Stable;
-                    record.epoch.0 += 1;
-                });
-            }
-        } else if choice == 1 {
-            self.change(Self::promote);
-        } else if let Some(spare) = spare {
-            let mut target: Vec<RaftId> = record.members().collect();
-            let replaced = self.rng.usize(0..target.len());
-            target[replaced] = id(spare);
-            let joining = Joining {
-                node: id(spare),
-                stage,
-                synced: false,
-                source: None,
-                asked_at: WALL,
-            };
-            self.change(|_, record| {
-                record.stage = Stage::Syncing(Migration {
-                    id: stage,
-                    target,
-                    joining: vec![joining],
-                    leaving: Vec::new(),
-                    reason: clusterkit_core::event::ChangeReason::Rebalance,
-                });
-            });
-        }
     }
 
     // A node. `engine`, `links`, `catch_up` and `compare` do the same.
@@ -383,6 +217,7 @@ impl World {
             it.unsaved.push(Change::Log(after, entries));
             it.mark = Some(mark);
         }
+        it.save_quorum();
         Ok(())
     }
 
@@ -392,6 +227,9 @@ impl World {
             let mut op = vec![0; self.op_bytes];
             op[..8].copy_from_slice(&self.next_op.to_be_bytes());
             self.nodes[node].copy.push(Some(op.into()), WALL);
+            if self.chance(self.for_majority) {
+                self.nodes[node].copy.wait_for_majority();
+            }
         }
     }
 
@@ -512,9 +350,7 @@ impl World {
                     self.tell(|| {
                         format!("node {node} copies the data of {primary} as of {position}")
                     });
-                    let it = &mut self.nodes[node];
-                    it.restart_at(Position::default(), Vec::new());
-                    it.taken = Some((position, data));
+                    self.nodes[node].taken = Some((position, data));
                 }
             }
             Err(_) => {}
@@ -535,9 +371,11 @@ impl World {
             return Ok(());
         }
         let mut newest = (self.nodes[node].copy.ends().1, node);
+        let (mut answered, mut intact) = (0, 0);
         for other in others {
+            let is_lost = !self.is_restored && self.chance(30);
             let other_node = &mut self.nodes[other];
-            if !other_node.runs {
+            if !other_node.runs || is_lost {
                 continue;
             }
             let last = match other_node.taken.is_some() {
@@ -546,6 +384,11 @@ impl World {
             };
             let Some(last) = last else { return Ok(()) };
             newest = newest.max((last, other));
+            answered += 1;
+            intact += usize::from(other_node.taken.is_none() && other_node.copy.is_intact());
+        }
+        if !self.nodes[node].copy.has_heard_enough(answered, intact) {
+            return Ok(());
         }
         let (last, other) = newest;
         if other != node && last > self.nodes[node].copy.ends().1 {
@@ -582,6 +425,10 @@ impl World {
 
     /// Starts a new process of a node that has crashed.
     fn start(&mut self, node: usize) {
+        if self.loses_disk && self.record().is_behind(id(node)) && self.down[node] {
+            (self.loses_disk, self.nodes[node].disk) = (false, Disk::default());
+            self.distrust(node);
+        }
         let disk = &self.nodes[node].disk;
         self.tell(|| {
             format!(
@@ -593,6 +440,8 @@ impl World {
         let it = &mut self.nodes[node];
         (it.runs, it.data) = (true, it.disk.data.clone());
         it.copy = Copy::on_disk(it.disk.position, it.disk.log.clone());
+        it.quorum = it.disk.quorum;
+        it.copy.set_quorum(it.quorum);
     }
 
     /// Stops all nodes in good order, and puts an old copy of its disk into one of them.
@@ -663,8 +512,8 @@ impl World {
         self.settle(node)
     }
 
-    /// Lets everything happen in order, without further faults.
-    fn round(&mut self) -> Broken {
+    /// Lets everything happen in order, without further faults. The node `slow` gets no messages.
+    fn round(&mut self, slow: Option<usize>) -> Broken {
         self.now = self.now + Duration::from_millis(30);
         for node in 0..NODES {
             if !self.nodes[node].runs {
@@ -683,10 +532,29 @@ impl World {
             self.report(node);
         }
         for message in std::mem::take(&mut self.messages) {
-            self.deliver(message)?;
+            if Some(message.to.0) != slow {
+                self.deliver(message)?;
+            }
         }
         for report in std::mem::take(&mut self.reports) {
             self.take_report(&report);
+        }
+        Ok(())
+    }
+
+    /// Lets the primary write for a while without faults. The last operations do not reach one of the nodes.
+    fn calm(&mut self) -> Broken {
+        let (slow, rounds) = (self.rng.usize(0..NODES), self.rng.usize(8..30));
+        for left in (0..rounds).rev() {
+            if left < 12 {
+                (0..NODES).for_each(|node| self.write(node));
+            }
+            self.round((left < 9).then_some(slow))?;
+        }
+        if self.chance(50) {
+            for node in (0..NODES).filter(|node| *node != slow) {
+                self.crash(node);
+            }
         }
         Ok(())
     }
@@ -706,6 +574,13 @@ impl World {
 }
 
 impl Node {
+    fn save_quorum(&mut self) {
+        if self.quorum != self.copy.quorum() {
+            self.quorum = self.copy.quorum();
+            self.unsaved.push(Change::Quorum(self.quorum));
+        }
+    }
+
     fn restart_at(&mut self, position: Position, data: Vec<Entry>) {
         self.copy.restart_at(position);
         self.data = data;
@@ -728,8 +603,10 @@ impl Disk {
                     position,
                     data,
                     log: Vec::new(),
+                    quorum: self.quorum,
                 };
             }
+            Change::Quorum(quorum) => self.quorum = quorum,
         }
     }
 }
@@ -738,21 +615,26 @@ fn run(seed: u64, is_told: bool) -> Broken {
     let mut world = World::new(seed);
     world.is_told = is_told;
     let (restores, victim) = (world.chance(15), world.rng.usize(0..3));
+    world.loses_disk = !restores && world.chance(50);
     let mut old = None;
     for step in 0..STEPS {
         if restores && step == STEPS / 3 {
             old = Some(world.nodes[victim].disk.clone());
         }
+        // Faults come so often that few primaries would get as far as to go on without a copy.
+        if world.for_majority > 0 && step % CALM_EVERY == 0 {
+            world.calm()?;
+        }
         world.step()?;
     }
     if let Some(old) = old {
         for _ in 0..ROUNDS {
-            world.round()?;
+            world.round(None)?;
         }
         world.restore(&old, victim);
     }
     for _ in 0..ROUNDS {
-        world.round()?;
+        world.round(None)?;
         if world.is_healed() {
             return Ok(());
         }
@@ -788,6 +670,9 @@ fn the_schedules_find_every_planted_bug() {
         Bug::CommitEarlierEpochByCount,
         Bug::HeldBeforeFsync,
         Bug::RestoredStoreIsTruth,
+        Bug::QuorumAsksInSyncOnly,
+        Bug::QuorumSkipsUnawareCopy,
+        Bug::EmptiedCopyCounts,
     ];
     for bug in bugs {
         plant(Some(bug));

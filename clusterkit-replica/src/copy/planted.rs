@@ -25,6 +25,12 @@ pub(super) enum Bug {
     HeldBeforeFsync,
     /// A copy from a disk becomes primary without a comparison with the others.
     RestoredStoreIsTruth,
+    /// A new primary that may lack operations waits only for the members in sync.
+    QuorumAsksInSyncOnly,
+    /// The primary goes on without a copy that does not know that it may lack operations.
+    QuorumSkipsUnawareCopy,
+    /// A copy that has lost its data counts in a comparison.
+    EmptiedCopyCounts,
 }
 
 /// [`Bug::AdmitLate`] and [`Bug::AckBeforeReported`]: returns whether the primary does not wait for a copy.

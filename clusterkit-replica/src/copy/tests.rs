@@ -15,6 +15,9 @@ fn record(epoch: u64, is_primary: bool, complete: &[u64], copying: &[(u64, u64)]
         copying: copying
             .map(|&(node, stage)| (RaftId(node), StageId(stage)))
             .collect(),
+        members: 3,
+        shrinks: false,
+        is_trusted: true,
     }
 }
 
@@ -195,7 +198,10 @@ fn a_copy_that_restarts_continues_after_its_log() {
         "only the operation that it lacks"
     );
     assert!(send(&mut primary, &mut restarted, 2));
-    assert_eq!(apply(&mut restarted), ["a", "b"]);
+    assert_eq!(apply(&mut restarted), ["a"], "the disk lacks the other one");
+    let (.., mark) = restarted.unsaved().unwrap();
+    restarted.handle_stored(mark);
+    assert_eq!(apply(&mut restarted), ["b"]);
 }
 
 #[test]
@@ -288,6 +294,7 @@ fn the_log_is_kept_for_a_copy_that_goes_on_asking_but_not_beyond_its_limit() {
     let can_follow = |asks: bool, mebibytes: usize| {
         let (stage, node) = (StageId(7), RaftId(2));
         let mut primary = copy(record(1, true, &[], &[(2, 7)]));
+        apply(&mut primary);
         let at = primary.pin(node, stage, Instant::ZERO).unwrap();
         (0..mebibytes).for_each(|_| write(&mut primary, &MEBIBYTE));
         apply(&mut primary);
@@ -300,4 +307,33 @@ fn the_log_is_kept_for_a_copy_that_goes_on_asking_but_not_beyond_its_limit() {
     assert!(can_follow(true, 2));
     assert!(!can_follow(false, 2));
     assert!(!can_follow(true, (KEPT_BYTES >> 20) + 1));
+}
+
+#[test]
+fn a_node_copies_no_data_that_may_lack_acknowledged_operations() {
+    let mut primary = copy(record(2, true, &[3], &[(2, 7)]));
+    let pin = |primary: &mut Copy| primary.pin(RaftId(2), StageId(7), Instant::ZERO);
+    assert!(pin(&mut primary).is_err(), "nothing is committed yet");
+    let mut third = copy(record(2, false, &[], &[]));
+    assert!(send(&mut primary, &mut third, 3) && apply(&mut primary).is_empty());
+    assert_eq!(pin(&mut primary), Ok(primary.applied()));
+}
+
+#[test]
+fn a_majority_is_not_enough_before_the_partition_gets_fewer_members() {
+    let mut primary = copy(record(1, true, &[2, 3], &[]));
+    let [mut second, mut third] = [(); 2].map(|()| copy(record(1, false, &[], &[])));
+    let mut write_without_third = |primary: &mut Copy, op| {
+        assert!(send(primary, &mut third, 3));
+        write(primary, op);
+        primary.wait_for_majority();
+        assert!(send(primary, &mut second, 2));
+        apply(primary)
+    };
+    assert!(write_without_third(&mut primary, b"a").is_empty());
+    assert_eq!(write_without_third(&mut primary, b"b"), ["a", "b"]);
+    let mut fewer = record(1, true, &[2, 3], &[]);
+    fewer.shrinks = true;
+    primary.take_record(fewer, WALL);
+    assert!(write_without_third(&mut primary, b"c").is_empty());
 }

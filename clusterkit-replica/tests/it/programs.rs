@@ -1,5 +1,6 @@
 //! The examples as processes that are stopped and killed.
 
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
+use futures_util::future::join_all;
 use tempfile::TempDir;
 
 const NODES: usize = 3;
@@ -122,51 +124,61 @@ impl Fleet {
     }
 }
 
-/// Writes notes while nodes are killed, and reads all that were acknowledged.
-async fn notes(kills: usize) {
-    let mut fleet = Fleet::start("notes");
-    let mut written = Vec::new();
-    let put = |name: usize, round: usize| {
-        HttpRequest::new(Method::Put, format!("/notes/{name}")).body(format!("{name} in {round}"))
-    };
-    for round in 0..kills {
-        written.clear();
-        for name in 0..12 {
-            let node = name % NODES;
-            if name == 6 {
-                match round % 4 {
-                    3 => (0..NODES).for_each(|node| fleet.kill(node)),
-                    victim => fleet.kill(victim),
-                }
-                for node in 0..NODES {
-                    if fleet.running[node].is_none() {
-                        fleet.run(node);
-                    }
-                }
-            }
-            let answer = fleet.ask(node, &put(name, round)).await;
-            assert_eq!(answer, (200, String::new()), "{}", fleet.logs());
-            written.push(name);
-        }
-        for &name in &written {
-            let node = (name + round) % NODES;
-            let found = fleet
-                .ask(node, &HttpRequest::get(format!("/notes/{name}")))
-                .await;
-            assert_eq!(
-                found,
-                (200, format!("{name} in {round}")),
-                "{}",
-                fleet.logs()
-            );
+/// Writes new notes through `address` without a pause, and adds the names of the acknowledged ones to `written`.
+async fn write_notes(address: String, name: String, written: &RefCell<Vec<String>>) {
+    let client = HttpClient::default();
+    let mut tries = tokio::time::interval(Duration::from_millis(20));
+    for number in 0.. {
+        let name = format!("{name}-{number}");
+        let put = HttpRequest::new(Method::Put, format!("/notes/{name}")).body(name.clone());
+        match client.send(&address, put.within(LIMIT)).await {
+            Ok(answer) if answer.is_success() => written.borrow_mut().push(name),
+            _ => drop(tries.tick().await),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
+    const WRITERS: usize = 6;
     let kills = std::env::var("KILLS").map_or(8, |kills| kills.parse().unwrap());
-    notes(kills).await;
+    let (mut fleet, written) = (Fleet::start("notes"), RefCell::default());
+    let writers = (0..WRITERS).map(|writer| {
+        let address = fleet.addresses[writer % NODES].clone();
+        write_notes(address, writer.to_string(), &written)
+    });
+    let writing = join_all(writers);
+    let killing = async {
+        let mut looks = tokio::time::interval(Duration::from_millis(5));
+        for round in 0..=kills {
+            let wanted = written.borrow().len() + 30;
+            let going_on = async {
+                while written.borrow().len() < wanted {
+                    looks.tick().await;
+                }
+            };
+            let goes_on = tokio::time::timeout(LIMIT, going_on).await;
+            assert!(goes_on.is_ok(), "{}", fleet.logs());
+            let victims = match round % 4 {
+                _ if round == kills => return,
+                3 => 0..NODES,
+                victim => victim..victim + 1,
+            };
+            victims.clone().for_each(|node| fleet.kill(node));
+            victims.for_each(|node| fleet.run(node));
+        }
+    };
+    tokio::select! {
+        _ = writing => {}
+        () = killing => {}
+    }
+    let written = written.into_inner();
+    for (number, name) in written.iter().enumerate() {
+        let get = HttpRequest::get(format!("/notes/{name}"));
+        let found = fleet.ask(number % NODES, &get).await;
+        assert_eq!(found, (200, name.clone()), "{}", fleet.logs());
+    }
+    println!("{kills} kills: all {} notes are there", written.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,9 +216,10 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         assert_eq!(fleet.ask(node, &back).await.0, 200, "{}", fleet.logs());
         assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
     }
-    let rounds = std::env::var("KILLS").map_or(6, |kills| kills.parse().unwrap());
+    let kills = std::env::var("KILLS").map_or(3, |kills| kills.parse().unwrap());
     let runs = |fleet: &Fleet| fleet.logs().matches("has run").count();
-    for round in 0..rounds {
+    assert!(runs(&fleet) > handovers, "{}", fleet.logs());
+    for round in 0..2 * kills {
         let node = round % NODES;
         // The jobs of a partition go on while two of its copies are complete.
         assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
@@ -227,6 +240,10 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         fleet.run(node);
     }
     assert!(!fleet.logs().contains("RUNS TWICE"), "{}", fleet.logs());
+    let runs = runs(&fleet);
+    println!(
+        "{handovers} handovers, {kills} stops, {kills} kills: {runs} runs of jobs, none twice"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -72,12 +72,12 @@ fn check(simulation: Simulation, seeds: u64) {
         let report = simulation.trace().run(seed.parse().unwrap());
         panic!("{}\n{:?}", report.trace.lines().join("\n"), report.outcome);
     }
-    let chosen = std::env::var("SEEDS").ok();
-    let chosen = chosen.as_deref().and_then(|seeds| seeds.split_once('-'));
-    let (from, to) = chosen.map_or((1, seeds), |(from, to)| {
+    let (from, to) = std::env::var("SEEDS").map_or((1, seeds), |chosen| {
+        let (from, to) = chosen.split_once('-').expect("SEEDS has the form 1-100");
         (from.parse().unwrap(), to.parse().unwrap())
     });
-    if let Err(failure) = simulation.check(from..=to) {
-        panic!("{failure}");
+    match simulation.check(from..=to) {
+        Ok(totals) => println!("seeds {from} to {to}: {totals:?}"),
+        Err(failure) => panic!("{failure}"),
     }
 }

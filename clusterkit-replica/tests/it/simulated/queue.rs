@@ -161,8 +161,7 @@ impl Program for Queues {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        if client.disks_lost() > 0 {
-            // The disks of all members of a partition may be lost, and with them its messages.
+        if client.may_have_lost_data() {
             return Ok(());
         }
         goes_on(&client, "messages-are-handled", || lock(&self.0).missing()).await?;

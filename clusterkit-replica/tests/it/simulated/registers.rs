@@ -5,23 +5,27 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::PartitionId;
-use clusterkit_replica::{Ack, Error, Fresh, InMemory, Position, Replica, State, Write, Written};
+use clusterkit::{Epoch, PartitionId};
+use clusterkit_replica::{Ack, Error, Fresh, Position, Replica, State, Write, Written};
 use clusterkit_sim::check::linear::{self, Linear};
 use clusterkit_sim::check::{Answer, ClientCall, Ending, History, Seen, Value, WriteVersion};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
+use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
 use super::{check, goes_on};
+use crate::kept::Files;
 
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 8;
+/// The time by which a cluster without faults has made its copies.
+const STARTED: Duration = Duration::from_millis(3_500);
 /// Maximum number of situations that the search for an order examines per key.
 const STEPS: u64 = 100_000;
 
-/// One partition: the value of each key, and the position of the last write.
+/// One partition: the value of each key, the position of the last write, and the number of writes.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Registers(BTreeMap<u64, u64>, Position);
+struct Registers(BTreeMap<u64, u64>, Position, u64);
 
 #[derive(Serialize, Deserialize)]
 struct Set(u64, u64);
@@ -34,6 +38,7 @@ impl State for Registers {
         let Set(key, value) = write.op;
         self.0.insert(key, value);
         self.1 = write.position;
+        self.2 += 1;
     }
 }
 
@@ -44,12 +49,22 @@ struct Seens {
     /// When a write to each partition was acknowledged last.
     written: BTreeMap<PartitionId, Duration>,
     next: u64,
+    /// The writes to each partition that were acknowledged by more than the primary, and when.
+    acknowledged: BTreeMap<PartitionId, Vec<(Duration, Position)>>,
+    /// A read of a copy that was older than it asked for.
+    too_old: Option<String>,
     /// A write that a read on its own primary did not see.
     unseen: Option<(PartitionId, Position)>,
     /// How many processes of each node run (two with a copied directory), and when the last one ended.
     processes: BTreeMap<String, (u32, Duration)>,
     /// A write that needed two copies, and was acknowledged with one.
     lone: Option<(PartitionId, Position)>,
+    /// The longest time that a write has taken after the start of the cluster.
+    slowest: Duration,
+    /// How many writes the data had at each position.
+    counts: BTreeMap<(PartitionId, Position), u64>,
+    /// A position at which two copies had different numbers.
+    uneven: Option<(PartitionId, Position)>,
 }
 
 /// Notes the end of a process, also in a crash.
@@ -70,11 +85,19 @@ struct Service {
     in_memory: bool,
     /// Whether the last copy takes writes with `Ack::All`.
     goes_on_alone: bool,
+    /// Whether all writes wait only for a majority.
+    only_quorum: bool,
+    /// Whether all writes wait only for the primary, and no fault excuses their loss.
+    only_primary: bool,
+    /// The number of operations after which the store keeps its data itself. 0: never.
+    keeps_every: u64,
     /// The longest time without a write to a partition.
     patience: Option<Duration>,
+    /// The longest time that a write may take after the start of the cluster.
+    write_limit: Option<Duration>,
 }
 
-type Node = Replica<InMemory<Registers>>;
+type Node = Replica<Files<Registers>>;
 
 impl Service {
     fn seen(&self) -> MutexGuard<'_, Seens> {
@@ -103,6 +126,48 @@ impl Service {
         }
     }
 
+    /// Checks that the copy on `node` has applied as many writes as every other copy at the same position.
+    fn count_writes(&self, node: &Node, partition: PartitionId) {
+        let read = node.read(partition, Fresh::After(Position::default()), |it| {
+            (it.1, it.2)
+        });
+        if let Some(Ok((position, count))) = read.now_or_never() {
+            let mut seen = self.seen();
+            if *seen.counts.entry((partition, position)).or_insert(count) != count {
+                seen.uneven = Some((partition, position));
+            }
+        }
+    }
+
+    /// Checks that reads of the copy on `node` are as new as they ask for.
+    async fn read_copies(&self, process: &Process, node: &Node) {
+        let mut pace = tokio::time::interval(Duration::from_millis(100));
+        pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            pace.tick().await;
+            let partition = PartitionId(fastrand::u32(0..PARTITIONS));
+            let age = Duration::from_millis(fastrand::u64(0..3) * 200);
+            let now = process.true_time();
+            let known = self.seen().acknowledged.get(&partition).and_then(|all| {
+                // The clock of the node may be slow.
+                all.iter().rfind(|(at, _)| *at + 2 * age < now).copied()
+            });
+            let Some((_, written)) = known else { continue };
+            let fresh = match fastrand::bool() {
+                true => Fresh::Within(age),
+                false => Fresh::After(written),
+            };
+            if let Ok(last) = node.read(partition, fresh, |it| it.1).await
+                && last < written
+            {
+                let id = process.id();
+                self.seen().too_old = Some(format!(
+                    "at {now:?}, {id} reads partition {partition} {fresh:?} and finds {last}, not {written}"
+                ));
+            }
+        }
+    }
+
     /// Reads and writes random keys through this node.
     async fn use_node(&self, process: &Process, node: &Node, client: u32) {
         let mut pace = tokio::time::interval(Duration::from_millis(fastrand::u64(3..20)));
@@ -111,6 +176,7 @@ impl Service {
             let key = fastrand::u64(0..KEYS);
             let name = key.to_string();
             let partition = node.partition(name.as_bytes());
+            self.count_writes(node, partition);
             let writes = fastrand::bool();
             let ticket = {
                 let mut seen = self.seen();
@@ -130,6 +196,8 @@ impl Service {
             let done = match writes {
                 true => {
                     let ack = match fastrand::u32(0..40) {
+                        _ if self.only_quorum => Ack::Quorum,
+                        _ if self.only_primary => Ack::Primary,
                         // Each of them may take effect later, which makes the search for an order longer.
                         0 => Ack::Primary,
                         1..=9 => Ack::Quorum,
@@ -137,6 +205,10 @@ impl Service {
                     };
                     let began = process.true_time();
                     let written = node.write_with(partition, Set(key, value.0), ack).await;
+                    if began > STARTED {
+                        let mut seen = self.seen();
+                        seen.slowest = seen.slowest.max(process.true_time() - began);
+                    }
                     if let Ok(written) = &written
                         && (ack == Ack::Quorum || (ack == Ack::All && !self.goes_on_alone))
                     {
@@ -144,7 +216,9 @@ impl Service {
                     }
                     match written {
                         // It can be lost with the primary.
-                        Ok(Written { position, .. }) if ack == Ack::Primary => {
+                        Ok(Written { position, .. })
+                            if ack == Ack::Primary && !self.only_primary =>
+                        {
                             self.read_back(node, partition, position).await;
                             Err(Error::Unknown {
                                 partition,
@@ -169,6 +243,11 @@ impl Service {
             let mut seen = self.seen();
             if writes && done.is_ok() {
                 seen.written.insert(partition, now);
+            }
+            if let Ok(Answer::Written(Some(version))) = done {
+                let (epoch, seq) = (Epoch(version.epoch), version.number);
+                let all = seen.acknowledged.entry(partition).or_default();
+                all.push((now, Position { epoch, seq }));
             }
             let ending = match done {
                 Ok(answer) => Ending::Done(answer),
@@ -198,15 +277,17 @@ impl Program for Service {
         if self.goes_on_alone {
             options = options.min_in_sync(1);
         }
+        let store = Files::open(process.directory(), PARTITIONS, self.keeps_every)?;
         let node = match self.in_memory {
-            true => Replica::start_in_memory(options, InMemory::default()).await?,
-            false => Replica::start(options, InMemory::default()).await?,
+            true => Replica::start_in_memory(options, store).await?,
+            false => Replica::start(options, store).await?,
         };
         process.started(node.cluster());
         let number = process.number() * 2;
         tokio::select! {
             () = process.stopped() => {}
             () = node.cluster().left() => {}
+            () = self.read_copies(&process, &node) => {}
             () = self.use_node(&process, &node, number) => {}
             () = self.use_node(&process, &node, number + 1) => {}
         }
@@ -223,6 +304,14 @@ impl Program for Service {
             let detail = format!("only the primary of partition {id} has the write {position}");
             return Err(Violation::new("enough-copies", detail, now));
         }
+        let slowest = self.seen().slowest;
+        if self.write_limit.is_some_and(|limit| slowest > limit) {
+            return Err(Violation::new(
+                "writes-go-on",
+                format!("a write took {slowest:?}"),
+                now,
+            ));
+        }
         let Some(patience) = self.patience else {
             return Ok(());
         };
@@ -236,9 +325,19 @@ impl Program for Service {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        if client.disks_lost() > 0 {
-            // The disks of all members of a partition may be lost, and with them its data.
+        if client.may_have_lost_data() {
             return Ok(());
+        }
+        if let Some((id, position)) = self.seen().uneven {
+            let detail = format!(
+                "two copies of partition {id} have applied different writes up to {position}"
+            );
+            return Err(Violation::new("applied-once", detail, client.true_time()));
+        }
+        if let Some(detail) = self.seen().too_old.take()
+            && client.clocks_are_kept()
+        {
+            return Err(Violation::new("reads-are-new", detail, client.true_time()));
         }
         let asked = client.true_time();
         goes_on(&client, "writes-go-on", || {
@@ -269,6 +368,8 @@ fn every_answer_fits_into_one_order_under_faults() {
     let simulation = Simulation::new(|rng| Service {
         in_memory: rng.chance(300),
         goes_on_alone: rng.chance(300),
+        only_quorum: rng.chance(400),
+        keeps_every: rng.within(0..=1) * rng.within(1..=40),
         ..Service::default()
     });
     check(simulation.clients(0), 3);
@@ -295,4 +396,49 @@ fn a_write_is_not_acknowledged_when_its_second_copy_dies_meanwhile() {
     let faults = "4s crash node=2 unsynced=kept operation=0 lasts=3s";
     let simulation = Simulation::new(|_| Service::default()).nodes(2).clients(0);
     check(simulation.faults(faults.parse().unwrap()), 3);
+}
+
+/// With `Ack::All`, writes would wait for half a second, until the copy is reported.
+#[test]
+fn a_majority_does_not_wait_for_a_copy_that_is_cut_off() {
+    let faults = "4s cut from=n2 to=n3 both=true lasts=3s";
+    let simulation = Simulation::new(|_| Service {
+        only_quorum: true,
+        write_limit: Some(Duration::from_millis(250)),
+        ..Service::default()
+    });
+    let simulation = simulation.nodes(3).clients(0);
+    check(simulation.faults(faults.parse().unwrap()), 1);
+}
+
+/// Each of the two other nodes in turn lacks acknowledged writes when their primary dies, and still counts as in sync.
+#[test]
+fn a_new_primary_takes_over_what_only_a_majority_had() {
+    for slow in ["n1", "n3"] {
+        let faults = format!(
+            "4s cut from=n2 to={slow} both=true lasts=1s\n4.3s crash node=2 unsynced=kept operation=0 lasts=5s"
+        );
+        let simulation = Simulation::new(|_| Service {
+            only_quorum: true,
+            ..Service::default()
+        });
+        let simulation = simulation.nodes(3).clients(0);
+        check(simulation.faults(faults.parse().unwrap()), 2);
+    }
+}
+
+/// The successor lacks the last writes when the handover begins.
+#[test]
+fn a_handover_loses_nothing_that_only_the_primary_has_acknowledged() {
+    for node in [2, 3] {
+        let faults = format!(
+            "4s cut from=n2 to=n3 both=true lasts=0.4s\n4.2s handover node={node} force=false lasts=2s"
+        );
+        let simulation = Simulation::new(|_| Service {
+            only_primary: true,
+            ..Service::default()
+        });
+        let simulation = simulation.nodes(3).clients(0);
+        check(simulation.faults(faults.parse().unwrap()), 2);
+    }
 }

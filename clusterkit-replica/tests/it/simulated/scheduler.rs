@@ -98,7 +98,7 @@ impl Program for Scheduler {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        if client.disks_lost() == 0 {
+        if !client.may_have_lost_data() {
             let asked = client.true_time();
             goes_on(&client, "jobs-go-on", || {
                 let seen = lock(&self.0);

@@ -1,0 +1,238 @@
+//! A store that keeps its own data over a restart.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit::describe;
+use clusterkit::disk::{Directory, OsDirectory};
+use clusterkit_raft::codec;
+use clusterkit_replica::{
+    Error, Fresh, InMemory, Options, PartitionId, Position, Replica, Snapshot, State, Store,
+    StoreError, Write,
+};
+use serde::{Deserialize, Serialize};
+
+const P: PartitionId = PartitionId(0);
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Writes a partition into a file after some of its operations. A restart loses the later ones.
+pub(crate) struct Files<T> {
+    data: InMemory<T>,
+    kept: Mutex<BTreeMap<PartitionId, Position>>,
+    directory: Arc<dyn Directory>,
+    /// The number of operations between two files. 0: the store keeps nothing.
+    every: u64,
+}
+
+fn name(partition: PartitionId) -> String {
+    format!("partition-{partition}")
+}
+
+impl<T: State> Files<T> {
+    pub(crate) fn open(
+        directory: Arc<dyn Directory>,
+        partitions: u32,
+        every: u64,
+    ) -> Result<Self, StoreError> {
+        let (data, mut kept) = (InMemory::default(), BTreeMap::new());
+        for partition in (0..partitions).map(PartitionId).filter(|_| every > 0) {
+            directory.make()?;
+            if let Some(file) = directory.read(&name(partition))? {
+                let (position, page) = codec::decode("file", &file)?;
+                data.restore(partition, page)?;
+                kept.insert(partition, position);
+            }
+        }
+        Ok(Self {
+            data,
+            kept: Mutex::new(kept),
+            directory,
+            every,
+        })
+    }
+
+    fn positions(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionId, Position>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn save(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
+        let page = self.snapshot(partition).next_page(usize::MAX)?;
+        let file = codec::encode("file", &(position, page.unwrap_or_default()))?;
+        Ok(self.directory.publish(&name(partition), &file)?)
+    }
+}
+
+impl<T: State> Store for Files<T> {
+    type Op = T::Op;
+    type Answer = T::Answer;
+    type View = T;
+
+    fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
+        let position = write.position;
+        let answer = self.data.apply(partition, write);
+        if position.seq.is_multiple_of(self.every) && self.save(partition, position).is_ok() {
+            self.positions().insert(partition, position);
+        }
+        answer
+    }
+
+    fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&T) -> R) -> R {
+        self.data.view(partition, read)
+    }
+
+    fn kept(&self, partition: PartitionId) -> Option<Position> {
+        self.positions().get(&partition).copied()
+    }
+
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
+        self.data.snapshot(partition)
+    }
+
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        self.data.restore(partition, page)
+    }
+
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
+        if self.every > 0 {
+            // Without a sync: a crash may bring the file back.
+            self.directory.remove(&name(partition))?;
+        }
+        self.positions().remove(&partition);
+        self.data.clear(partition)
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Count {
+    operations: u32,
+    /// Those that this process has applied.
+    #[serde(skip)]
+    applied: u32,
+}
+
+impl State for Count {
+    type Op = Bytes;
+    type Answer = ();
+
+    fn apply(&mut self, _write: Write<Bytes>) {
+        self.operations += 1;
+        self.applied += 1;
+    }
+}
+
+type Node = Replica<Files<Count>>;
+
+fn options(id: &str, directory: &Path) -> Options {
+    Options::new(id, "127.0.0.1:0")
+        .data_dir(directory)
+        .partitions(1)
+}
+
+fn store(directory: &Path, every: u64) -> Files<Count> {
+    Files::open(Arc::new(OsDirectory::new(directory)), 1, every).unwrap()
+}
+
+async fn start(directory: &Path, every: u64) -> Result<Node, Error> {
+    Replica::start(options("node-1", directory), store(directory, every)).await
+}
+
+async fn write(node: &Node, count: u32, bytes: usize) {
+    for _ in 0..count {
+        node.write(P, vec![1; bytes].into()).await.unwrap();
+    }
+}
+
+/// Stops `node`, and returns the number of all operations, and of those that its process has applied.
+async fn count(node: Node) -> (u32, u32) {
+    let fresh = Fresh::Within(Duration::ZERO);
+    let count = node.read(P, fresh, |it| (it.operations, it.applied)).await;
+    node.shutdown().await;
+    count.unwrap()
+}
+
+#[tokio::test]
+async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
+    // The second file is shortened with a position of the store. For the third one, the store is too far behind.
+    for (writes, bytes, every, again) in [(12, 1, 5, 3), (900, 10_000, 3, 1), (900, 10_000, 449, 3)]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        let node = start(directory.path(), every).await.unwrap();
+        write(&node, writes, bytes).await;
+        node.shutdown().await;
+        let file = fs::metadata(directory.path().join("replica.log")).unwrap();
+        assert!(file.len() < 2 << 20, "{} bytes", file.len());
+        let node = start(directory.path(), every).await.unwrap();
+        assert_eq!(count(node).await, (writes, again), "{every}");
+    }
+}
+
+#[tokio::test]
+async fn a_store_and_a_file_that_do_not_belong_together_are_refused_and_stay_as_they_are() {
+    let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let (own, other) = (own.path(), other.path());
+    let node = start(own, 1).await.unwrap();
+    write(&node, 100, 100_000).await;
+    node.shutdown().await;
+    for (data, files, expected) in [
+        (
+            own,
+            other,
+            "the store has kept nothing of partition 0, but replica.log has only",
+        ),
+        (
+            other,
+            own,
+            ".101 of partition 0, but replica.log is missing",
+        ),
+    ] {
+        // A supervisor tries again.
+        for _ in 0..2 {
+            let refused = Replica::start(options("node-1", data), store(files, 1)).await;
+            let refused = describe(&refused.unwrap_err());
+            assert!(refused.contains(expected), "{refused}");
+        }
+    }
+    assert_eq!(count(start(own, 1).await.unwrap()).await, (100, 0));
+}
+
+#[tokio::test]
+async fn a_store_that_is_newer_than_the_file_is_not_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let [file, backup] = ["replica.log", "backup"].map(|name| directory.path().join(name));
+    for _ in 0..2 {
+        let node = start(directory.path(), 1).await.unwrap();
+        fs::copy(&file, &backup).unwrap();
+        write(&node, 3, 1).await;
+        node.shutdown().await;
+    }
+    let present = fs::read(&file).unwrap();
+    fs::rename(backup, &file).unwrap();
+    let refused = describe(&start(directory.path(), 1).await.unwrap_err());
+    assert!(
+        refused.contains("the store has kept operation"),
+        "{refused}"
+    );
+    fs::write(file, present).unwrap();
+    let node = start(directory.path(), 1).await.unwrap();
+    assert_eq!(count(node).await, (6, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_has_not_kept_a_snapshot_gets_it_again() {
+    let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let one = start(first.path(), 1).await.unwrap();
+    write(&one, 20, 100_000).await;
+    for _ in 0..2 {
+        let options = options("node-2", second.path()).join(one.cluster().address());
+        let two = Replica::start(options, store(second.path(), 1))
+            .await
+            .unwrap();
+        two.cluster().wait_settled(LIMIT).await.unwrap();
+        assert_eq!(count(two).await.0, 20);
+    }
+    one.shutdown().await;
+}
