@@ -156,11 +156,11 @@ async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
         let message = format!("partition is `{name}`, must be partition-0 to partition-{last}\n");
         return Ok((StatusCode::BAD_REQUEST, message).into_response());
     };
-    let records = kv
-        .read(partition, COPY, Records::clone)
-        .await?
-        .0
-        .into_iter();
+    let records = match kv.read(partition, COPY, Records::clone).await {
+        Err(Error::NoCopy { .. }) => Records::default(),
+        records => records?,
+    };
+    let records = records.0.into_iter();
     let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
     let keys: BTreeMap<String, String> = records.map(|(key, value)| (key, text(value))).collect();
     let id = format!("partition-{partition}");
@@ -196,8 +196,9 @@ async fn with_key(request: Request) -> Result<Request, (StatusCode, String)> {
 
 /// With the parameter `local`, a request reads the copy of the node that is asked.
 fn by_key(request: &Parts) -> Option<Vec<u8>> {
-    let [key, local] = ["key", "local"].map(|name| parameter(&request.uri, name));
-    (local.is_empty() && !key.is_empty()).then(|| key.into_owned().into())
+    let (uri, key) = (&request.uri, parameter(&request.uri, "key"));
+    let is_local = uri.path() == "/kv/get" && !parameter(uri, "local").is_empty();
+    (!is_local && !key.is_empty()).then(|| key.into_owned().into())
 }
 
 fn router(kv: Kv) -> Router {

@@ -185,7 +185,8 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
         copy,
     );
     let deleted = serde_json::json!({"status": "deleted"});
-    fields(get("/kv/delete?key=user:1").await, deleted);
+    fields(get("/kv/delete?key=user:1").await, deleted.clone());
+    fields(get("/kv/delete?key=user:1&local=1").await, deleted);
     let text = |text: &str| text.to_owned();
     assert_eq!(
         get("/kv/get?key=user:1").await,
