@@ -154,6 +154,7 @@ async fn show(cluster: &mut Cluster, args: &ExampleArgs) -> anyhow::Result<()> {
     if args.strategy == Strategy::Async {
         // The killed node may have acknowledged writes that it had not passed on yet.
         ui::say("`async` may lose the last writes of a node that fails");
+        ensure!(found >= count - count / 10, "too many records are lost");
     } else {
         ensure!(
             found == count,

@@ -2,6 +2,7 @@
 //!
 //! Each bench has its own module. Benches of single functions are in the crates that they measure.
 
+mod bare;
 mod failover;
 mod figures;
 mod measured;

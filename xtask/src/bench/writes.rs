@@ -2,7 +2,8 @@
 //! memory that records take.
 //!
 //! With `--against`, a second program runs in turn with the measured one; with `--secured`, the same program in a secured
-//! cluster. Only the ratios say something about the programs: the rest depends on the machine.
+//! cluster. Only the ratios say something about the programs: the rest depends on the machine. The rows
+//! "no write" show what a request costs that does nothing: no write can be faster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +13,9 @@ use clap::Args;
 use clusterkit_http::Method;
 use futures_util::future::try_join_all;
 use serde_json::json;
+use tokio::task::block_in_place;
 
+use super::bare::{self, Exchange};
 use super::failover::{Subject, load};
 use super::measured::Measured;
 use crate::clock::Stopwatch;
@@ -46,7 +49,7 @@ pub(crate) struct WritesArgs {
     /// Measure this program, too: for example `kv` of an earlier commit.
     #[arg(long, value_name = "PATH")]
     against: Option<PathBuf>,
-    /// Measure the program in a secured cluster, too.
+    /// Measure the program in a secured cluster, too. All writers then use `clusterkit-client`, and reach less.
     #[arg(long)]
     secured: bool,
     #[command(flatten)]
@@ -69,6 +72,10 @@ enum What {
     OnePartition,
     /// Custom data: each write is an entry of the replicated log.
     Log,
+    /// Records, as the clients of earlier releases write them: to every node, on new connections.
+    Earlier,
+    /// Nothing: the requests ask for `/health`.
+    Nothing,
 }
 
 /// One measurement of speed.
@@ -102,17 +109,18 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
     programs.extend(other.map(|path| program(path, "other program", false)));
     programs.extend(args.secured.then(|| program(&path, "secured", true)));
     let most = args.writers.iter().max().copied().unwrap_or(1);
-    let spread = args.writers.iter();
-    let mut loads: Vec<Load> = spread
-        .map(|&writers| Load {
-            writers,
-            what: What::Records,
-        })
-        .collect();
+    let each = |what| {
+        let writers = args.writers.iter();
+        writers.map(move |&writers| Load { writers, what })
+    };
+    let mut loads: Vec<Load> = each(What::Records).collect();
     loads.extend([What::OnePartition, What::Log].map(|what| Load {
         writers: most,
         what,
     }));
+    if !args.secured {
+        loads.extend(each(What::Earlier).take(1).chain(each(What::Nothing)));
+    }
     ui::headline(&format!("bench writes: {NODES} nodes, load {}", load()));
     let found = runtime::run(measure(args, &programs, &loads))?;
 
@@ -126,6 +134,8 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
             What::Records => "",
             What::OnePartition => ", one partition",
             What::Log => ", entries of the log",
+            What::Earlier => ", clients of earlier releases",
+            What::Nothing => ", no write",
         };
         let rates: Vec<f64> = found.iter().map(|found| median(&found.rates[at])).collect();
         let mut row = vec![
@@ -153,6 +163,8 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
                 "writers": load.writers,
                 "one_partition": load.what == What::OnePartition,
                 "log": load.what == What::Log,
+                "earlier_clients": load.what == What::Earlier,
+                "no_write": load.what == What::Nothing,
                 "writes_per_s": rates.collect::<Vec<_>>(),
             })
         });
@@ -180,7 +192,10 @@ async fn measure(
         for (at, load) in loads.iter().enumerate() {
             for (subject, found) in &mut clusters {
                 let lasts = Duration::from_secs(args.seconds.into());
-                found.rates[at].push(rate(subject, *load, lasts).await?);
+                found.rates[at].push(match args.secured || load.what == What::Log {
+                    true => rate(subject, *load, lasts).await?,
+                    false => block_in_place(|| bare_rate(subject, *load, lasts))?,
+                });
                 bar.inc(1);
             }
         }
@@ -258,6 +273,29 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
     let done: u32 = try_join_all(writing).await?.into_iter().sum();
     ensure!(done > 0, "no write was acknowledged");
     Ok(f64::from(done) / watch.elapsed().as_secs_f64())
+}
+
+/// As [`rate`], with requests that are prepared before.
+fn bare_rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<f64> {
+    let (records, cluster) = (&subject.records, &subject.cluster);
+    let value = String::from_utf8_lossy(&VALUE);
+    let exchange = |key: &String| {
+        let primary = records.locate(key).1.context("a key has no primary")?;
+        let primary = vec![cluster.member(&primary)?.kv_address()];
+        Ok(match load.what {
+            What::Nothing => Exchange::new(primary, "GET /health", ""),
+            What::Earlier => {
+                let all = cluster.members().map(|member| member.kv_address());
+                let record = json!({"key": key, "value": value}).to_string();
+                Exchange::new(all.collect(), "POST /kv/set", &record)
+            }
+            _ => Exchange::new(primary, &format!("POST /kv/set?key={key}"), &value),
+        })
+    };
+    let keys = keys(records, load.what == What::OnePartition);
+    let exchanges: anyhow::Result<Vec<_>> = keys.iter().map(exchange).collect();
+    let keeps_connections = load.what != What::Earlier;
+    bare::rate(&exchanges?, load.writers.into(), keeps_connections, lasts)
 }
 
 /// Returns the memory that each node uses, in bytes.

@@ -169,6 +169,7 @@ impl Test {
             Scenario::CutLeaderOneWay => return self.cut_leader_one_way().await,
             Scenario::CutLeaderBothWays => return self.cut_leader_both_ways().await,
             Scenario::CutLeaderFromOne => return self.cut_leader_from_one().await,
+            Scenario::CutPrimaryFromCopy => return self.cut_primary_from_copy().await,
             Scenario::CutFollower => return self.cut_follower().await,
             Scenario::PausePrimary => return self.pause_primary().await,
             Scenario::KillPrimary => return self.kill_primary().await,

@@ -33,6 +33,8 @@ const EVERY_LINK_CUT: Duration = Duration::from_secs(3);
 /// Time limit after the leases of the old leader have ended. By then there must be a leader that
 /// hears all nodes, and every primary must have a lease again.
 const BACK_LIMIT: Duration = Duration::from_secs(10);
+/// Time limit for a primary to go on without a copy that it does not reach.
+const GOES_ON_LIMIT: Duration = Duration::from_secs(2);
 
 impl Test {
     pub(super) async fn cut_leader_one_way(&mut self) -> anyhow::Result<()> {
@@ -109,6 +111,33 @@ impl Test {
         self.settle_registers().await?;
         self.cluster.no_node_left_since(&mark, None).await?;
         self.cluster.all_ready().await
+    }
+
+    /// The leader hears all nodes. So only the primaries can tell that they do not reach one of their copies.
+    pub(super) async fn cut_primary_from_copy(&mut self) -> anyhow::Result<()> {
+        self.form_registers().await?;
+        let (mark, leader) = (self.cluster.mark().await?, self.leader().await?);
+        let mut followers = self.ids.iter().filter(|id| **id != leader).cloned();
+        let pair = followers.next().zip(followers.next());
+        let (one, other) = pair.context("there are no two followers")?;
+        self.note(&format!("{one} and {other} are cut off from each other"));
+        let network = self.cluster.network()?;
+        network.cut(&one, &other)?;
+        network.cut(&other, &one)?;
+        let registers = self.registers.as_ref().context("no writer runs")?;
+        let since = registers.elapsed();
+        let look = async |_: &Cluster| {
+            let (silent, of) = registers.silent_since(since, |_| true);
+            ensure!(silent == 0, "{silent} of {of} registers accept no writes");
+            Ok(())
+        };
+        let what = "every register to accept writes again";
+        self.cluster.wait_until(what, GOES_ON_LIMIT, look).await?;
+        self.more_accepted().await?;
+        self.note("restoring the network");
+        self.cluster.network().and_then(Network::heal)?;
+        self.settle_registers().await?;
+        self.cluster.no_node_left_since(&mark, None).await
     }
 
     pub(super) async fn cut_off_leader_returns(&mut self) -> anyhow::Result<()> {

@@ -30,6 +30,7 @@ pub(in crate::scenarios) enum Scenario {
     CutLeaderOneWay,
     CutLeaderBothWays,
     CutLeaderFromOne,
+    CutPrimaryFromCopy,
     CutFollower,
     PausePrimary,
     KillPrimary,
@@ -112,6 +113,9 @@ impl Scenario {
             Self::CutLeaderBothWays => "the leader is cut off from all nodes and returns",
             Self::CutLeaderFromOne => {
                 "only the link between the leader and one follower is cut and restored"
+            }
+            Self::CutPrimaryFromCopy => {
+                "only the link between two followers is cut, and writes go on"
             }
             Self::CutFollower => "a follower is cut off from all nodes and returns",
             Self::PausePrimary => {
@@ -202,6 +206,7 @@ impl Scenario {
             Self::KillTwo | Self::LoseMajority => (5, 5),
             Self::CutLeaderOneWay
             | Self::CutLeaderBothWays
+            | Self::CutPrimaryFromCopy
             | Self::CutFollower
             | Self::PausePrimary
             | Self::KillPrimary => (3, 3),
@@ -268,6 +273,7 @@ impl Scenario {
             Self::CutLeaderOneWay
                 | Self::CutLeaderBothWays
                 | Self::CutLeaderFromOne
+                | Self::CutPrimaryFromCopy
                 | Self::CutFollower
                 | Self::CutOffLeaderReturns
                 | Self::CutEveryLink
