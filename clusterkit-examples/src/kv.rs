@@ -38,10 +38,7 @@ const BODY_MAX_BYTES: usize = 2 << 20;
 const DRAIN_LIMIT: Duration = Duration::from_millis(200);
 const RAW: &str = "application/octet-stream";
 /// Reads the copy of this node as it is.
-const COPY: Fresh = Fresh::After(Position {
-    epoch: Epoch(0),
-    seq: 0,
-});
+const COPY: Fresh = Fresh::After(Position::START);
 
 /// The records of one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -141,10 +138,8 @@ async fn stats(kv: Of<Kv>) -> Result<Json<Value>, Error> {
             keys += kv.read(partition, COPY, |records| records.0.len()).await?;
         }
     }
-    let id = kv.cluster().node_id();
-    Ok(Json(
-        json!({"node_id": id, "keys": keys, "mode": "sync-quorum"}),
-    ))
+    let stats = json!({"node_id": kv.cluster().node_id(), "keys": keys, "mode": "sync-quorum"});
+    Ok(Json(stats))
 }
 
 /// Returns the copy of one partition on this node.
@@ -160,9 +155,8 @@ async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
         Err(Error::NoCopy { .. }) => Records::default(),
         records => records?,
     };
-    let records = records.0.into_iter();
-    let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
-    let keys: BTreeMap<String, String> = records.map(|(key, value)| (key, text(value))).collect();
+    let text = |(key, value): (_, Bytes)| (key, String::from_utf8_lossy(&value).into_owned());
+    let keys: BTreeMap<String, String> = records.0.into_iter().map(text).collect();
     let id = format!("partition-{partition}");
     Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
 }
@@ -201,7 +195,7 @@ fn by_key(request: &Parts) -> Option<Vec<u8>> {
     (!is_local && !key.is_empty()).then(|| key.into_owned().into())
 }
 
-fn router(kv: Kv) -> Router {
+fn router(kv: Kv, by_owner: OwnerLayer) -> Router {
     let healthy = || async { Json(json!({"success": true, "message": "healthy"})) };
     Router::new()
         .route("/kv/set", post(set).put(set))
@@ -210,7 +204,7 @@ fn router(kv: Kv) -> Router {
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(migrate))
         .route("/health", get(healthy))
-        .layer((map_request(with_key), OwnerLayer::by(kv.cluster(), by_key)))
+        .layer((map_request(with_key), by_owner))
         .with_state(kv)
 }
 
@@ -244,6 +238,7 @@ impl KvNode {
         store: Medium,
     ) -> anyhow::Result<Self> {
         let (settings, mut server) = (options.validate()?, None);
+        let is_direct = !settings.is_secured() && advertise.is_none();
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await?;
             let (host, _) = listen.rsplit_once(':').unwrap_or_default();
@@ -256,9 +251,13 @@ impl KvNode {
             Medium::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
             Medium::Disk => Replica::start(options, InMemory::default()).await?,
         };
-        // Nodes pass requests on over the port of the cluster, which may be encrypted.
-        kv.cluster().serve(router(kv.clone()));
-        let handler = Arc::new(TowerHandler::new(router(kv.clone()), BODY_MAX_BYTES));
+        let router = match OwnerLayer::by(kv.cluster(), by_key) {
+            // This way is shorter than that over the port of the cluster.
+            by_owner if is_direct => router(kv.clone(), by_owner.service(SERVICE)),
+            by_owner => router(kv.clone(), by_owner),
+        };
+        kv.cluster().serve(router.clone());
+        let handler = Arc::new(TowerHandler::new(router, BODY_MAX_BYTES));
         let server = server.map(|(it, at)| (it.serve(handler, ServerLimits::default()), at));
         Ok(Self { kv, server })
     }
@@ -281,12 +280,18 @@ impl KvNode {
     /// # Errors
     /// As [`Replica::run_until_signal`].
     pub async fn run_until_signal(self) -> std::io::Result<()> {
-        self.kv.run_until_signal().await
+        let ended = self.kv.run_until_signal().await;
+        self.close().await;
+        ended
     }
 
     /// Stops the node. The cluster expects it back.
     pub async fn shutdown(self) {
         self.kv.shutdown().await;
+        self.close().await;
+    }
+
+    async fn close(self) {
         if let Some((server, _)) = self.server {
             server.shutdown(DRAIN_LIMIT).await;
         }

@@ -18,10 +18,15 @@ use async_trait::async_trait;
 use clusterkit_core::id::{KeyId, RaftId};
 pub use clusterkit_core::security::Proof;
 use futures_util::future::BoxFuture;
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
 pub use peeked::Peeked;
+
+/// How many new connections may wait for the server, if the system allows as many. A further one is tried again only after a
+/// second. The default of 128 is too little for clients that open a connection for each request.
+const BACKLOG: i32 = 4_096;
 
 /// One connection: bytes in both directions, in order.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -209,8 +214,9 @@ impl Network for TcpNetwork {
         let listener = match host {
             "" => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
             host => TcpListener::bind((host, port)).await,
-        };
-        Ok(Box::new(listener?))
+        }?;
+        SockRef::from(&listener).listen(BACKLOG)?;
+        Ok(Box::new(listener))
     }
 
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {

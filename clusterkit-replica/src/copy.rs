@@ -41,8 +41,7 @@ mod record;
 mod tests;
 
 use planted::{Bug, is_on};
-pub(crate) use quorum::Quorum;
-pub(crate) use record::Record;
+pub(crate) use record::{Quorum, Record};
 
 /// How long a required copy may stay behind before the cluster is told.
 const PATIENCE: Duration = Duration::from_millis(500);

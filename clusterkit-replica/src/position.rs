@@ -17,6 +17,14 @@ pub struct Position {
     pub seq: u64,
 }
 
+impl Position {
+    /// The position before the first operation. A read after it sees a copy as it is.
+    pub const START: Self = Self {
+        epoch: Epoch(0),
+        seq: 0,
+    };
+}
+
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.epoch, self.seq)

@@ -194,7 +194,7 @@ const TABLE: &[Row] = &[
     ),
     core(
         "former-primary-reports",
-        500,
+        1_500,
         "a copy that has everything stops counting",
     ),
     core(

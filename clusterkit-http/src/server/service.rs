@@ -152,7 +152,11 @@ impl Service {
             not(feature = "tower"),
             allow(unused_mut, reason = "only services of the program need HTTP/2")
         )]
-        let mut guarded = StallGuard::new(stream, self.shared.limits.write_stall_timeout);
+        let mut guarded = StallGuard::new(
+            stream,
+            self.shared.limits.write_stall_timeout,
+            usage.clone(),
+        );
         let shared = Arc::clone(&self.shared);
         let (known, same) = (usage.clone(), Arc::clone(&visit));
         let service = service_fn(move |request| {

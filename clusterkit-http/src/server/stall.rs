@@ -5,7 +5,7 @@
 //!
 //! hyper also drops a request when its sender closes the connection, even if the request arrived completely.
 //! A busy node reads its requests late. It would then drop every heartbeat, because the senders have already
-//! stopped waiting. So this module reports the end of the connection to hyper with a short delay.
+//! stopped waiting. So while a request is open, this module reports the end of the connection to hyper with a short delay.
 
 use std::future::Future;
 use std::io;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
+use super::places::Usage;
 use crate::net::{BoxStream, Peeked};
 
 /// Delay before hyper learns that the sender has hung up. It is long enough for a handler that does not wait,
@@ -26,6 +27,7 @@ const HUNG_UP_GRACE: Duration = Duration::from_millis(50);
 pub(super) struct StallGuard {
     stream: Peeked,
     limit: Duration,
+    usage: Usage,
     /// Set while a write waits.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Set once the sender has hung up.
@@ -33,10 +35,11 @@ pub(super) struct StallGuard {
 }
 
 impl StallGuard {
-    pub(super) fn new(stream: BoxStream, limit: Duration) -> Self {
+    pub(super) fn new(stream: BoxStream, limit: Duration, usage: Usage) -> Self {
         Self {
             stream: Peeked::new(stream),
             limit,
+            usage,
             stalled: None,
             hung_up: None,
         }
@@ -72,7 +75,7 @@ impl AsyncRead for StallGuard {
     ) -> Poll<io::Result<()>> {
         let (room, before) = (buffer.remaining(), buffer.filled().len());
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        if room > 0 && buffer.filled().len() == before {
+        if room > 0 && buffer.filled().len() == before && self.usage.has_request() {
             let grace = || Box::pin(sleep(HUNG_UP_GRACE));
             ready!(self.hung_up.get_or_insert_with(grace).as_mut().poll(cx));
         }

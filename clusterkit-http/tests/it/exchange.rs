@@ -254,6 +254,20 @@ async fn a_complete_request_is_handled_although_its_sender_has_hung_up() {
     }
 }
 
+/// Other systems allow only 128 unless their operator changes that.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_burst_of_connections_waits_for_the_server() {
+    let server = Server::bind("127.0.0.1:0").await.unwrap();
+    for number in 0..300 {
+        let connected = timeout(
+            Duration::from_secs(5),
+            TcpStream::connect(server.local_addr()),
+        );
+        assert!(connected.await.is_ok(), "connection {number}");
+    }
+}
+
 #[tokio::test]
 async fn unused_connections_are_closed_but_streams_stay_open() {
     let mut limits = ServerLimits::default();

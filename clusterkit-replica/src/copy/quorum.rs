@@ -5,7 +5,7 @@
 //!    without a copy only after that copy has stored this number.
 //! 2. A copy with this number becomes primary only after a comparison with one member more than that, itself included, in
 //!    sync or not. One of them has the operation. A copy that may have lost what it once had does not count. If all members
-//!    have answered, there is nobody left to wait for.
+//!    have answered, the comparison ends, too.
 //! 3. The number changes only while everything that is applied is committed. It is 0 again when the primary needs all copies
 //!    in sync for a majority, and when a later primary has committed an entry.
 //! 4. Logs keep what is not committed, so every copy in sync can get the rest from a log. A node copies only data that is
@@ -14,20 +14,9 @@
 //! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets fewer
 //! members, operations wait until they are committed.
 
-use clusterkit::Epoch;
-use serde::{Deserialize, Serialize};
-
 use super::Copy;
 use super::planted::{Bug, is_on};
-
-/// What a primary has told its copies about the operations that it acknowledges without some of them. Later ones are greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Quorum {
-    pub(super) epoch: Epoch,
-    pub(super) version: u64,
-    /// How many members may lack an acknowledged operation.
-    pub(super) may_lack: usize,
-}
+use super::record::Quorum;
 
 impl Copy {
     /// Lets the operation that was added last be applied as soon as more than half of the members have it.

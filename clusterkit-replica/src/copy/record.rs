@@ -1,9 +1,10 @@
-//! [`Record`]: what a copy must know about its partition.
+//! What a copy must know about its partition: from the cluster ([`Record`]), and from its primary ([`Quorum`]).
 
 use std::collections::BTreeMap;
 
 use clusterkit::{Epoch, RaftId, StageId};
 use clusterkit_core::partition::Partition;
+use serde::{Deserialize, Serialize};
 
 /// What the log of the cluster says about the partition.
 #[derive(Clone, Debug, Default)]
@@ -48,4 +49,13 @@ impl Record {
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }
     }
+}
+
+/// What a primary has told its copies about the operations that it acknowledges without some of them. Later ones are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Quorum {
+    pub(super) epoch: Epoch,
+    pub(super) version: u64,
+    /// How many members may lack an acknowledged operation.
+    pub(super) may_lack: usize,
 }

@@ -64,6 +64,7 @@ async fn goes_on(
 }
 
 /// Runs `seeds` seeds. `SEEDS=1-100` chooses others, and `SEED=7` prints the trace of one.
+#[allow(clippy::print_stdout, reason = "a long run says what it has done")]
 fn check(simulation: Simulation, seeds: u64) {
     if let Ok(seed) = std::env::var("SEED") {
         let filter = tracing_subscriber::EnvFilter::from_default_env();

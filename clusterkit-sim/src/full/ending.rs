@@ -67,10 +67,25 @@ impl World {
             self.note(format_args!("a partition was lost"));
             self.wiped(0);
             self.excuse_losses();
-        } else if self.is_lost || self.shared.disks_lost.load(Ordering::Relaxed) > 1 {
+        } else if self.is_lost || self.wiped.len() > 1 {
             self.excuse_losses();
         }
         self.verify()
+    }
+
+    /// Records that all data of node `number` is lost.
+    pub(super) fn wiped(&mut self, number: u32) {
+        self.wiped.insert(number);
+        self.shared
+            .disks_lost
+            .store(self.wiped.len(), Ordering::Relaxed);
+    }
+
+    /// Records that acknowledged writes may be lost. The simulator does not work out which ones.
+    pub(super) fn excuse_losses(&mut self) {
+        self.note(format_args!("acknowledged writes may be lost"));
+        let excused = &self.shared.may_have_lost_data;
+        excused.store(true, Ordering::Relaxed);
     }
 
     /// Lets the program verify its promises.

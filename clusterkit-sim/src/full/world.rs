@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -136,7 +136,7 @@ pub(super) struct World {
     /// Whether the operator has cancelled an operation, which may have been a plan.
     pub(super) has_cancelled: bool,
     /// Nodes whose data is lost, because of their disk or a forced removal.
-    wiped: BTreeSet<u32>,
+    pub(super) wiped: BTreeSet<u32>,
     /// The file with the records of the program.
     pub(super) store: Option<&'static str>,
     /// Whether the store of a node was ever lost or replaced.
@@ -714,21 +714,6 @@ impl World {
         // Some lists name only the first node.
         let gone = nodes().filter(move |node| node.dismissed && node.number <= first);
         nodes().filter(|node| !node.dismissed).chain(gone)
-    }
-
-    /// Records that all data of node `number` is lost.
-    pub(super) fn wiped(&mut self, number: u32) {
-        self.wiped.insert(number);
-        self.shared
-            .disks_lost
-            .store(self.wiped.len(), Ordering::Relaxed);
-    }
-
-    /// Records that acknowledged writes may be lost. The simulator does not work out which ones.
-    pub(super) fn excuse_losses(&mut self) {
-        self.note(format_args!("acknowledged writes may be lost"));
-        let excused = &self.shared.may_have_lost_data;
-        excused.store(true, Ordering::Relaxed);
     }
 
     /// Ends the process of node `index`. Unless unsynced data is kept, its machine crashes, too.

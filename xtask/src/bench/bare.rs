@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
+use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::clock::Stopwatch;
 
 /// Time limit for an answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const ANSWER_LIMIT_MS: u16 = 10_000;
 
 /// A request, and the addresses that get it one after the other.
 pub(super) struct Exchange {
@@ -32,63 +34,84 @@ impl Exchange {
     }
 }
 
-/// Lets `writers` threads repeat `exchanges` for about `lasts`, and returns the number of exchanges per second.
+/// Repeats some of the exchanges, with one request under way.
+struct Writer<'a> {
+    exchanges: Box<dyn Iterator<Item = &'a Exchange> + 'a>,
+    /// The present request, and the addresses that have not answered it yet.
+    request: &'a str,
+    addresses: &'a [String],
+    open: BTreeMap<&'a str, TcpStream>,
+}
+
+impl Writer<'_> {
+    /// Returns the connection of the request that is under way.
+    fn stream(&self) -> &TcpStream {
+        &self.open[self.addresses[0].as_str()]
+    }
+
+    fn send(&mut self) -> anyhow::Result<()> {
+        if self.addresses.is_empty() {
+            let next = self.exchanges.next().context("there are no requests")?;
+            (self.request, self.addresses) = (&next.request, &next.addresses);
+        }
+        if let Entry::Vacant(free) = self.open.entry(&self.addresses[0]) {
+            let stream = TcpStream::connect(free.key());
+            let stream = stream.with_context(|| format!("cannot reach {}", free.key()))?;
+            stream.set_read_timeout(Some(Duration::from_millis(ANSWER_LIMIT_MS.into())))?;
+            free.insert(stream);
+        }
+        Ok(self.stream().write_all(self.request.as_bytes())?)
+    }
+
+    /// Reads the answer: status 200 with one flat JSON object. Returns whether the exchange is complete.
+    fn receive(&mut self, buffer: &mut [u8]) -> anyhow::Result<bool> {
+        let mut length = 0;
+        while !buffer[..length].trim_ascii_end().ends_with(b"}") {
+            let read = self.stream().read(&mut buffer[length..])?;
+            length += read;
+            ensure!(
+                read > 0 && buffer.starts_with(b"HTTP/1.1 200"),
+                "unexpected answer of {}: {}",
+                self.addresses[0],
+                String::from_utf8_lossy(&buffer[..length])
+            );
+        }
+        self.addresses = &self.addresses[1..];
+        Ok(self.addresses.is_empty())
+    }
+}
+
+/// Lets `count` writers repeat `exchanges` for about `lasts`, and returns the number of exchanges per second. Blocks the thread.
 pub(super) fn rate(
     exchanges: &[Exchange],
-    writers: usize,
+    count: usize,
     keeps_connections: bool,
     lasts: Duration,
 ) -> anyhow::Result<f64> {
-    let watch = Stopwatch::start();
-    let write = |writer: usize| {
-        let (mut open, mut answer, mut done) = (BTreeMap::new(), [0; 4_096], 0_u32);
-        let own = exchanges.iter().cycle().skip(writer).step_by(writers);
-        for Exchange { addresses, request } in own.take_while(|_| watch.elapsed() < lasts) {
-            for address in addresses {
-                let stream = match open.entry(address) {
-                    Entry::Occupied(known) => known.into_mut(),
-                    Entry::Vacant(free) => free.insert(connect(address)?),
-                };
-                ask(stream, request, &mut answer).with_context(|| format!("at {address}"))?;
-            }
-            if !keeps_connections {
-                open.clear();
-            }
-            done += 1;
-        }
-        anyhow::Ok(done)
+    let writer = |number| Writer {
+        exchanges: Box::new(exchanges.iter().cycle().skip(number).step_by(count)),
+        request: "",
+        addresses: &[],
+        open: BTreeMap::new(),
     };
-    let done = std::thread::scope(|scope| {
-        let threads = (0..writers).map(|writer| scope.spawn(move || write(writer)));
-        let threads: Vec<_> = threads.collect();
-        let ended = threads.into_iter().map(|thread| thread.join());
-        let ended = ended.map(|ended| ended.map_err(|_| anyhow!("a writer panicked"))?);
-        ended.sum::<anyhow::Result<u32>>()
-    })?;
+    let mut writers: Vec<Writer<'_>> = (0..count).map(writer).collect();
+    writers.iter_mut().try_for_each(Writer::send)?;
+    let (watch, mut buffer, mut done) = (Stopwatch::start(), [0; 4_096], 0_u32);
+    while watch.elapsed() < lasts {
+        let streams = writers.iter().map(|writer| writer.stream().as_fd());
+        let streams = streams.map(|stream| PollFd::new(stream, PollFlags::POLLIN));
+        let mut streams: Vec<PollFd<'_>> = streams.collect();
+        let answers = poll(&mut streams, ANSWER_LIMIT_MS)?;
+        ensure!(answers > 0, "no answer within {ANSWER_LIMIT_MS} ms");
+        let answered: Vec<bool> = streams.iter().map(|it| it.any() != Some(false)).collect();
+        for (writer, _) in writers.iter_mut().zip(answered).filter(|(_, is)| *is) {
+            done += u32::from(writer.receive(&mut buffer)?);
+            if !keeps_connections {
+                writer.open.clear();
+            }
+            writer.send()?;
+        }
+    }
     ensure!(done > 0, "no request was answered");
     Ok(f64::from(done) / watch.elapsed().as_secs_f64())
-}
-
-fn connect(address: &str) -> anyhow::Result<TcpStream> {
-    let stream = TcpStream::connect(address).with_context(|| format!("cannot reach {address}"))?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(ANSWER_LIMIT))?;
-    Ok(stream)
-}
-
-/// Sends `request`, and reads its answer: status 200 with one flat JSON object.
-fn ask(stream: &mut TcpStream, request: &str, buffer: &mut [u8]) -> anyhow::Result<()> {
-    stream.write_all(request.as_bytes())?;
-    let mut length = 0;
-    while !buffer[..length].trim_ascii_end().ends_with(b"}") {
-        let read = stream.read(&mut buffer[length..])?;
-        length += read;
-        let answer = &buffer[..length];
-        ensure!(
-            read > 0 && answer.starts_with(b"HTTP/1.1 200"),
-            "unexpected answer: {}",
-            String::from_utf8_lossy(answer)
-        );
-    }
-    Ok(())
 }

@@ -128,9 +128,7 @@ impl Service {
 
     /// Checks that the copy on `node` has applied as many writes as every other copy at the same position.
     fn count_writes(&self, node: &Node, partition: PartitionId) {
-        let read = node.read(partition, Fresh::After(Position::default()), |it| {
-            (it.1, it.2)
-        });
+        let read = node.read(partition, Fresh::After(Position::START), |it| (it.1, it.2));
         if let Some(Ok((position, count))) = read.now_or_never() {
             let mut seen = self.seen();
             if *seen.counts.entry((partition, position)).or_insert(count) != count {
