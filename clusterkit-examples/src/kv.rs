@@ -195,7 +195,7 @@ fn by_key(request: &Parts) -> Option<Vec<u8>> {
     (!is_local && !key.is_empty()).then(|| key.into_owned().into())
 }
 
-fn router(kv: Kv, by_owner: OwnerLayer) -> Router {
+fn router(kv: Kv) -> Router {
     let healthy = || async { Json(json!({"success": true, "message": "healthy"})) };
     Router::new()
         .route("/kv/set", post(set).put(set))
@@ -204,7 +204,7 @@ fn router(kv: Kv, by_owner: OwnerLayer) -> Router {
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(migrate))
         .route("/health", get(healthy))
-        .layer((map_request(with_key), by_owner))
+        .layer((map_request(with_key), OwnerLayer::by(kv.cluster(), by_key)))
         .with_state(kv)
 }
 
@@ -238,7 +238,6 @@ impl KvNode {
         store: Medium,
     ) -> anyhow::Result<Self> {
         let (settings, mut server) = (options.validate()?, None);
-        let is_direct = !settings.is_secured() && advertise.is_none();
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await?;
             let (host, _) = listen.rsplit_once(':').unwrap_or_default();
@@ -251,13 +250,9 @@ impl KvNode {
             Medium::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
             Medium::Disk => Replica::start(options, InMemory::default()).await?,
         };
-        let router = match OwnerLayer::by(kv.cluster(), by_key) {
-            // This way is shorter than that over the port of the cluster.
-            by_owner if is_direct => router(kv.clone(), by_owner.service(SERVICE)),
-            by_owner => router(kv.clone(), by_owner),
-        };
-        kv.cluster().serve(router.clone());
-        let handler = Arc::new(TowerHandler::new(router, BODY_MAX_BYTES));
+        // Nodes pass requests on over the port of the cluster, which may be encrypted.
+        kv.cluster().serve(router(kv.clone()));
+        let handler = Arc::new(TowerHandler::new(router(kv.clone()), BODY_MAX_BYTES));
         let server = server.map(|(it, at)| (it.serve(handler, ServerLimits::default()), at));
         Ok(Self { kv, server })
     }

@@ -4,7 +4,7 @@
 //! takes all data, as of one position, and continues there.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -50,6 +50,7 @@ const SENDINGS_MAX: usize = 32;
 const ASK_AFTER: Duration = Duration::from_secs(10);
 
 const REPLACED: &str = "another node has become the primary";
+const STOPPED: &str = "the replica has stopped";
 const NOT_NEEDED: &str = "the copy is not needed any more";
 
 /// The data of a partition from another node, as of `position`.
@@ -68,11 +69,12 @@ impl<S: Store> Engine<S> {
         self: &Arc<Self>,
         options: Options,
     ) -> Result<ClusterKit, StartError> {
-        let engine = Arc::clone(self);
+        // The engine owns the node. With a strong handle in the node, the store would never be dropped.
+        let engine = Arc::downgrade(self);
         let options = options
             .default_min_in_sync(|copies| if copies >= 3 { 2 } else { 1 })
             .wrap_hooks(|program| Tasked { engine, program })
-            .answer(PROTOCOL, Answers(Arc::clone(self)));
+            .answer(PROTOCOL, Answers(Arc::downgrade(self)));
         ClusterKit::start(options).await
     }
 
@@ -247,12 +249,10 @@ impl<S: Store> Engine<S> {
         held.copy.restart_at(data.position);
         held.copy.begins_at(data.time);
         held.copy.take_over(data.position, data.entries);
-        self.save(Change::Data(
-            partition,
-            data.position,
-            data.time,
-            data.pages,
-        ));
+        if let Some(disk) = &self.disk {
+            let change = Change::Data(partition, data.position, data.time, data.pages);
+            disk.submit(partition, &mut held.copy, Some(change));
+        }
     }
 
     /// Returns whether another node can begin to copy from this one.
@@ -408,15 +408,16 @@ impl<S: Store> Engine<S> {
 }
 
 /// Answers the copies on other nodes.
-struct Answers<S: Store>(Arc<Engine<S>>);
+struct Answers<S: Store>(Weak<Engine<S>>);
 
 #[async_trait]
 impl<S: Store> Answerer for Answers<S> {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let request = codec::decode(PROTOCOL, &message).map_err(|error| error.to_string())?;
-        self.0.node().await;
-        let mut response = self.0.answer_request(from, request);
-        if matches!(response, Response::Appended(_)) && self.0.flushed().await.is_err() {
+        let engine = self.0.upgrade().ok_or(STOPPED)?;
+        engine.node().await;
+        let mut response = engine.answer_request(from, request);
+        if matches!(response, Response::Appended(_)) && engine.flushed().await.is_err() {
             response = Response::Busy;
         }
         let bytes = codec::encode(PROTOCOL, &response).map_err(|error| error.to_string())?;
@@ -426,13 +427,13 @@ impl<S: Store> Answerer for Answers<S> {
 
 /// Carries out what the cluster asks this node for, and then calls the hooks of the program.
 struct Tasked<S: Store> {
-    engine: Arc<Engine<S>>,
+    engine: Weak<Engine<S>>,
     program: Arc<dyn Subscriber>,
 }
 
 impl<S: Store> Tasked<S> {
     async fn carry_out(&self, change: &PartitionChange) -> HookResult {
-        let engine = &self.engine;
+        let engine = &self.engine.upgrade().ok_or(STOPPED)?;
         engine.node().await;
         match change.stage {
             ChangeStage::Syncing => {

@@ -19,7 +19,7 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::copy::{Mark, Quorum};
+use crate::copy::{Copy, Mark, Quorum};
 use crate::engine::Engine;
 use crate::journal::{FILE, Journal};
 use crate::log::Entry;
@@ -143,7 +143,12 @@ impl Content {
                 self.restart(partition, position, time).is_in_store = true;
             }
             Change::Quorum(partition, quorum) => {
-                self.copies.entry(partition).or_default().quorum = quorum;
+                // The second file has nothing else of a copy that was deleted.
+                let deleted = || Stored {
+                    was_emptied: true,
+                    ..Stored::default()
+                };
+                self.copies.entry(partition).or_insert_with(deleted).quorum = quorum;
             }
             Change::Owner(owner) => {
                 if owner.cluster != self.owner.cluster {
@@ -266,12 +271,19 @@ impl Disk {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a change to the next record. Call it while the copy is locked, so that its changes stay in order. When the
-    /// change is durable, the partition in `mark` learns its mark.
-    pub(crate) fn submit(&self, change: Change, mark: Option<(PartitionId, Mark)>) {
+    /// Adds `change`, and what the log of `copy` has not saved yet, to the next record: a crash keeps both or neither. Call it
+    /// while the copy is locked, so that its changes stay in order.
+    pub(crate) fn submit(&self, partition: PartitionId, copy: &mut Copy, change: Option<Change>) {
+        let unsaved = copy.unsaved();
+        if change.is_none() && unsaved.is_none() {
+            return;
+        }
         let mut waiting = self.waiting();
-        waiting.changes.push(change);
-        waiting.marks.extend(mark);
+        waiting.changes.extend(change);
+        if let Some((after, entries, mark)) = unsaved {
+            waiting.changes.push(Change::Log(partition, after, entries));
+            waiting.marks.insert(partition, mark);
+        }
         waiting.count += 1;
         drop(waiting);
         self.news.notify_one();
@@ -460,7 +472,8 @@ impl<S: Store> Engine<S> {
     ) -> Result<Option<(usize, u64)>, StoreError> {
         let added = self.with(partition, |held| {
             if held.copy.quorum().is_some() {
-                disk.submit(Change::Quorum(partition, held.copy.quorum()), None);
+                let quorum = Change::Quorum(partition, held.copy.quorum());
+                disk.submit(partition, &mut held.copy, Some(quorum));
             }
             if held.copy.ends().1 == Position::default() {
                 return Ok(Some((0, 0)));
@@ -471,8 +484,9 @@ impl<S: Store> Engine<S> {
             let kept = self.store.kept(partition);
             if let Some(kept) = kept.filter(|it| held.copy.knows(*it) && *it <= held.copy.applied())
             {
-                disk.submit(Change::Kept(partition, kept, held.copy.time()), None);
                 held.copy.save_log_again(kept.seq);
+                let change = Change::Kept(partition, kept, held.copy.time());
+                disk.submit(partition, &mut held.copy, Some(change));
                 return Ok(Some((0, kept.seq)));
             }
             let (mut pages, applied) = (Vec::new(), held.copy.applied());
@@ -484,8 +498,8 @@ impl<S: Store> Engine<S> {
             }
             let size = pages.iter().map(Bytes::len).sum();
             let again = Change::Again(partition, applied, held.copy.time(), pages);
-            disk.submit(again, None);
             held.copy.save_log_again(applied.seq);
+            disk.submit(partition, &mut held.copy, Some(again));
             Ok(Some((size, applied.seq)))
         });
         added.unwrap_or(Ok(None))

@@ -232,14 +232,10 @@ impl<S: Store> Engine<S> {
         };
         let done = work(&mut held);
         self.apply_committed(partition, &mut held);
-        if let Some(disk) = &self.disk
-            && let Some((after, entries, mark)) = held.copy.unsaved()
-        {
-            let change = Change::Log(partition, after, entries);
-            disk.submit(change, Some((partition, mark)));
-        }
-        if held.copy.quorum() != quorum {
-            self.save(Change::Quorum(partition, held.copy.quorum()));
+        if let Some(disk) = &self.disk {
+            let present = held.copy.quorum();
+            let change = (present != quorum).then_some(Change::Quorum(partition, present));
+            disk.submit(partition, &mut held.copy, change);
         }
         if held.copy.is_primary() && !held.is_watched {
             held.is_watched = true;
@@ -256,13 +252,6 @@ impl<S: Store> Engine<S> {
             self.outbox(other).add([partition]);
         }
         Some(done)
-    }
-
-    /// Keeps `change` on the disk. Call it while the copy is locked.
-    pub(crate) fn save(&self, change: Change) {
-        if let Some(disk) = &self.disk {
-            disk.submit(change, None);
-        }
     }
 
     /// Waits until everything that the copies have is durable.

@@ -109,7 +109,7 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start, or when `store` or its operations cannot read what an earlier
-    /// build of the program has written, or when what `store` has kept does not fit `replica.log`: nothing is deleted then.
+    /// build of the program has written, or when `store` is newer than `replica.log` or lacks data that only it had: nothing is deleted then.
     /// [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety
@@ -490,7 +490,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Stops the node: see [`ClusterKit::shutdown`]. Writes that run may end first.
+    /// Stops the node: see [`ClusterKit::shutdown`]. Writes that run may end first. Afterwards, the store is dropped with
+    /// the last clone of this value.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the stop of the node.

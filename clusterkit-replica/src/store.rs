@@ -49,6 +49,9 @@ pub trait Store: Send + Sync + 'static {
     type View: ?Sized;
 
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
+    ///
+    /// If the database fails, end the process with [`std::process::abort`]: other nodes take over, and the next start applies
+    /// the operation again. After a panic, this copy would go on without the operation.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
 
     /// Lets `read` see the present data of `partition`.
@@ -60,6 +63,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// - [`Self::apply`] must write the position in one transaction with the change, and [`Self::clear`] must delete it in one
     ///   transaction with the data. Neither needs to sync, if a crash loses only the last transactions.
+    /// - After [`Self::restore`], it may return `None` until the next operation.
     /// - This function is called rarely: at the start, and between two operations when `replica.log` is shortened. It may sync
     ///   the store first. If the position is far behind, `replica.log` gets a snapshot instead.
     fn kept(&self, _partition: PartitionId) -> Option<Position> {

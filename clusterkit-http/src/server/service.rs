@@ -170,7 +170,7 @@ impl Service {
         #[cfg(feature = "tower")]
         match self.shared.is_http2(&mut guarded, &ending).await {
             Some(true) => {
-                let limits = &self.shared.limits;
+                let (limits, guarded) = (&self.shared.limits, guarded.for_http2());
                 if let Err(error) = http2::serve(guarded, service, limits, &ending).await {
                     tracing::trace!(%address, %error, "HTTP/2 connection ended early");
                 }

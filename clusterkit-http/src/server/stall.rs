@@ -27,7 +27,8 @@ const HUNG_UP_GRACE: Duration = Duration::from_millis(50);
 pub(super) struct StallGuard {
     stream: Peeked,
     limit: Duration,
-    usage: Usage,
+    /// Tells whether a request is open. `None`: one may have arrived that the server does not know yet.
+    usage: Option<Usage>,
     /// Set while a write waits.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Set once the sender has hung up.
@@ -39,7 +40,7 @@ impl StallGuard {
         Self {
             stream: Peeked::new(stream),
             limit,
-            usage,
+            usage: Some(usage),
             stalled: None,
             hung_up: None,
         }
@@ -49,6 +50,13 @@ impl StallGuard {
     #[cfg(feature = "tower")]
     pub(super) async fn begins_with(&mut self, text: &'static [u8]) -> io::Result<bool> {
         self.stream.begins_with(text).await
+    }
+
+    /// Delays the end in any case: HTTP/2 reads everything that has arrived before it passes on a request.
+    #[cfg(feature = "tower")]
+    pub(super) fn for_http2(mut self) -> Self {
+        self.usage = None;
+        self
     }
 
     fn guard<T>(
@@ -75,7 +83,8 @@ impl AsyncRead for StallGuard {
     ) -> Poll<io::Result<()>> {
         let (room, before) = (buffer.remaining(), buffer.filled().len());
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        if room > 0 && buffer.filled().len() == before && self.usage.has_request() {
+        let has_ended = room > 0 && buffer.filled().len() == before;
+        if has_ended && self.usage.as_ref().is_none_or(Usage::has_request) {
             let grace = || Box::pin(sleep(HUNG_UP_GRACE));
             ready!(self.hung_up.get_or_insert_with(grace).as_mut().poll(cx));
         }

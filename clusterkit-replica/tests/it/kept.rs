@@ -199,6 +199,19 @@ async fn a_store_and_a_file_that_do_not_belong_together_are_refused_and_stay_as_
     assert_eq!(count(start(own, 1).await.unwrap()).await, (100, 0));
 }
 
+/// A database saves its last transactions and releases its files when it is dropped.
+#[tokio::test]
+async fn the_store_is_dropped_after_a_shutdown() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = store(directory.path(), 1);
+    let files = Arc::downgrade(&store.directory);
+    let node = Replica::start(options("node-1", directory.path()), store);
+    let node = node.await.unwrap();
+    write(&node, 1, 1).await;
+    count(node).await;
+    assert!(files.upgrade().is_none());
+}
+
 #[tokio::test]
 async fn a_store_that_is_newer_than_the_file_is_not_deleted() {
     let directory = tempfile::tempdir().unwrap();
