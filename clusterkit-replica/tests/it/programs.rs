@@ -181,10 +181,37 @@ async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
     println!("{kills} kills: all {} notes are there", written.len());
 }
 
+const JOBS: usize = 20;
+
+/// Returns how often each job of the scheduler has run.
+fn runs(fleet: &Fleet) -> [usize; JOBS] {
+    let mut runs = [0; JOBS];
+    for line in fleet.logs().lines() {
+        let job = line.strip_suffix(" has run");
+        if let Some(job) = job.and_then(|job| job.strip_prefix("job-")) {
+            runs[job.parse::<usize>().unwrap()] += 1;
+        }
+    }
+    runs
+}
+
+/// Waits until every job has run so many `times` more.
+async fn jobs_go_on(fleet: &Fleet, times: usize) {
+    let wanted = runs(fleet).map(|before| before + times);
+    let going_on = async {
+        let mut looks = tokio::time::interval(Duration::from_millis(50));
+        while runs(fleet).iter().zip(wanted).any(|(is, it)| *is < it) {
+            looks.tick().await;
+        }
+    };
+    let goes_on = tokio::time::timeout(LIMIT, going_on).await;
+    assert!(goes_on.is_ok(), "{}", fleet.logs());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
     let mut fleet = Fleet::start("scheduler");
-    for job in 0..20 {
+    for job in 0..JOBS {
         let add = format!("/jobs/job-{job}?every=50");
         let add = HttpRequest::new(Method::Put, add);
         assert_eq!(
@@ -198,6 +225,8 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
     // Each of them moves the primaries of a node to the others, and then back.
     let handovers = std::env::var("HANDOVERS").map_or(4, |it| it.parse().unwrap());
     for round in 0..handovers {
+        // Otherwise the partitions move faster than their jobs begin.
+        jobs_go_on(&fleet, 1).await;
         let node = round % NODES;
         let path = format!("/v1/nodes/node-{}", node + 1);
         let handover = format!("{path}/handover");
@@ -217,8 +246,6 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
     }
     let kills = std::env::var("KILLS").map_or(3, |kills| kills.parse().unwrap());
-    let runs = |fleet: &Fleet| fleet.logs().matches("has run").count();
-    assert!(runs(&fleet) > handovers, "{}", fleet.logs());
     for round in 0..2 * kills {
         let node = round % NODES;
         // The jobs of a partition go on while two of its copies are complete.
@@ -228,19 +255,11 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
             _ => fleet.kill(node),
         }
         // The others go on with all jobs.
-        let before = runs(&fleet);
-        let going_on = async {
-            let mut looks = tokio::time::interval(Duration::from_millis(50));
-            while runs(&fleet) < before + 100 {
-                looks.tick().await;
-            }
-        };
-        let goes_on = tokio::time::timeout(LIMIT, going_on).await;
-        assert!(goes_on.is_ok(), "{}", fleet.logs());
+        jobs_go_on(&fleet, 5).await;
         fleet.run(node);
     }
     assert!(!fleet.logs().contains("RUNS TWICE"), "{}", fleet.logs());
-    let runs = runs(&fleet);
+    let runs: usize = runs(&fleet).iter().sum();
     println!(
         "{handovers} handovers, {kills} stops, {kills} kills: {runs} runs of jobs, none twice"
     );
