@@ -1,6 +1,6 @@
 //! Registers on replicated partitions under the faults of the simulator. Every answer must fit into one order.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -175,7 +175,9 @@ impl Service {
             let name = key.to_string();
             let partition = node.partition(name.as_bytes());
             self.count_writes(node, partition);
-            let writes = fastrand::bool();
+            // A read waits for the copies, and a handover waits for the read.
+            let only_writes = self.only_primary && process.true_time() < Duration::from_secs(5);
+            let writes = only_writes || fastrand::bool();
             let ticket = {
                 let mut seen = self.seen();
                 seen.next += 1;
@@ -275,6 +277,10 @@ impl Program for Service {
         if self.goes_on_alone {
             options = options.min_in_sync(1);
         }
+        if self.only_primary {
+            // Then both other nodes get some of the primaries of a node.
+            options = options.partitions(3 * PARTITIONS);
+        }
         let store = Files::open(process.directory(), PARTITIONS, self.keeps_every)?;
         let node = match self.in_memory {
             true => Replica::start_in_memory(options, store).await?,
@@ -336,6 +342,14 @@ impl Program for Service {
             && client.clocks_are_kept()
         {
             return Err(Violation::new("reads-are-new", detail, client.true_time()));
+        }
+        for (id, all) in &self.seen().acknowledged {
+            // A later write hides the loss of an earlier one from all reads, but it takes the same number.
+            let mut numbers = BTreeSet::new();
+            if let Some((at, position)) = all.iter().find(|(_, it)| !numbers.insert(it.seq)) {
+                let detail = format!("{position} of partition {id} replaces an acknowledged write");
+                return Err(Violation::new("no-write-is-lost", detail, *at));
+            }
         }
         let asked = client.true_time();
         goes_on(&client, "writes-go-on", || {
