@@ -404,7 +404,12 @@ impl<S: Store> Engine<S> {
         ack: Ack,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
         let mut taken = self.take(partition, epoch, &op, ack, None);
-        if taken.is_err() && self.peek(partition, |held| held.copy.must_compare()) == Some(true) {
+        // Another thread may have ended the comparison since the refusal.
+        let is_due =
+            |held: &mut Held<_>| held.copy.must_compare() || held.copy.is_primary_in(epoch);
+        if matches!(taken, Err(Error::NotPrimary { .. }))
+            && self.peek(partition, is_due) == Some(true)
+        {
             Box::pin(self.established(partition, epoch)).await?;
             taken = self.take(partition, epoch, &op, ack, None);
         }
