@@ -34,6 +34,7 @@ mod builder;
 mod call;
 mod client;
 mod clock;
+mod deprecated;
 mod error;
 mod follow;
 #[cfg(any(feature = "reqwest", feature = "tonic"))]
@@ -63,6 +64,8 @@ pub use clusterkit_core::topology::{Location, LookupError, Topology};
 pub use clusterkit_http::client as http;
 pub use clusterkit_http::net;
 pub use clusterkit_tls::{Token, TokenError};
+#[allow(deprecated, reason = "released names stay")]
+pub use deprecated::Role;
 pub use error::{CallError, ConnectError, NodeFailure, RefreshError};
 pub use http_source::{HttpSource, HttpSourceLimits, secured_http};
 pub use retry::{CallFailure, CallOutcome, Decision, ExponentialRetry, FailedAttempt, RetryPolicy};

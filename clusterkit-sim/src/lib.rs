@@ -65,6 +65,7 @@
 
 pub mod check;
 pub mod core_level;
+mod deprecated;
 pub mod disk;
 pub mod full;
 mod outcome;
@@ -75,6 +76,8 @@ mod seed_lists;
 mod standing;
 mod trace;
 
+#[allow(deprecated, reason = "released names stay")]
+pub use deprecated::{Client, Outcome, Report};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
 pub use outcome::{Level, MalformedOutcome, SeedOutcome, Violation};
 pub use rng::Rng;

@@ -31,6 +31,7 @@ mod certificate;
 mod clock;
 mod credentials;
 mod data;
+mod deprecated;
 mod driver;
 mod environment;
 mod error;
@@ -115,6 +116,8 @@ pub use clusterkit_http::tower::{Body, BodyError, Endpoints};
 pub use clusterkit_raft::{Execution, disk, storage};
 pub use clusterkit_tls::{Token, TokenError};
 pub use data::{Cas, DataValue};
+#[allow(deprecated, reason = "released names stay")]
+pub use deprecated::{Intended, Verdict, Veto};
 pub use environment::{Entropy, Environment};
 pub use error::{GuardError, JoinError, NodeError, StartError};
 pub use hooks::{

@@ -506,6 +506,17 @@ impl ClusterKit {
     /// # Cancel safety
     /// Dropping the future does not cancel the stop. Calling it again waits for the same one.
     pub async fn shutdown(&self) {
+        if self.inner.settings.leave_on_shutdown
+            && self.inner.phase() == Phase::Member
+            && !self.inner.stopping.is_cancelled()
+            && let Err(error) = self.leave().await
+        {
+            tracing::warn!(%error, "could not leave the cluster before the shutdown");
+        }
+        self.stop_without_leaving().await;
+    }
+
+    pub(crate) async fn stop_without_leaving(&self) {
         self.life.begin_stop().await;
     }
 

@@ -141,6 +141,7 @@ impl Inner {
         self.stop.cancel();
         for task in loops {
             let left = self.left_until(begun + limit).max(limit / CLOSING);
+            let left = left.saturating_add(self.settings.hook_grace.unwrap_or_default());
             if let Ended::Aborted = task.join_within(left).await {
                 tracing::warn!(?limit, "stopped waiting for hooks that did not end in time");
             }

@@ -5,6 +5,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::message::{Request, Response};
+use crate::Method;
+
+/// The largest body for a [`Handler`] that sets no limit, in bytes.
+const DEFAULT_BODY_BYTES: usize = 1 << 20;
 
 /// The largest head of a request, in bytes.
 pub(super) const HEAD_BYTES: usize = 64 << 10;
@@ -47,10 +51,22 @@ impl Default for ServerLimits {
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Decides about a request before its body is read: `head` has none yet. Returns the largest allowed body in bytes.
+    /// Default: every request is accepted, with a body of up to 1 MiB.
     ///
     /// # Errors
     /// The answer to a request that is refused. Its body is not read.
-    fn accept(&self, head: &Request) -> Result<usize, Box<Response>>;
+    fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
+        #[allow(deprecated, reason = "handlers of release f3c2f78 implement only that")]
+        Ok(self.body_limit_bytes(head.method(), head.path()))
+    }
+
+    /// Returns the largest allowed body in bytes. Only the default of [`Self::accept`] calls it.
+    #[doc(hidden)]
+    #[deprecated(note = "implement `accept`")]
+    fn body_limit_bytes(&self, method: Method, path: &str) -> usize {
+        let _ = (method, path);
+        DEFAULT_BODY_BYTES
+    }
 
     /// Answers `request`. For `HEAD`, the server does not send the body of the answer.
     async fn handle(&self, request: Request) -> Response;

@@ -34,6 +34,7 @@
 //! assert_eq!(violation.rule, "linearizable");
 //! ```
 
+mod deprecated;
 mod history;
 pub mod hooks;
 pub mod linear;
@@ -43,6 +44,8 @@ pub mod replicas;
 #[cfg(test)]
 mod testing;
 
+#[allow(deprecated, reason = "released names stay")]
+pub use deprecated::Call;
 pub use history::{
     Answer, CallTicket, ClientCall, ClientOperation, Ending, History, Precondition, Seen, Value,
     WriteVersion,

@@ -10,6 +10,7 @@ mod adjust;
 mod blocked;
 mod cluster;
 mod copying;
+mod deprecated;
 mod fitness;
 mod hooks;
 mod killed;

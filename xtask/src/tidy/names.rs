@@ -7,7 +7,12 @@ use super::finding::Finding;
 /// Checks `sources`, the text of each Rust file by its path. `pub` means reachable, as in `surface`.
 pub(super) fn check(sources: &BTreeMap<String, String>) -> Vec<Finding> {
     let (mut homes, mut findings) = (BTreeMap::new(), Vec::new());
-    let is_ours = |path: &str| path.starts_with("clusterkit") && path.contains("/src/");
+    // A released name stays, even if another type has it, too.
+    let is_ours = |path: &str| {
+        path.starts_with("clusterkit")
+            && path.contains("/src/")
+            && !path.ends_with("/deprecated.rs")
+    };
     for (path, content) in sources.iter().filter(|(path, _)| is_ours(path)) {
         for name in content.lines().filter_map(public_type) {
             if let Some(other) = homes.insert(name, path) {
