@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -16,6 +16,7 @@ use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, Tcp
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpSocket;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::environment::Environment;
@@ -60,9 +61,53 @@ pub struct TestCluster {
     expected: usize,
 }
 
+/// A loopback port that the system gives to no other socket while this value lives, for a server that starts later or
+/// restarts. A port that was merely free a moment ago can be taken by any test that runs in parallel.
+///
+/// Connections are refused until a server listens there. The server must set `SO_REUSEADDR`, as nodes and the listeners of
+/// `std` and tokio do. The port is held only on Linux; other systems would refuse the server.
+#[derive(Debug)]
+pub struct ReservedPort {
+    port: u16,
+    _held: Option<TcpSocket>,
+}
+
+impl ReservedPort {
+    /// Reserves a port.
+    ///
+    /// # Panics
+    /// When the system has no port left.
+    #[must_use]
+    pub fn any() -> Self {
+        let reserve = || -> io::Result<Self> {
+            let socket = TcpSocket::new_v4()?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+            Ok(Self {
+                port: socket.local_addr()?.port(),
+                _held: cfg!(target_os = "linux").then_some(socket),
+            })
+        };
+        reserve().expect("a test needs a loopback port")
+    }
+
+    /// Returns the number of the port.
+    #[must_use]
+    pub const fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns `127.0.0.1:port`.
+    #[must_use]
+    pub fn address(&self) -> String {
+        format!("{}:{}", Ipv4Addr::LOCALHOST, self.port)
+    }
+}
+
 struct TestNode {
     /// Stays the same when the node starts again.
     address: String,
+    _port: ReservedPort,
     running: Option<ClusterKit>,
 }
 
@@ -102,26 +147,26 @@ impl TestCluster {
             directory,
             expected: count,
         };
-        let first = ClusterKit::start(cluster.options(1, "127.0.0.1:0", &[])).await?;
-        cluster.keep(first);
-        let seeds = [cluster.nodes[0].address.clone()];
-        let others = (2..=count).map(|number| {
-            let options = cluster.options(number, "127.0.0.1:0", &seeds);
-            ClusterKit::start(options)
-        });
+        cluster.add().await?;
+        let others = (2..=count).map(|number| cluster.start_node(number));
         for node in join_all(others).await {
-            cluster.keep(node?);
+            cluster.nodes.push(node?);
         }
         cluster.all_vote().await;
         cluster.settled().await;
         Ok(cluster)
     }
 
-    fn keep(&mut self, node: ClusterKit) {
-        self.nodes.push(TestNode {
+    /// Starts a new node, whose seeds are the nodes so far.
+    async fn start_node(&self, number: usize) -> Result<TestNode, StartError> {
+        let port = ReservedPort::any();
+        let options = self.options(number, &port.address(), &self.addresses());
+        let node = ClusterKit::start(options).await?;
+        Ok(TestNode {
             address: node.address().to_owned(),
+            _port: port,
             running: Some(node),
-        });
+        })
     }
 
     fn options(&self, number: usize, address: &str, seeds: &[String]) -> Options {
@@ -166,9 +211,8 @@ impl TestCluster {
     /// The node does not start.
     pub async fn add(&mut self) -> Result<usize, StartError> {
         let number = self.nodes.len() + 1;
-        let seeds = self.addresses();
-        let node = ClusterKit::start(self.options(number, "127.0.0.1:0", &seeds)).await?;
-        self.keep(node);
+        let node = self.start_node(number).await?;
+        self.nodes.push(node);
         Ok(number)
     }
 

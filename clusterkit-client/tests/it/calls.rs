@@ -488,7 +488,7 @@ async fn writes_go_to_live_members_and_joining_nodes() {
     let node = FakeNode::start(Manner::Streams).await;
     addresses.push(node.address.clone());
     for _ in 0..3 {
-        addresses.push(dead_address().await);
+        addresses.push(dead_address());
     }
     let mut cluster = Cluster::at(addresses);
     cluster.replicas = vec![2, 3];

@@ -20,7 +20,7 @@ async fn a_dead_and_a_hanging_seed_do_not_delay_a_live_one() {
     let (node, _) = one_node().await;
     let hanging = FakeNode::start(Manner::Hangs).await;
     let seeds = [
-        dead_address().await,
+        dead_address(),
         hanging.address.clone(),
         node.address.clone(),
     ];
@@ -33,7 +33,7 @@ async fn a_dead_and_a_hanging_seed_do_not_delay_a_live_one() {
 
 #[tokio::test]
 async fn when_no_seed_answers_each_is_named_with_its_cause() {
-    let dead = dead_address().await;
+    let dead = dead_address();
     let not_ready = FakeNode::start(Manner::Streams).await;
     let error = soon(Client::connect([dead.clone(), not_ready.address.clone()]))
         .await

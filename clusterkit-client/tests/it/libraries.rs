@@ -26,7 +26,7 @@ async fn errors_of_reqwest_have_an_outcome() {
     }
     let client = reqwest::Client::new();
     let ask = |address: &str| client.get(format!("http://{address}/v1/topology"));
-    let refused = soon(ask(&dead_address().await).send()).await.unwrap_err();
+    let refused = soon(ask(&dead_address()).send()).await.unwrap_err();
     assert_eq!(refused.outcome(), CallOutcome::Unavailable);
     assert!(refused.is_silence());
     let hanging = FakeNode::start(Manner::Hangs).await;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clusterkit_client::Client;
@@ -16,7 +16,7 @@ use clusterkit_core::time::UnixMillis;
 use clusterkit_core::topology::{Topology, TopologyParts, TopologyRow};
 use clusterkit_http::api::TopologyDocument;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -69,8 +69,8 @@ pub(crate) struct FakeNode {
 
 impl FakeNode {
     pub(crate) async fn start(manner: Manner) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let address = dead_address();
+        let listener = TcpListener::bind(&address).await.unwrap();
         let document = watch::Sender::new(String::new());
         let asked = watch::Sender::new(Asked::default());
         let mut tasks = JoinSet::new();
@@ -110,10 +110,15 @@ impl FakeNode {
     }
 }
 
-/// Returns an address at which no process listens.
-pub(crate) async fn dead_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    listener.local_addr().unwrap().to_string()
+/// Returns an address that refuses connections while no server listens there. Its port stays bound, so that no other test gets it.
+pub(crate) fn dead_address() -> String {
+    static BOUND: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    BOUND.lock().unwrap().push(socket);
+    address
 }
 
 async fn serve(

@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::testing::ReservedPort;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::LocateDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -82,23 +83,22 @@ struct Fleet {
     dir: TempDir,
     asker: Asker,
     running: Vec<Option<Process>>,
+    _ports: Vec<ReservedPort>,
 }
 
 impl Fleet {
     fn start() -> Self {
-        // All ports are bound at the same time, so that they differ.
-        let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let bound: Vec<_> = (0..NODES).map(|_| free()).collect();
-        let addresses = bound.iter().map(|it| it.local_addr().unwrap().to_string());
+        let ports: Vec<_> = (0..NODES).map(|_| ReservedPort::any()).collect();
+        let addresses = ports.iter().map(ReservedPort::address);
         let asker = Asker {
             client: HttpClient::default(),
             addresses: addresses.collect(),
         };
-        drop(bound);
         let mut fleet = Self {
             dir: tempfile::tempdir().unwrap(),
             asker,
             running: (0..NODES).map(|_| None).collect(),
+            _ports: ports,
         };
         (0..NODES).for_each(|node| fleet.run(node));
         fleet

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use clusterkit::testing::ReservedPort;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tempfile::TempDir;
 
@@ -31,14 +32,13 @@ struct Fleet {
     kv: Vec<String>,
     running: Vec<Process>,
     client: HttpClient,
+    _ports: Vec<ReservedPort>,
 }
 
 impl Fleet {
     fn new() -> Self {
-        // All ports are bound at the same time, so that they differ.
-        let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let bound: Vec<_> = (0..NODES * 2).map(|_| free()).collect();
-        let addresses = bound.iter().map(|it| it.local_addr().unwrap().to_string());
+        let ports: Vec<_> = (0..NODES * 2).map(|_| ReservedPort::any()).collect();
+        let addresses = ports.iter().map(ReservedPort::address);
         let mut http: Vec<String> = addresses.collect();
         let kv = http.split_off(NODES);
         Self {
@@ -47,6 +47,7 @@ impl Fleet {
             kv,
             running: Vec::new(),
             client: HttpClient::default(),
+            _ports: ports,
         }
     }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -67,9 +67,15 @@ impl Handler for Echo {
 
 async fn start(limits: ServerLimits) -> (RunningServer, Arc<Echo>, String) {
     let echo = Arc::new(Echo::default());
-    let server = Server::bind("127.0.0.1:0").await.unwrap();
+    // The port stays bound after the server has stopped, so that no other test answers there.
+    static BOUND: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    BOUND.lock().unwrap().push(socket);
+    let server = Server::bind(&address).await.unwrap();
     let server = server.serve(Arc::clone(&echo) as Arc<dyn Handler>, limits);
-    let address = server.local_addr().to_string();
     (server, echo, address)
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use clusterkit::testing::ReservedPort;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
@@ -32,14 +33,13 @@ struct Fleet {
     addresses: Vec<String>,
     running: Vec<Option<Process>>,
     client: HttpClient,
+    _ports: Vec<ReservedPort>,
 }
 
 impl Fleet {
     fn start(example: &str) -> Self {
-        // All ports are bound at the same time, so that they differ.
-        let free = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let bound: Vec<_> = (0..NODES).map(|_| free()).collect();
-        let addresses = bound.iter().map(|it| it.local_addr().unwrap().to_string());
+        let ports: Vec<_> = (0..NODES).map(|_| ReservedPort::any()).collect();
+        let addresses = ports.iter().map(ReservedPort::address);
         // Cargo builds the examples beside the directory of the tests.
         let tests = std::env::current_exe().unwrap();
         let program = tests
@@ -54,8 +54,8 @@ impl Fleet {
             addresses: addresses.collect(),
             running: (0..NODES).map(|_| None).collect(),
             client: HttpClient::default(),
+            _ports: ports,
         };
-        drop(bound);
         for node in 0..NODES {
             fleet.run(node);
         }

@@ -1,9 +1,10 @@
 //! Starting nodes on free ports and waiting for conditions.
 
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use clusterkit::testing::TestCluster;
+use clusterkit::testing::{ReservedPort, TestCluster};
 use clusterkit::{ClusterKit, Options, Profile, StartError};
 use futures_util::future::join_all;
 use tempfile::TempDir;
@@ -14,7 +15,8 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 /// Several nodes and their directories.
 pub(crate) struct Nodes {
-    dirs: Vec<TempDir>,
+    /// The directory and the port of each node, kept for its restarts.
+    homes: Vec<(TempDir, ReservedPort)>,
     pub(crate) nodes: Vec<ClusterKit>,
 }
 
@@ -23,7 +25,7 @@ impl Nodes {
     pub(crate) fn none() -> Self {
         log();
         Self {
-            dirs: Vec::new(),
+            homes: Vec::new(),
             nodes: Vec::new(),
         }
     }
@@ -49,12 +51,13 @@ impl Nodes {
         change: impl FnOnce(Options) -> Options,
     ) -> Result<(), StartError> {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = options(id, dir.path());
+        let port = ReservedPort::any();
+        let mut options = options_at(id, &port.address(), dir.path());
         for seed in &self.nodes {
             options = options.join(seed.address());
         }
         self.nodes.push(ClusterKit::start(change(options)).await?);
-        self.dirs.push(dir);
+        self.homes.push((dir, port));
         Ok(())
     }
 
@@ -75,7 +78,7 @@ impl Nodes {
     }
 
     pub(crate) fn dir(&self, node: usize) -> &Path {
-        self.dirs[node].path()
+        self.homes[node].0.path()
     }
 
     pub(crate) async fn stop(&self) {
@@ -94,7 +97,11 @@ fn log() {
 
 /// Returns the options that all tests share.
 pub(crate) fn options(id: &str, dir: &Path) -> Options {
-    Options::new(id, "127.0.0.1:0")
+    options_at(id, "127.0.0.1:0", dir)
+}
+
+fn options_at(id: &str, address: &str, dir: &Path) -> Options {
+    Options::new(id, address)
         .data_dir(dir)
         .join_timeout(Duration::from_secs(20))
 }
@@ -141,8 +148,11 @@ pub(crate) async fn work_for(duration: Duration) {
     let _ = tokio::time::timeout(duration, std::future::pending::<()>()).await;
 }
 
-/// Returns a port that was free a moment ago.
+/// Returns a port that stays reserved until the process ends.
 pub(crate) fn free_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
+    static RESERVED: Mutex<Vec<ReservedPort>> = Mutex::new(Vec::new());
+    let reserved = ReservedPort::any();
+    let port = reserved.port();
+    RESERVED.lock().unwrap().push(reserved);
+    port
 }

@@ -11,7 +11,7 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 
-use super::ports::free_port;
+use super::ports::Ports;
 use super::process::{Process, Setting, installed};
 use crate::clock::Stopwatch;
 
@@ -30,12 +30,14 @@ pub(crate) struct Browser {
     address: String,
     session: String,
     _driver: Process,
+    _ports: Ports,
 }
 
 impl Browser {
     /// Starts a browser that opens `url`. Its log is in `directory`.
     pub(crate) async fn open(directory: &Path, url: &str) -> anyhow::Result<Self> {
-        let port = free_port()?;
+        let mut ports = Ports::default();
+        let port = ports.reserve()?;
         let setting = Setting {
             args: &[&format!("--port={port}")],
             env: &[],
@@ -49,6 +51,7 @@ impl Browser {
             address: format!("127.0.0.1:{port}"),
             session: String::new(),
             _driver: Process::start(&path, setting)?,
+            _ports: ports,
         };
         browser.started().await?;
         // The sandbox of Chromium does not work for root.

@@ -49,7 +49,7 @@ pub(crate) use net::{Network, NetworkArg};
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
-use ports::free_port;
+use ports::Ports;
 use process::{Process, Setting};
 pub(crate) use prometheus::Prometheus;
 pub(crate) use secured::build_key_eraser;
@@ -162,6 +162,7 @@ pub(crate) struct Cluster {
     network: Option<Network>,
     /// Whether all members listen on the same ports. This needs a network with one host per member.
     same_ports: bool,
+    ports: Ports,
     /// Every cluster id that a member has shown, with the first member that showed it.
     clusters: Mutex<BTreeMap<String, String>>,
 }
@@ -190,6 +191,7 @@ impl Cluster {
             listening: None,
             network: None,
             same_ports: false,
+            ports: Ports::default(),
             clusters: Mutex::default(),
         })
     }
@@ -253,7 +255,7 @@ impl Cluster {
         let first = self.members.values().next().filter(|_| self.same_ports);
         let (http_port, kv_port) = match first {
             Some(first) => (first.http_port, first.kv_port),
-            None => (free_port()?, free_port()?),
+            None => (self.ports.reserve()?, self.ports.reserve()?),
         };
         let place = match &mut self.network {
             Some(network) => network.add(id, [http_port, kv_port])?,
@@ -392,7 +394,7 @@ impl Cluster {
     /// Gives `id` new ports for its next start.
     pub(crate) fn readdress(&mut self, id: &str) -> anyhow::Result<()> {
         self.resting(id, "its address cannot change")?;
-        let (http_port, kv_port) = (free_port()?, free_port()?);
+        let (http_port, kv_port) = (self.ports.reserve()?, self.ports.reserve()?);
         let member = self.member_mut(id)?;
         (member.http_port, member.kv_port) = (http_port, kv_port);
         Ok(())

@@ -1,49 +1,53 @@
-//! Finds loopback ports that are free and stay free.
+//! [`Ports`]: loopback ports that stay reserved while their servers start, stop and restart.
 //!
-//! The ports are below the range for outgoing connections (32768 and up). So a killed node finds
-//! its own port free when it restarts.
+//! The ports are below the range for outgoing connections (32768 and up), so they stay free in the
+//! network namespaces of the nodes, too.
 
-use std::net::{Ipv4Addr, TcpListener};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 
-use anyhow::bail;
+use anyhow::Context;
+use socket2::{Domain, Socket, Type};
 
-const FIRST: u16 = 20_000;
-const COUNT: u16 = 12_000;
+/// `clusterkit dev` uses those from 28000 on, and its tests those below 20000.
+const PORTS: Range<u16> = 20_000..28_000;
 
-/// Position in the range at which the next search starts. 0 until the first call.
-static NEXT: AtomicU16 = AtomicU16::new(0);
+/// Ports that no other [`Ports`] of any process gets while this one lives.
+#[derive(Debug, Default)]
+pub(crate) struct Ports(Vec<Socket>);
 
-/// Returns a free port that this process has not returned before.
-pub(super) fn free_port() -> anyhow::Result<u16> {
-    if NEXT.load(Ordering::Relaxed) == 0 {
-        // Two harnesses that run at the same time start at different positions.
-        let start = u16::try_from(std::process::id() % u32::from(COUNT)).unwrap_or_default();
-        let _ = NEXT.compare_exchange(0, start.max(1), Ordering::Relaxed, Ordering::Relaxed);
+impl Ports {
+    /// Reserves one more port, on which a server can then listen.
+    pub(crate) fn reserve(&mut self) -> anyhow::Result<u16> {
+        let found = { PORTS }.find_map(|port| Some((port, hold(port).ok()?)));
+        let (port, socket) =
+            found.with_context(|| format!("no free loopback port in {PORTS:?}"))?;
+        self.0.push(socket);
+        Ok(port)
     }
-    for _ in 0..COUNT {
-        let port = FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!(
-        "no free port on 127.0.0.1 between {FIRST} and {}",
-        FIRST + COUNT - 1
-    );
+}
+
+/// Binds `port` exclusively, and then lets servers, which set `SO_REUSEADDR`, share it.
+fn hold(port: u16) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into())?;
+    socket.set_reuse_address(true)?;
+    Ok(socket)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::net::TcpListener;
 
     use super::*;
 
     #[test]
-    fn ports_are_free_and_differ() {
-        let ports: BTreeSet<u16> = (0..20).map(|_| free_port().unwrap()).collect();
-        assert_eq!(ports.len(), 20);
-        let held = TcpListener::bind((Ipv4Addr::LOCALHOST, *ports.first().unwrap())).unwrap();
-        drop(held);
+    fn a_port_stays_reserved_after_its_server_has_stopped() {
+        let mut ports = Ports::default();
+        let port = ports.reserve().unwrap();
+        drop(TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap());
+        assert_eq!(hold(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_ne!(Ports::default().reserve().unwrap(), port);
     }
 }

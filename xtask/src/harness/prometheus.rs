@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::observe::LOOK_LIMIT;
-use super::ports::free_port;
+use super::ports::Ports;
 use super::process::{Process, Setting, installed};
 use crate::workspace;
 
@@ -25,6 +25,7 @@ pub(crate) struct Prometheus {
     http: HttpClient,
     address: String,
     _process: Process,
+    _ports: Ports,
 }
 
 impl Prometheus {
@@ -53,7 +54,8 @@ impl Prometheus {
         // JSON is YAML, too.
         let file = directory.join("prometheus.yml");
         std::fs::write(&file, config.to_string()).context("cannot write the configuration")?;
-        let address = format!("127.0.0.1:{}", free_port()?);
+        let mut ports = Ports::default();
+        let address = format!("127.0.0.1:{}", ports.reserve()?);
         let option = |name: &str, value: &Path| format!("--{name}={}", value.display());
         let args = [
             &option("config.file", &file),
@@ -72,6 +74,7 @@ impl Prometheus {
             http: HttpClient::default(),
             address,
             _process: Process::start(&program, setting)?,
+            _ports: ports,
         })
     }
 
