@@ -12,6 +12,7 @@ mod balance;
 mod bench;
 mod check;
 mod clock;
+mod compat;
 mod demo;
 mod draw;
 mod example;
@@ -23,6 +24,7 @@ mod random;
 mod runtime;
 mod scenarios;
 mod sim;
+mod skipped;
 mod tidy;
 mod ui;
 mod verdict;
@@ -46,6 +48,8 @@ enum Task {
     Test(check::TestArgs),
     /// Check the rules of the repository that a program can check.
     Tidy,
+    /// Check that the programs and the public interface of the releases still hold.
+    Compat { freeze: Option<String> },
     /// Form a cluster of real processes, load data, break it and show that it recovers.
     Demo(demo::DemoArgs),
     /// Run one of three ways to replicate data, while a node fails and another one joins.
@@ -66,6 +70,8 @@ fn main() -> ExitCode {
     let outcome = match Cli::parse().task {
         Task::Test(args) => check::run(&args, &Cli::command()),
         Task::Tidy => tidy::run(&Cli::command()),
+        Task::Compat { freeze: None } => compat::run(),
+        Task::Compat { freeze: Some(c) } => compat::freeze(&c),
         Task::Demo(args) => demo::run(&args),
         Task::Example(args) => example::run(&args),
         Task::ClusterTest(args) => scenarios::run(&args),

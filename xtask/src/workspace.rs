@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use console::style;
+use serde_json::Value;
 
 /// Returns a command that runs the cargo that started this program.
 pub(crate) fn cargo() -> Command {
@@ -18,6 +20,35 @@ pub(crate) fn cargo() -> Command {
         }
     }
     command
+}
+
+/// Runs cargo with these arguments and variables, as [`run_command`] does.
+pub(crate) fn run_cargo(args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<()> {
+    run_command(cargo().args(args).envs(env.iter().copied()))
+}
+
+/// Runs `command` in the root of the workspace, with its output on the terminal.
+pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
+    let program = Path::new(command.get_program()).file_name();
+    let words = program.into_iter().chain(command.get_args());
+    let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
+    println!("{}", style(format!("$ {line}")).dim());
+    let status = command.current_dir(root()?).status();
+    let status = status.with_context(|| format!("cannot run `{line}`"))?;
+    ensure!(status.success(), "`{line}` ended with {status}");
+    Ok(())
+}
+
+/// Returns what `cargo metadata` says about the members of the workspace.
+pub(crate) fn metadata(root: &Path) -> anyhow::Result<Value> {
+    let output = cargo()
+        .args(["metadata", "--no-deps", "--format-version", "1", "--locked"])
+        .current_dir(root)
+        .output()
+        .context("cannot run cargo metadata")?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cargo metadata: {}", errors.trim());
+    serde_json::from_slice(&output.stdout).context("cargo metadata wrote no JSON")
 }
 
 /// Returns the root directory of the workspace.
@@ -52,18 +83,22 @@ pub(crate) fn files(root: &Path, which: Files) -> anyhow::Result<Vec<String>> {
             .filter(|name| !name.is_empty())
             .map(|name| String::from_utf8_lossy(name).into_owned())
             .collect(),
-        _ => {
-            let mut found = Vec::new();
-            walk(root, root, &mut found)?;
-            found
-        }
+        _ => walk(root)?,
     };
     files.sort();
     files.dedup();
     Ok(files)
 }
 
-fn walk(root: &Path, directory: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
+/// Lists the files below `root` in order, without those of builds, git and nodes.
+pub(crate) fn walk(root: &Path) -> anyhow::Result<Vec<String>> {
+    let mut found = Vec::new();
+    walk_below(root, root, &mut found)?;
+    found.sort();
+    Ok(found)
+}
+
+fn walk_below(root: &Path, directory: &Path, found: &mut Vec<String>) -> anyhow::Result<()> {
     let entries =
         std::fs::read_dir(directory).with_context(|| format!("{}", directory.display()))?;
     for entry in entries {
@@ -75,7 +110,7 @@ fn walk(root: &Path, directory: &Path, found: &mut Vec<String>) -> anyhow::Resul
             .into_owned();
         if path.is_dir() {
             if name != "target" && name != ".git" && name != "clusterkit-data" {
-                walk(root, &path, found)?;
+                walk_below(root, &path, found)?;
             }
         } else if let Ok(relative) = path.strip_prefix(root) {
             found.push(relative.to_string_lossy().into_owned());

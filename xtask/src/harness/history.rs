@@ -46,7 +46,7 @@ impl Builds {
 
 /// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that
 /// are missing or changed there.
-fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
     let mut find = git(repository);
     find.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found = find.stderr(Stdio::null()).status();

@@ -38,7 +38,7 @@ pub(crate) use browser::Browser;
 pub(crate) use build::ProgramArgs;
 pub(crate) use containers::Containers;
 use door::Door;
-pub(crate) use history::Builds;
+pub(crate) use history::{Builds, check_out};
 pub(crate) use lines::Line;
 use lines::Listening;
 pub(crate) use machine::Machine;

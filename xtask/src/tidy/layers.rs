@@ -107,7 +107,8 @@ pub(super) fn check(metadata: &Value) -> Vec<Finding> {
         .as_array()
         .map(Vec::as_slice)
         .unwrap_or_default();
-    for package in packages {
+    // `compat` stands for applications, which may use every crate.
+    for package in packages.iter().filter(|it| it["name"] != "compat") {
         let name = package["name"].as_str().unwrap_or_default();
         let Some((_, may)) = LAYERS.iter().find(|(layer, _)| *layer == name) else {
             findings.push(Finding::error(

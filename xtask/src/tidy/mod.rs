@@ -18,14 +18,12 @@ mod uses;
 mod words;
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use console::style;
-use serde_json::Value;
 
 use crate::clock::{Stopwatch, human};
-use crate::workspace::{Files, cargo, files, root};
+use crate::workspace::{Files, files, metadata, root};
 
 /// Checks the repository. `cli` is the command line of xtask, whose commands the README may show.
 pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
@@ -39,7 +37,11 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let mut exports = BTreeMap::new();
     let mut sources = BTreeMap::new();
     let mut pages = BTreeMap::new();
-    for path in &files {
+    // The programs of a release are frozen as they were.
+    for path in files
+        .iter()
+        .filter(|path| !path.starts_with("compat/src/release_"))
+    {
         let Ok(content) = std::fs::read(root.join(path)) else {
             continue; // deleted and not yet committed
         };
@@ -91,19 +93,4 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
         bail!("{} rules of the repository are broken", errors.len());
     }
     Ok(())
-}
-
-fn metadata(root: &Path) -> anyhow::Result<Value> {
-    let output = cargo()
-        .args(["metadata", "--no-deps", "--format-version", "1", "--locked"])
-        .current_dir(root)
-        .output()
-        .context("cannot run cargo metadata")?;
-    if !output.status.success() {
-        bail!(
-            "cargo metadata: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-    }
-    serde_json::from_slice(&output.stdout).context("cargo metadata wrote no JSON")
 }

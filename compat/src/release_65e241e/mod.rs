@@ -1,0 +1,16 @@
+//! The programs of release 65e241e.
+
+mod docs;
+pub mod example_service;
+pub mod bin_copies;
+pub mod bin_embed;
+pub mod bin_hooks;
+pub mod bin_kv;
+pub mod bin_lose_authority;
+pub mod kv;
+pub mod example_cache;
+pub mod example_notes;
+pub mod example_queue;
+pub mod example_scheduler;
+pub mod example_seats;
+pub mod example_failover;

@@ -1,0 +1,138 @@
+//! Freezes the programs of a release: copies its examples and the code of its documentation into a
+//! module of the package `compat`.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+
+use crate::harness::check_out;
+use crate::workspace::{root, walk};
+
+/// The library that the example binaries share.
+const LIBRARY: &str = "clusterkit-examples/src/";
+
+/// Writes the programs of `commit`, a short hash, to `compat/src/release_<commit>`.
+pub(crate) fn freeze(commit: &str) -> anyhow::Result<()> {
+    let root = root()?;
+    let module = format!("release_{commit}");
+    let frozen = root.join("compat/src").join(&module);
+    ensure!(!frozen.exists(), "{} exists already", frozen.display());
+    let checkout = check_out(&root, commit)?;
+    let mut index = format!("//! The programs of release {commit}.\n\nmod docs;\n");
+    let mut docs = format!("//! The code in the documentation of release {commit}.\n");
+    for path in walk(&checkout)? {
+        let Ok(text) = std::fs::read_to_string(checkout.join(&path)) else {
+            continue;
+        };
+        for (line, code) in snippets(&path, &text) {
+            let name = identifier(&path);
+            writeln!(docs, "\n// {path}:{line}\nmod {name}_{line} {{\n{code}}}")?;
+        }
+        let Some(copy) = destination(&path) else {
+            continue;
+        };
+        let name = copy
+            .strip_suffix("/mod.rs")
+            .or_else(|| copy.strip_suffix(".rs"));
+        if let Some(name) = name.filter(|name| !name.contains('/')) {
+            writeln!(index, "pub mod {name};")?;
+        }
+        let own = format!("crate::{module}::");
+        let text = text
+            .replace("crate::", &own)
+            .replace("clusterkit_examples::", &own);
+        write(&frozen.join(copy), &text)?;
+    }
+    write(&frozen.join("mod.rs"), &index)?;
+    write(&frozen.join("docs.rs"), &docs)?;
+    let lib = root.join("compat/src/lib.rs");
+    let modules = std::fs::read_to_string(&lib)?;
+    write(&lib, &format!("{modules}#[rustfmt::skip]\nmod {module};\n"))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let written = made.and_then(|()| std::fs::write(path, text));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Returns the name of the frozen copy, if `path` belongs to an example.
+fn destination(path: &str) -> Option<String> {
+    let name = path.rsplit('/').next()?;
+    if !name.ends_with(".rs") || ["lib.rs", "tests.rs", "testing.rs"].contains(&name) {
+        return None;
+    }
+    match path.strip_prefix(LIBRARY) {
+        Some(file) => Some(file.replace("bin/", "bin_")),
+        None => {
+            let (_, file) = path.split_once("/examples/")?;
+            Some(format!("example_{}", file.replace("/main.rs", "/mod.rs")))
+        }
+    }
+}
+
+fn identifier(path: &str) -> String {
+    let path = path.rsplit_once('.').map_or(path, |(stem, _)| stem);
+    let path = path.replace("/src/", "/").to_lowercase();
+    path.replace(|letter: char| !letter.is_alphanumeric(), "_")
+}
+
+/// Returns the Rust code blocks of a page, or of the doc comments of a library, with their lines.
+/// Each is a complete program, as rustdoc would compile it.
+fn snippets(path: &str, text: &str) -> Vec<(usize, String)> {
+    let is_page = path == "README.md" || path.starts_with("docs/") && path.ends_with(".md");
+    let is_source =
+        path.starts_with("clusterkit") && path.contains("/src/") && path.ends_with(".rs");
+    let mut lines = (1..).zip(text.lines()).filter_map(|(number, line)| {
+        if is_page {
+            return Some((number, line));
+        }
+        let line = line.trim_start();
+        let comment = line
+            .strip_prefix("///")
+            .or_else(|| line.strip_prefix("//!"));
+        let comment = comment.filter(|_| is_source)?;
+        Some((number, comment.strip_prefix(' ').unwrap_or(comment)))
+    });
+    let mut found = Vec::new();
+    while let Some((number, opening)) = lines.find(|(_, line)| line.starts_with("```")) {
+        let mut code = String::new();
+        for (_, line) in lines
+            .by_ref()
+            .take_while(|(_, line)| !line.starts_with("```"))
+        {
+            let hidden = line.trim_start().strip_prefix("# ");
+            code.push_str(hidden.unwrap_or(if line == "#" { "" } else { line }));
+            code.push('\n');
+        }
+        let language = opening.trim_start_matches('`');
+        if language.starts_with("rust") || !is_page && matches!(language, "" | "no_run") {
+            if !code.contains("fn main(") {
+                code = format!("fn main() {{ let _ = || {{\n{code}}}; }}\n");
+            }
+            found.push((number, code));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn doc_tests_become_programs_and_other_blocks_are_left_out() {
+        let source = "//! ```text\n//! a\n//! ```\n    /// ```no_run\n    /// # let a = 1;\n    /// b(a);\n    /// ```\n";
+        let program = "fn main() { let _ = || {\nlet a = 1;\nb(a);\n}; }\n";
+        assert_eq!(
+            snippets("clusterkit/src/a.rs", source),
+            [(4, program.to_owned())]
+        );
+        let page = "```\nls\n```\n```rust\nfn main() {}\n```\n";
+        assert_eq!(
+            snippets("docs/a.md", page),
+            [(4, "fn main() {}\n".to_owned())]
+        );
+    }
+}

@@ -1,0 +1,178 @@
+//! The Rust interface of the library crates: their features, and their items as `public-api` prints
+//! them from rustdoc's JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use anyhow::Context;
+use public_api::PublicItem;
+use public_api::tokens::Token;
+use rustdoc_types::{Attribute, Crate, Id, ItemEnum, StructKind, VariantKind};
+use serde_json::Value;
+
+use crate::skipped::Skipped;
+use crate::workspace::{metadata, run_cargo};
+
+/// Libraries that applications do not depend on.
+const INTERNAL: [&str; 2] = ["clusterkit-examples", "compat"];
+
+/// Unstable traits that derives implement. They differ between compilers.
+const COMPILER_TRAITS: [&str; 2] = ["StructuralPartialEq", "TrivialClone"];
+
+/// Deprecated items are hidden from the documentation, but belong to the interface.
+const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format json --document-hidden-items";
+
+pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
+    let rustdoc = root.join("xtask/rustdoc-unstable").display().to_string();
+    run_cargo(
+        &["doc", "--workspace", "--lib", "--no-deps", "--locked"],
+        &[("RUSTDOC", &rustdoc), ("RUSTDOCFLAGS", RUSTDOC_FLAGS)],
+    )?;
+    let metadata = metadata(root)?;
+    let target = metadata["target_directory"].as_str();
+    let documents = Path::new(target.context("no target directory")?).join("doc");
+    let mut items = BTreeSet::new();
+    for package in metadata["packages"].as_array().into_iter().flatten() {
+        let name = package["name"].as_str().unwrap_or_default();
+        let mut targets = package["targets"].as_array().into_iter().flatten();
+        if INTERNAL.contains(&name) || !targets.any(|target| target["kind"][0] == "lib") {
+            continue;
+        }
+        items.extend(features(name, &package["features"]));
+        let document = documents
+            .join(name.replace('-', "_"))
+            .with_extension("json");
+        items.extend(of_crate(&document)?);
+    }
+    // Planted bugs are for the simulator alone.
+    items.retain(|item| !item.to_lowercase().contains("plant"));
+    Ok(items)
+}
+
+fn features(package: &str, features: &Value) -> Vec<String> {
+    let names = features.as_object().into_iter().flat_map(|all| all.keys());
+    let defaults = features["default"].as_array().into_iter().flatten();
+    let defaults = defaults.filter_map(Value::as_str);
+    let defaults = defaults.map(|name| format!("feature {package}/{name} by default"));
+    let names = names.map(|name| format!("feature {package}/{name}"));
+    names.chain(defaults).collect()
+}
+
+fn of_crate(document: &Path) -> anyhow::Result<Vec<String>> {
+    let json = std::fs::read(document);
+    let json = json.with_context(|| format!("cannot read {}", document.display()))?;
+    let json: Value = serde_json::from_slice(&json)?;
+    let (written, known) = (&json["format_version"], rustdoc_types::FORMAT_VERSION);
+    if *written != known {
+        let reason =
+            format!("this rustdoc writes JSON format {written}, `public-api` reads {known}");
+        return Err(Skipped(reason).into());
+    }
+    let krate: Crate = serde_json::from_value(json)?;
+    let api = public_api::Builder::from_rustdoc_json(document)
+        .omit_blanket_impls(true)
+        .build()?;
+    let mut lines = Vec::new();
+    // The auto traits of a type share a line.
+    let mut auto_traits: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for item in api.items() {
+        let line = render(item);
+        let inner = krate.index.get(&item.id()).map(|it| &it.inner);
+        if let Some(ItemEnum::Impl(implemented)) = inner {
+            let Some(name) = implemented.trait_.as_ref().map(|it| it.path.as_str()) else {
+                continue;
+            };
+            if COMPILER_TRAITS.contains(&name) {
+                continue;
+            }
+            if implemented.is_synthetic {
+                if !implemented.is_negative && matches!(name, "Send" | "Sync") {
+                    let (_, ty) = line.split_once(" for ").unwrap_or_default();
+                    let ty = ty.split(" where ").next().unwrap_or_default();
+                    auto_traits
+                        .entry(ty.to_owned())
+                        .or_default()
+                        .insert(name.to_owned());
+                }
+                continue;
+            }
+        }
+        if is_in_trait_impl(&krate, item) {
+            continue;
+        }
+        if let Some(members) = closed_members(&krate, item.id()) {
+            lines.push(format!("{line} {{ {} }}", members.join(", ")));
+        }
+        lines.push(line);
+    }
+    for (ty, traits) in auto_traits {
+        lines.push(format!(
+            "impl {} for {ty}",
+            Vec::from_iter(traits).join(" + ")
+        ));
+    }
+    Ok(lines)
+}
+
+/// Returns whether `item` is a method of a trait implementation, which the trait defines already.
+fn is_in_trait_impl(krate: &Crate, item: &PublicItem) -> bool {
+    let inner = |id: Option<Id>| Some(&krate.index.get(&id?)?.inner);
+    matches!(inner(Some(item.id())), Some(ItemEnum::Function(_)))
+        && matches!(inner(item.parent_id()), Some(ItemEnum::Impl(it)) if it.trait_.is_some())
+}
+
+/// Returns the members of an item to which none can be added without breaking a `match`, a literal
+/// or an `impl`: variants and fields of an exhaustive type, required members of a trait.
+fn closed_members(krate: &Crate, id: Id) -> Option<Vec<&str>> {
+    let item = krate.index.get(&id)?;
+    if item.attrs.contains(&Attribute::NonExhaustive) {
+        return None;
+    }
+    let members = match &item.inner {
+        ItemEnum::Enum(it) => &it.variants,
+        ItemEnum::Trait(it) => &it.items,
+        ItemEnum::Struct(it) => match &it.kind {
+            StructKind::Plain {
+                fields,
+                has_stripped_fields: false,
+            } => fields,
+            _ => return None,
+        },
+        ItemEnum::Variant(it) => match &it.kind {
+            VariantKind::Struct {
+                fields,
+                has_stripped_fields: false,
+            } => fields,
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let members = members.iter().filter_map(|id| krate.index.get(id));
+    let required = members.filter(|it| !matches!(&it.inner, ItemEnum::Function(it) if it.has_body));
+    let mut names: Vec<&str> = required.filter_map(|it| it.name.as_deref()).collect();
+    names.sort_unstable();
+    Some(names)
+}
+
+/// Prints `item` with its own path, but the types in its signature by name only: their paths may
+/// lead through private modules, which are free to move. No two public types have the same name.
+fn render(item: &PublicItem) -> String {
+    let mut line = String::new();
+    let mut tokens = item.tokens().peekable();
+    let mut keeps_paths = true;
+    while let Some(token) = tokens.next() {
+        let is_module = matches!(token, Token::Identifier(_))
+            && tokens.peek().is_some_and(|next| next.text() == "::");
+        if is_module && !keeps_paths {
+            tokens.next();
+            continue;
+        }
+        line.push_str(token.text());
+        keeps_paths &= match token {
+            Token::Symbol(symbol) => symbol == "::",
+            Token::Keyword(keyword) => keyword != "impl",
+            _ => true,
+        };
+    }
+    line
+}

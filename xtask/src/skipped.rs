@@ -1,0 +1,15 @@
+//! [`Skipped`]: how a check says that it cannot run on this machine. `check` reports it.
+
+use std::fmt;
+
+/// The error of a step that cannot run on this machine, with the reason. It is reported, and is no failure.
+#[derive(Debug)]
+pub(crate) struct Skipped(pub(crate) String);
+
+impl fmt::Display for Skipped {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Skipped {}
