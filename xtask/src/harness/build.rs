@@ -11,6 +11,9 @@ use serde_json::Value;
 use crate::ui::headline;
 use crate::workspace::{cargo, root};
 
+/// With an example among the targets, cargo resolves features as for the tests, and reuses their build.
+pub(super) const AS_IN_TESTS: [&str; 2] = ["--example", "service"];
+
 /// The program that the nodes run.
 #[derive(Args)]
 pub(crate) struct ProgramArgs {
@@ -40,8 +43,12 @@ impl ProgramArgs {
                 .with_context(|| format!("cannot find {}", program.display()));
         }
         headline("build");
-        let release: &[&str] = if self.release { &["--release"] } else { &[] };
-        build(&root()?, name, release)
+        let options: &[&str] = if self.release {
+            &["--release"]
+        } else {
+            &AS_IN_TESTS
+        };
+        build(&root()?, name, options)
     }
 
     /// Returns the options as text, to repeat the command.
@@ -59,7 +66,6 @@ impl ProgramArgs {
 pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command
-        // For the whole workspace, cargo builds the dependencies with the same features as for the tests, so only once.
         .args(["build", "--locked", "--workspace", "--bin", program])
         .arg("--message-format=json-render-diagnostics")
         .args(options)

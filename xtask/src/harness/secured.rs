@@ -11,13 +11,13 @@ use clusterkit_http::client::HttpRequest;
 use serde_json::json;
 
 use super::Cluster;
-use super::build::build;
+use super::build::{AS_IN_TESTS, build};
 use super::observe::LOOK_LIMIT;
 use crate::workspace::root;
 
 /// Builds the program that deletes the key of the authority in a data directory, and returns its path.
 pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {
-    build(&root()?, "lose_authority", &[])
+    build(&root()?, "lose_authority", &AS_IN_TESTS)
 }
 
 impl Cluster {

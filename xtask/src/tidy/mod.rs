@@ -1,11 +1,12 @@
 //! `cargo xtask tidy`: checks the rules of the repository that a program can check.
 //!
 //! Each rule is a pure function that takes text and returns [`Finding`](finding::Finding)s. A unit
-//! test shows a text that breaks it. `layers` reads the dependency graph, `source` tokens, `surface`
+//! test shows a text that breaks it. `layers` and `features` read the dependency graph, `source` tokens, `surface`
 //! public signatures, `names` public types, `circles` the uses between files, `rules` the names of tests, and `text` the
 //! README and all other tracked files, `links` the documentation. Rules that the compiler or clippy checks are not repeated here.
 
 mod circles;
+mod features;
 mod finding;
 mod layers;
 mod links;
@@ -32,6 +33,7 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let metadata = metadata(&root)?;
     let files = files(&root, Files::NotIgnored)?;
     let mut findings = layers::check(&metadata);
+    findings.extend(features::check(&root)?);
     let (mut rust, mut tested) = (0, rules::Tested::default());
     // What the front page of each crate re-exports.
     let mut exports = BTreeMap::new();

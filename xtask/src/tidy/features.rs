@@ -1,0 +1,61 @@
+//! Checks that xtask builds its dependencies with the features that they have in the tests of the
+//! workspace. With others, cargo compiles them, and every crate above them, a second time.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+
+use super::finding::Finding;
+use crate::workspace::cargo;
+
+/// Built without the server for xtask, which then needs no Raft library to start.
+const SMALLER: [&str; 2] = ["clusterkit-http ", "clusterkit-client "];
+
+pub(super) fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
+    let tests = tree(root, &["--workspace"])?;
+    Ok(compare(&tree(root, &["--package=xtask"])?, &tests))
+}
+
+/// Returns a line `package|features` for each build of a package.
+fn tree(root: &Path, packages: &[&str]) -> anyhow::Result<String> {
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"]);
+    let output = tree.args(packages).current_dir(root).output();
+    let output = output.context("cannot run cargo tree")?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cargo tree: {}", errors.trim());
+    Ok(String::from_utf8(output.stdout)?.replace(" (*)", ""))
+}
+
+fn compare(xtask: &str, tests: &str) -> Vec<Finding> {
+    let (xtask, tests) = (
+        BTreeSet::from_iter(xtask.lines()),
+        BTreeSet::from_iter(tests.lines()),
+    );
+    let differing = xtask.difference(&tests);
+    let differing = differing.filter(|build| !SMALLER.iter().any(|name| build.starts_with(name)));
+    let finding = |build: &&str| {
+        let (package, own) = build.split_once('|').unwrap_or_default();
+        let others = tests
+            .iter()
+            .filter_map(|it| it.strip_prefix(package)?.strip_prefix('|'));
+        let others = Vec::from_iter(others).join("] or [");
+        let message = format!("{package} has the features [{own}], in the tests [{others}]");
+        Finding::error("xtask/Cargo.toml", "features", message)
+    };
+    differing.map(finding).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dependency_with_fewer_features_than_in_the_tests_is_named() {
+        let found = compare("a v1|std\nb v1|", "a v1|rc,std\nb v1|\nc v1|");
+        let found = Vec::from_iter(found.iter().map(ToString::to_string));
+        assert_eq!(found.len(), 1);
+        assert!(found[0].contains("a v1 has the features [std], in the tests [rc,std]"));
+    }
+}
