@@ -1,45 +1,54 @@
 //! [`Builds`]: one program, built with the present ClusterKit and with the one of an older commit.
 //!
-//! The source of the program is the present one in both builds. The older commit is checked out below
-//! `target`, where its build is also kept.
+//! The older commit is checked out below `target`, where its build is also kept.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use super::build::build;
+use super::build::{AS_IN_TESTS, build};
 use crate::ui::headline;
 use crate::workspace::root;
 
 /// The first commit with the frozen formats: every later build reads its files and its messages.
 const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
-/// The program, which has no protocol of its own between nodes.
-const PROGRAM: &str = "hooks";
+/// The oldest release from which a cluster can be upgraded node by node.
+const FORMAT_2_RELEASE: &str = "65e241e";
 
 /// The two builds.
 #[derive(Clone, Debug)]
 pub(crate) struct Builds {
-    /// The program with the ClusterKit of the first commit with the frozen formats.
+    /// The program with the ClusterKit of the older commit.
     pub(crate) old: PathBuf,
     /// The program with the present ClusterKit.
     pub(crate) new: PathBuf,
 }
 
 impl Builds {
-    /// Builds both, with the output of cargo on the terminal. The first build of the older commit
-    /// takes some minutes, because it compiles all dependencies.
-    pub(crate) fn prepare() -> anyhow::Result<Self> {
+    /// Builds today's source of `hooks`, which has no protocol of its own between nodes, also with
+    /// the first commit with the frozen formats.
+    pub(crate) fn of_hooks() -> anyhow::Result<Self> {
+        const SOURCE: &str = "clusterkit-examples/src/bin/hooks.rs";
         let root = root()?;
-        headline("build");
-        let new = build(&root, PROGRAM, &[])?;
         let checkout = check_out(&root, FROZEN_FORMATS)?;
-        let source = Path::new("clusterkit-examples/src/bin").join(PROGRAM);
-        let source = source.with_extension("rs");
-        copy_changed(&root.join(&source), &checkout.join(&source))?;
-        headline(&format!("build of {}", &FROZEN_FORMATS[..8]));
+        copy_changed(&root.join(SOURCE), &checkout.join(SOURCE))?;
+        Self::of("hooks", &checkout)
+    }
+
+    /// Builds `kv` as it is today, and as it was released with format 2.
+    pub(crate) fn of_kv() -> anyhow::Result<Self> {
+        Self::of("kv", &check_out(&root()?, FORMAT_2_RELEASE)?)
+    }
+
+    /// Builds both, with the output of cargo on the terminal. The first build in `checkout` takes
+    /// some minutes, because it compiles all dependencies.
+    fn of(program: &str, checkout: &Path) -> anyhow::Result<Self> {
+        headline("build");
+        let new = build(&root()?, program, &AS_IN_TESTS)?;
+        headline(&format!("build in {}", checkout.display()));
         let target = checkout.join("target").display().to_string();
-        let old = build(&checkout, PROGRAM, &["--target-dir", &target])?;
+        let old = build(checkout, program, &["--target-dir", &target])?;
         Ok(Self { old, new })
     }
 }

@@ -203,6 +203,7 @@ impl Test {
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
             Scenario::RollingUpgrade => return self.rolling_upgrade().await,
+            Scenario::RollingUpgradeKv => return self.rolling_upgrade_kv().await,
         }
         self.settle().await
     }

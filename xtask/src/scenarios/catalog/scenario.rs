@@ -62,6 +62,7 @@ pub(in crate::scenarios) enum Scenario {
     ReplaceAuthority,
     RollingRestart,
     RollingUpgrade,
+    RollingUpgradeKv,
     Strangers,
     Systemd,
 }
@@ -191,6 +192,9 @@ impl Scenario {
             Self::Strangers => {
                 "strangers try to get into a secured cluster; members return although their certificates have expired"
             }
+            Self::RollingUpgradeKv => {
+                "a secured kv goes from a release to the present build, back, and forward, during writes"
+            }
             Self::RollingUpgrade => {
                 "three nodes go from an older build to the present one; then two of three, and back"
             }
@@ -251,6 +255,7 @@ impl Scenario {
             | Self::Alerts
             | Self::Containers
             | Self::RollingUpgrade
+            | Self::RollingUpgradeKv
             | Self::Strangers
             | Self::Systemd => (3, 3),
         }
@@ -258,7 +263,10 @@ impl Scenario {
 
     /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
     pub(in crate::scenarios) const fn needs_kv(self) -> bool {
-        !matches!(self, Self::RollingUpgrade | Self::Containers)
+        !matches!(
+            self,
+            Self::RollingUpgrade | Self::RollingUpgradeKv | Self::Containers
+        )
     }
 
     /// Returns true if every node needs its own host, because all nodes listen on the same ports.

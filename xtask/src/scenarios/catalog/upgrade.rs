@@ -1,5 +1,5 @@
-//! A cluster goes from an older build to the present one while it is used, and back. The nodes run a
-//! program that embeds ClusterKit and has no protocol of its own.
+//! A cluster goes from an older build to the present one while it is used, and back: once with a
+//! program that only embeds ClusterKit, once with the secured, replicated `kv` of a release.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,11 +18,40 @@ use crate::scenarios::embedded::{CustomData, Readers};
 const STOP_LIMIT: Duration = Duration::from_secs(5);
 
 impl Test {
-    pub(super) async fn rolling_upgrade(&mut self) -> anyhow::Result<()> {
-        let progress = self.progress.clone();
-        let build = move || progress.suspend(Builds::prepare);
-        let builds = tokio::task::spawn_blocking(build).await??;
+    /// Takes a secured `kv` from a release to this build with the feature level held, back to the
+    /// release, and forward for good.
+    pub(super) async fn rolling_upgrade_kv(&mut self) -> anyhow::Result<()> {
+        let builds = self.prepare(Builds::of_kv).await?;
+        self.cluster.run_program(&builds.old);
+        let first = self.ids.first().context("no node")?.clone();
+        self.form_secured(&first).await?;
+        let view = self.cluster.newest_view().await?;
+        let released = view.nodes.values().map(|node| node.feature_level).min();
+        let released = released.context("no node")?;
+        for (program, level) in [
+            (&builds.new, released),
+            (&builds.old, released),
+            (&builds.new, FEATURE_LEVEL),
+        ] {
+            for id in self.random.shuffled(&self.ids) {
+                self.cluster
+                    .set_option(&id, "CLUSTERKIT_FEATURE_LEVEL", level.to_string())?;
+                self.restart_as(&id, program).await?;
+                self.recovered_from(&id).await?;
+                self.more_writes().await?;
+            }
+            self.all_run(program, level).await?;
+        }
+        self.settle().await
+    }
 
+    async fn prepare(&self, builds: fn() -> anyhow::Result<Builds>) -> anyhow::Result<Builds> {
+        let progress = self.progress.clone();
+        tokio::task::spawn_blocking(move || progress.suspend(builds)).await?
+    }
+
+    pub(super) async fn rolling_upgrade(&mut self) -> anyhow::Result<()> {
+        let builds = self.prepare(Builds::of_hooks).await?;
         let readers = self.form_with(&builds.old).await?;
         for id in self.random.shuffled(&self.ids) {
             self.replace(&id, &builds.new, &readers).await?;
@@ -60,6 +89,19 @@ impl Test {
         Ok(readers)
     }
 
+    async fn restart_as(&mut self, id: &str, program: &Path) -> anyhow::Result<()> {
+        self.note(&format!("{id} stops"));
+        let took = self.cluster.stop(id, STOP_LIMIT).await?;
+        self.measured("stop", took);
+        self.cluster.run_program(program);
+        self.start_well(id).await
+    }
+
+    async fn recovered_from(&mut self, id: &str) -> anyhow::Result<()> {
+        let what = format!("the cluster to recover from the restart of {id}");
+        self.healed(&what).await
+    }
+
     /// Stops `id` and starts it again with `program`. Returns when the cluster has recovered, and
     /// every node accepts writes, answers lookups, shows the new events and has called its hook.
     async fn replace(&mut self, id: &str, program: &Path, readers: &Readers) -> anyhow::Result<()> {
@@ -71,14 +113,9 @@ impl Test {
         };
         let (told_before, read_before) = (told(&self.cluster)?, readers.progress());
         readers.set_away(id, true);
-        self.note(&format!("{id} stops"));
-        let took = self.cluster.stop(id, STOP_LIMIT).await?;
-        self.measured("stop", took);
-        self.cluster.run_program(program);
-        self.start_well(id).await?;
+        self.restart_as(id, program).await?;
         readers.set_away(id, false);
-        self.healed(&format!("the cluster to recover from the restart of {id}"))
-            .await?;
+        self.recovered_from(id).await?;
         let look = async |cluster: &Cluster| {
             let told = told(cluster)?;
             let mut calls = told.iter().zip(&told_before);
@@ -107,6 +144,12 @@ impl Test {
         let cluster = &self.cluster;
         let read = async |id: &str, key: &str| cluster.data_through(id, key).await;
         audit::readable_through_every_node(cluster, &acknowledged, read).await?;
+        self.all_run(program, level).await
+    }
+
+    /// Checks that every node runs `program` and has announced `level`.
+    async fn all_run(&self, program: &Path, level: u32) -> anyhow::Result<()> {
+        let cluster = &self.cluster;
         let view = cluster.newest_view().await?;
         let program = program.canonicalize()?;
         for member in cluster.members() {
