@@ -1,8 +1,8 @@
-//! `cargo xtask test`: runs every check of the repository in order, with a summary.
+//! `cargo xtask test`: runs the checks of the repository in order, with a summary.
 //!
 //! `tidy` has the rules that are special to this repository. `cluster-test` runs real clusters.
 
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -10,8 +10,9 @@ use clap::{Args, ValueEnum};
 use console::style;
 
 use crate::clock::{Stopwatch, human};
-use crate::tidy;
-use crate::workspace::{self, root};
+use crate::skipped::Skipped;
+use crate::workspace::{self, run_cargo, run_command};
+use crate::{compat, tidy};
 
 /// Options of `cargo xtask test`.
 #[derive(Args)]
@@ -19,18 +20,22 @@ pub(crate) struct TestArgs {
     /// Run only this step (repeatable).
     #[arg(long = "step", value_enum)]
     steps: Vec<Step>,
+    /// Run every step: also clusters of real processes, external tools and long runs.
+    #[arg(long, conflicts_with = "steps")]
+    full: bool,
     /// Stop at the first step that fails.
     #[arg(long)]
     fail_fast: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// A check. Those before [`Self::Scenarios`] run by default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
     /// `cargo fmt --all --check`
     Fmt,
     /// Rules of the repository that a program can check.
     Tidy,
-    /// `cargo clippy --workspace --all-targets -- -D warnings`
+    /// Clippy with warnings denied, for all targets.
     Clippy,
     /// Clippy for the client alone, which must build without the server.
     ClippyClient,
@@ -40,133 +45,152 @@ enum Step {
     Doctests,
     /// `cargo doc` with warnings denied.
     Docs,
+    /// The programs and the public interface of the releases.
+    Compat,
+    /// Short scenarios of `cluster-test`.
+    Scenarios,
+    /// The three replication strategies of `cargo xtask example`.
+    Examples,
+    /// The dashboard in a browser. Needs chromedriver.
+    Dashboard,
+    /// `deploy/kubernetes.yml`. Needs kubernetes-validate.
+    Kubernetes,
+    /// The unit file in `deploy`. Needs systemd-analyze.
+    Systemd,
+    /// The Python program of `docs/hashing.md`. Needs the Python package xxhash.
+    Hashing,
+    /// Lints and types of the Python files. Needs ruff and mypy.
+    Python,
+    /// The manual as a book. Needs mdbook.
+    Book,
+    /// Rolling upgrades from older builds, which are compiled first.
+    Upgrade,
+    /// The files of `deploy` as containers. Needs Docker.
+    Containers,
+    /// The example `bucket`, a package with large dependencies.
+    Bucket,
+    /// 4,000 seeds of the simulator.
+    Seeds,
+    /// The simulator finds every planted bug.
+    Planted,
 }
 
-impl Step {
-    const ALL: [Self; 7] = [
-        Self::Fmt,
-        Self::Tidy,
-        Self::Clippy,
-        Self::ClippyClient,
-        Self::Tests,
-        Self::Doctests,
-        Self::Docs,
-    ];
+const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
-    fn name(self) -> &'static str {
-        match self {
-            Self::Fmt => "fmt",
-            Self::Tidy => "tidy",
-            Self::Clippy => "clippy",
-            Self::ClippyClient => "clippy-client",
-            Self::Tests => "tests",
-            Self::Doctests => "doctests",
-            Self::Docs => "docs",
-        }
+impl Step {
+    fn name(self) -> String {
+        let value = self.to_possible_value();
+        value.map_or_else(String::new, |value| value.get_name().to_owned())
     }
 
     fn run(self, cli: &clap::Command) -> anyhow::Result<()> {
         match self {
-            Self::Fmt => cargo(&["fmt", "--all", "--check"], &[]),
+            Self::Fmt => {
+                cargo("fmt --all --check")?;
+                cargo(&format!("fmt {BUCKET} --check"))
+            }
             Self::Tidy => tidy::run(cli),
-            Self::Clippy => cargo(
-                &[
-                    "clippy",
-                    "--workspace",
-                    "--all-targets",
-                    "--locked",
-                    "--",
-                    "-D",
-                    "warnings",
-                ],
-                &[],
-            ),
-            Self::ClippyClient => cargo(
-                &[
-                    "clippy",
-                    "-p",
-                    "clusterkit-client",
-                    "--locked",
-                    "--",
-                    "-D",
-                    "warnings",
-                ],
-                &[],
-            ),
-            Self::Tests if has_nextest() => cargo(
-                &[
-                    "nextest",
-                    "run",
-                    "--workspace",
-                    "--locked",
-                    "--no-tests=pass",
-                ],
-                &[],
-            ),
-            Self::Tests => cargo(
-                &[
-                    "test",
-                    "--workspace",
-                    "--lib",
-                    "--bins",
-                    "--tests",
-                    "--locked",
-                ],
-                &[],
-            ),
-            Self::Doctests => cargo(&["test", "--workspace", "--doc", "--locked"], &[]),
-            Self::Docs => cargo(
+            Self::Clippy => cargo("clippy --workspace --all-targets --locked -- -D warnings"),
+            Self::ClippyClient => cargo("clippy -p clusterkit-client --locked -- -D warnings"),
+            Self::Tests if needs("cargo nextest --version").is_ok() => {
+                cargo("nextest run --workspace --locked --no-tests=pass")
+            }
+            Self::Tests => {
+                cargo("build --workspace --examples --locked")?;
+                cargo("test --workspace --tests --locked")
+            }
+            Self::Doctests => cargo("test --workspace --doc --locked"),
+            Self::Docs => run_cargo(
                 &["doc", "--workspace", "--no-deps", "--locked"],
                 &[("RUSTDOCFLAGS", "-D warnings")],
             ),
+            Self::Compat => compat::run(),
+            Self::Scenarios => scenarios(&[
+                "form-3",
+                "kill-leader",
+                "rejoin-other-address",
+                "restart-first-node",
+                "stop-all-at-once",
+                "copied-directory",
+                "lose-one-store",
+            ]),
+            Self::Examples => ["sync", "async", "server-side"]
+                .into_iter()
+                .try_for_each(|strategy| xtask(&format!("example {strategy}"))),
+            Self::Dashboard => {
+                needs("chromedriver --version")?;
+                scenarios(&["dashboard"])
+            }
+            Self::Kubernetes => {
+                needs("kubernetes-validate --version")?;
+                run_command(&mut command(
+                    "kubernetes-validate --strict deploy/kubernetes.yml",
+                ))
+            }
+            Self::Systemd => {
+                needs("systemd-analyze --version")?;
+                verify_unit()
+            }
+            Self::Hashing => {
+                needs("python3 -m pip show xxhash")?;
+                run_command(&mut command("python3 xtask/check_hashing.py"))
+            }
+            Self::Python => {
+                needs("ruff --version")?;
+                needs("mypy --version")?;
+                run_command(&mut command("ruff check --no-cache xtask"))?;
+                run_command(&mut command("mypy --strict --cache-dir target/mypy xtask"))
+            }
+            Self::Book => {
+                needs("mdbook --version")?;
+                let book = tempfile::tempdir()?;
+                run_command(command("mdbook build docs --dest-dir").arg(book.path()))
+            }
+            Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-kv"]),
+            Self::Containers => {
+                needs("docker info")?;
+                scenarios(&["containers"])
+            }
+            Self::Bucket => {
+                // In the target directory of the workspace, what both need is compiled once.
+                let shared = format!("{BUCKET} --target-dir target");
+                cargo(&format!("clippy {shared} --all-targets -- -D warnings"))?;
+                cargo(&format!("test {shared}"))
+            }
+            Self::Seeds => xtask("sim --seeds 4000"),
+            Self::Planted => xtask("sim --planted"),
         }
     }
 }
 
-/// Runs the chosen steps, or all of them, and prints the duration of each. `cli` is the command line
-/// of xtask.
+/// Runs the chosen steps and prints the duration of each. `cli` is the command line of xtask.
 pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
-    let steps = if args.steps.is_empty() {
-        &Step::ALL[..]
-    } else {
-        &args.steps
-    };
+    let mut steps = args.steps.clone();
+    if steps.is_empty() {
+        let all = Step::value_variants().iter();
+        steps.extend(all.filter(|step| args.full || **step < Step::Scenarios));
+    }
     let whole = Stopwatch::start();
-    let mut results: Vec<(Step, Duration, Option<String>)> = Vec::new();
+    let mut results = Vec::new();
     for (index, &step) in steps.iter().enumerate() {
         let title = format!("[{}/{}] {}", index + 1, steps.len(), step.name());
         println!("\n{}", style(format!("=== {title}")).bold().cyan());
         let watch = Stopwatch::start();
-        let failure = step.run(cli).err().map(|error| format!("{error:#}"));
-        if let Some(failure) = &failure {
-            println!("{} {failure}", style("failed:").red().bold());
+        let result = step.run(cli);
+        let failure = result.as_ref().err().filter(|error| !error.is::<Skipped>());
+        if let Some(failure) = failure {
+            println!("{} {failure:#}", style("failed:").red().bold());
         }
         let stop = failure.is_some() && args.fail_fast;
-        results.push((step, watch.elapsed(), failure));
+        results.push((step, watch.elapsed(), result));
         if stop {
             break;
         }
     }
     println!("\n{}", style("=== summary").bold().cyan());
-    let mut failed = Vec::new();
-    for (step, took, failure) in &results {
-        let verdict = if failure.is_none() {
-            style("ok").green()
-        } else {
-            style("FAILED").red()
-        };
-        println!("{:<14} {:>12}  {verdict}", step.name(), human(*took));
-        if failure.is_some() {
-            failed.push(step.name());
-        }
-    }
-    let skipped = steps.len() - results.len();
-    println!(
-        "{} steps passed, {} failed, {skipped} not run, in {}",
-        results.len() - failed.len(),
-        failed.len(),
-        human(whole.elapsed()),
-    );
+    let (summary, failed) = summarize(&results);
+    let left = steps.len() - results.len();
+    println!("{summary}, {left} not run, in {}", human(whole.elapsed()));
     if let Some(first) = failed.first() {
         bail!(
             "failed: {}; repeat with: cargo xtask test --step {first}",
@@ -176,26 +200,107 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs cargo with its own output on the terminal.
-fn cargo(args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<()> {
-    println!("{}", style(format!("$ cargo {}", args.join(" "))).dim());
-    let status = workspace::cargo()
-        .args(args)
-        .envs(env.iter().copied())
-        .current_dir(root()?)
-        .status()
-        .context("cannot run cargo")?;
-    if !status.success() {
-        bail!("`cargo {}` ended with {status}", args.join(" "));
+/// Returns a line for each step followed by the totals, and the names of the steps that failed.
+fn summarize(results: &[(Step, Duration, anyhow::Result<()>)]) -> (String, Vec<String>) {
+    let (mut lines, mut failed, mut skipped) = (String::new(), Vec::new(), 0);
+    for (step, took, result) in results {
+        let verdict = match result {
+            Ok(()) => style(String::from("ok")).green(),
+            Err(error) if error.is::<Skipped>() => {
+                skipped += 1;
+                style(format!("skipped: {error}")).yellow()
+            }
+            Err(_) => {
+                failed.push(step.name());
+                style(String::from("FAILED")).red()
+            }
+        };
+        lines += &format!("{:<14} {:>12}  {verdict}\n", step.name(), human(*took));
+    }
+    let passed = results.len() - failed.len() - skipped;
+    let totals = format!(
+        "{passed} steps passed, {} failed, {skipped} skipped",
+        failed.len()
+    );
+    (lines + &totals, failed)
+}
+
+/// Returns the command for `line`, whose words are separated by spaces.
+fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = match words.next() {
+        Some("cargo") => workspace::cargo(),
+        program => Command::new(program.unwrap_or_default()),
+    };
+    command.args(words);
+    command
+}
+
+/// Skips the step unless the command `probe` succeeds.
+fn needs(probe: &str) -> anyhow::Result<()> {
+    let mut command = command(probe);
+    match command.stdout(Stdio::null()).stderr(Stdio::null()).status() {
+        Ok(status) if status.success() => Ok(()),
+        _ => Err(Skipped(format!("`{probe}` does not work here")).into()),
+    }
+}
+
+fn cargo(line: &str) -> anyhow::Result<()> {
+    run_command(&mut command(&format!("cargo {line}")))
+}
+
+fn xtask(line: &str) -> anyhow::Result<()> {
+    cargo(&format!("xtask {line}"))
+}
+
+fn scenarios(names: &[&str]) -> anyhow::Result<()> {
+    xtask(&format!(
+        "cluster-test --scenario {}",
+        names.join(" --scenario ")
+    ))
+}
+
+/// Lets systemd check the unit file. It only warns about most mistakes, so any line about the unit fails.
+fn verify_unit() -> anyhow::Result<()> {
+    const UNIT: &str = "my-service.service";
+    let text = std::fs::read_to_string(workspace::root()?.join("deploy").join(UNIT))?;
+    // The application is not installed on this machine.
+    let lines = text
+        .lines()
+        .map(|line| match line.starts_with("ExecStart=") {
+            true => "ExecStart=/bin/true",
+            false => line,
+        });
+    let directory = tempfile::tempdir()?;
+    let unit = directory.path().join(UNIT);
+    std::fs::write(&unit, Vec::from_iter(lines).join("\n"))?;
+    let output = command("systemd-analyze verify --man=no")
+        .arg(unit)
+        .output();
+    let output = output.context("cannot run systemd-analyze")?;
+    let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+    if printed.contains("my-service") {
+        bail!("systemd rejects deploy/{UNIT}:\n{printed}");
     }
     Ok(())
 }
 
-fn has_nextest() -> bool {
-    workspace::cargo()
-        .args(["nextest", "--version"])
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_without_its_tool_is_named_as_skipped_and_does_not_count_as_passed() {
+        console::set_colors_enabled(false);
+        let (summary, failed) = summarize(&[
+            (Step::Fmt, Duration::ZERO, needs("true")),
+            (Step::Book, Duration::ZERO, needs("no-such-tool --version")),
+            (Step::Tidy, Duration::ZERO, Err(anyhow::anyhow!("broken"))),
+        ]);
+        let lines: Vec<&str> = summary.lines().collect();
+        assert!(lines[1].starts_with("book "), "{summary}");
+        assert!(lines[1].ends_with("skipped: `no-such-tool --version` does not work here"));
+        assert_eq!(lines[3], "1 steps passed, 1 failed, 1 skipped");
+        assert_eq!(failed, ["tidy"]);
+    }
 }
