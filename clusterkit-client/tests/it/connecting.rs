@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clusterkit_client::{Client, ConnectError};
+use clusterkit_client::{Client, ConnectError, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::Epoch;
 use clusterkit_http::api::TopologyDocument;
 
-use crate::node::{Cluster, FakeNode, Manner, dead_address, soon, virtual_now};
+use crate::node::{Cluster, FakeNode, Manner, dead_address, soon};
 
 async fn one_node() -> (FakeNode, Cluster) {
     let node = FakeNode::start(Manner::Streams).await;
@@ -24,9 +24,13 @@ async fn a_dead_and_a_hanging_seed_do_not_delay_a_live_one() {
         hanging.address.clone(),
         node.address.clone(),
     ];
-    let started = virtual_now();
-    let client = soon(Client::connect(seeds)).await.unwrap();
-    assert!(started.elapsed() < Duration::from_millis(1_500));
+    // A client that waited for the hanging seed would not connect within the test.
+    let patient = HttpSourceLimits {
+        request: Duration::from_secs(3_600),
+        ..HttpSourceLimits::default()
+    };
+    let builder = Client::builder(seeds).source(HttpSource::new(patient));
+    let client = soon(builder.connect()).await.unwrap();
     assert_eq!(client.topology().epoch(), Epoch(1));
     assert_eq!(client.topology().partition_count(), 16);
 }

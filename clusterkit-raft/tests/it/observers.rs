@@ -23,6 +23,14 @@ fn three(options: &mut RaftOptions) {
     options.member_timeout = Duration::from_millis(500);
 }
 
+/// The same as [`three`], for a test in which no node fails: a pause of the machine replaces no member and starts no election.
+fn steady(options: &mut RaftOptions) {
+    options.max_voters = 3;
+    options.member_timeout = Duration::from_secs(60);
+    options.election_min = Duration::from_secs(2);
+    options.election_max = Duration::from_secs(3);
+}
+
 /// The same as [`three`], but takes a snapshot after a few entries and keeps no log behind it.
 fn compact(options: &mut RaftOptions) {
     three(options);
@@ -94,7 +102,7 @@ fn state(member: &RaftControlPlane) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_an_observer_behaves_like_a_member_of_the_log() {
-    let lab = Lab::with_observers(12, three).await;
+    let lab = Lab::with_observers(12, steady).await;
     let observers = lab.observers();
     assert_eq!(observers.len(), 7);
     let leader = lab.until_leader().await;

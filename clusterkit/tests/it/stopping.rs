@@ -1,6 +1,7 @@
 //! Rule 16: stopping is not leaving. Daily operation loses no data.
 
 use std::future::pending;
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use clusterkit::{
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::support::{LIMIT, Nodes, is_settled, options, wait_until};
 
@@ -34,11 +36,18 @@ impl Again {
     }
 }
 
-/// Stops `node`. Returns how long that took on its own clock.
+/// Stops `node`. Returns how long that took, without the time in which this process did not run.
 async fn stop(node: &ClusterKit) -> Duration {
-    let begun = node.now();
-    node.shutdown().await;
-    node.now().saturating_since(begun)
+    let mut ticks = interval(Duration::from_millis(10));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let (mut stopping, mut took) = (pin!(node.shutdown()), Duration::ZERO);
+    loop {
+        tokio::select! {
+            biased;
+            () = &mut stopping => return took,
+            _ = ticks.tick() => took += ticks.period(),
+        }
+    }
 }
 
 /// Returns the holders of each partition, in any role.
@@ -313,7 +322,7 @@ async fn a_program_ends_when_its_node_has_left() {
 /// The log does not reach a node any more whose server stops, so the node cannot apply these writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_through_a_stopping_node_do_not_delay_its_stop() {
-    let mut cluster = Nodes::form(3, 16).await;
+    let mut cluster = Nodes::steady(3, 16).await;
     while let Some(node) = cluster.nodes.pop() {
         if cluster.nodes.is_empty() {
             node.shutdown().await;

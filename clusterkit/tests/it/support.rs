@@ -13,6 +13,10 @@ use tracing_subscriber::EnvFilter;
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
+/// The profile of a test that expects no election and no expired lease but those it causes. With the default, a pause of the
+/// machine of 0.3 s starts an election.
+const STEADY: Profile = Profile::Wan;
+
 /// Several nodes and their directories.
 pub(crate) struct Nodes {
     /// The directory and the port of each node, kept for its restarts.
@@ -32,11 +36,21 @@ impl Nodes {
 
     /// Forms a cluster of `count` nodes with `partitions` partitions, and waits until it is ready.
     pub(crate) async fn form(count: usize, partitions: u32) -> Self {
+        Self::form_with(count, |options| options.partitions(partitions)).await
+    }
+
+    /// Forms a cluster with the profile [`STEADY`].
+    pub(crate) async fn steady(count: usize, partitions: u32) -> Self {
+        // New work waits for two leases before it is refused. A handover must be able to outlast that.
+        let steady = |options: Options| options.profile(STEADY).handover_deadline(LIMIT);
+        Self::form_with(count, |options| steady(options).partitions(partitions)).await
+    }
+
+    async fn form_with(count: usize, options: impl Fn(Options) -> Options) -> Self {
         let mut nodes = Self::none();
         for i in 0..count {
-            let options = |options: Options| options.partitions(partitions);
             nodes
-                .add(&format!("node-{}", i + 1), options)
+                .add(&format!("node-{}", i + 1), &options)
                 .await
                 .unwrap();
         }
@@ -106,13 +120,12 @@ fn options_at(id: &str, address: &str, dir: &Path) -> Options {
         .join_timeout(Duration::from_secs(20))
 }
 
-/// Starts a [`TestCluster`] with the default profile, for a test that expects no failure but its own. With
-/// `Profile::Fast`, a pause of the machine of 0.2 s is one.
+/// Starts a [`TestCluster`] with the profile [`STEADY`].
 pub(crate) async fn steady_cluster(
     count: usize,
     change: impl Fn(Options) -> Options + Send + Sync + 'static,
 ) -> TestCluster {
-    let change = move |_, options: Options| change(options.profile(Profile::default()));
+    let change = move |_, options: Options| change(options.profile(STEADY));
     TestCluster::start_with(count, change).await.unwrap()
 }
 

@@ -3,14 +3,14 @@
 use clusterkit::testing::TestCluster;
 use clusterkit::{Clock, ClusterKit, Instant, SystemClock};
 
-use crate::support::wait_until;
+use crate::support::{steady_cluster, wait_until};
 
-/// A quiet machine needs well under a second. Other tests run beside this one, so it only prints the time.
+/// Other tests run beside this one, so it only prints the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[allow(clippy::print_stderr, reason = "`--no-capture` shows it")]
 async fn a_new_test_cluster_is_ready() {
     let clock = SystemClock::new();
-    let cluster = TestCluster::start(3).await.unwrap();
+    let cluster = steady_cluster(3, |options| options).await;
     eprintln!(
         "three nodes are ready after {:?}",
         clock.now().saturating_since(Instant::ZERO)

@@ -19,7 +19,7 @@ async fn owned(node: &ClusterKit) -> PartitionId {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_lets_guarded_writes_end_before_another_node_takes_over() {
-    let mut cluster = Nodes::form(3, 16).await;
+    let mut cluster = Nodes::steady(3, 16).await;
     let node = cluster.nodes.remove(2);
     let partition = owned(&node).await;
     let others = &cluster.nodes;
@@ -47,7 +47,7 @@ async fn a_node_that_stops_lets_guarded_writes_end_before_another_node_takes_ove
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_work_waits_while_another_node_takes_over() {
-    let cluster = Nodes::form(3, 16).await;
+    let cluster = Nodes::steady(3, 16).await;
     let node = &cluster.nodes[2];
     let partition = owned(node).await;
     let ended = AtomicBool::new(false);
@@ -143,7 +143,7 @@ impl Jobs {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn planned_changes_interrupt_no_job_and_no_two_jobs_of_a_partition_overlap() {
-    let cluster = Nodes::form(4, 16).await;
+    let cluster = Nodes::steady(4, 16).await;
     let jobs = Arc::new(Jobs {
         busy: (0..16).map(|_| AtomicBool::new(false)).collect(),
         ..Jobs::default()
