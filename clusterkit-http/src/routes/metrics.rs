@@ -1,6 +1,7 @@
 //! `GET /metrics` as Prometheus text. Each request reads the values from the current view.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use clusterkit_core::control::{ControlStats, Leadership, View};
@@ -10,6 +11,8 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::status::Verdict;
 use clusterkit_core::time::UnixMillis;
 use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -67,6 +70,12 @@ impl ClusterApi {
             "last_sync_timestamp",
             "Time at which this node was last in contact with the cluster, since 1970",
             Duration::from_millis(info.last_sync.value()),
+        );
+        gauge(
+            &mut registry,
+            "last_sync_timestamp_milliseconds",
+            "Same as clusterkit_last_sync_timestamp_seconds, in milliseconds",
+            info.last_sync.value(),
         );
         for figure in self.backend.figures() {
             let (name, help) = (figure.name, figure.help);
@@ -279,12 +288,33 @@ fn cluster_figures(registry: &mut Registry, view: &View, leadership: Leadership)
             .filter(|&p| topology.is_replica(p))
             .count(),
     );
-    counter(
+    let events = state.last_event().value();
+    gauge(
         registry,
         "events",
-        "Events of the cluster so far",
-        state.last_event().value(),
+        "Same as clusterkit_events_total",
+        events,
     );
+    // OpenMetrics names the family of a counter without `_total`, which would collide with the gauge.
+    registry.register(
+        "events_total",
+        "Events of the cluster so far",
+        Untyped(clamped(events)),
+    );
+}
+
+/// A series of the OpenMetrics type `unknown`.
+#[derive(Debug)]
+struct Untyped(i64);
+
+impl EncodeMetric for Untyped {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        encoder.encode_gauge(&self.0)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Unknown
+    }
 }
 
 fn counter(registry: &mut Registry, name: &str, help: &str, value: u64) {

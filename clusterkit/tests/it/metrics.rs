@@ -88,6 +88,17 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     assert!(total(&text, "clusterkit_heartbeat_seconds_count") > 0.0);
     // Only the leader tells how many voters answer. The killed node still has its vote.
     until_total(&cluster, "clusterkit_voters_answering", 2.0).await;
+
+    let text = metrics(&cluster, 1).await;
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    let mut seen = BTreeSet::new();
+    for family in types.filter_map(|line| line.split(' ').next()) {
+        assert!(seen.insert(family), "two families are named {family}");
+    }
+    let events = total(&text, "clusterkit_events ");
+    assert!(events > 0.0 && events == total(&text, "clusterkit_events_total "));
+    let last_sync = |unit| total(&text, &format!("clusterkit_last_sync_timestamp_{unit} "));
+    assert!((last_sync("milliseconds") - 1e3 * last_sync("seconds")).abs() < 1.0);
     cluster.shutdown().await;
 }
 
