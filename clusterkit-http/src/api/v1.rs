@@ -92,6 +92,12 @@ pub struct NodeDetailDocument {
     /// if it did not.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub primary_halvings: u8,
+    /// Same as `unhealthy`, for clients of earlier releases.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub veto: Option<UnhealthyDocument>,
+    /// Same as `primary_halvings`, for clients of earlier releases.
+    #[serde(skip_serializing_if = "is_zero", default)]
+    pub leads_less: u8,
 }
 
 #[allow(

@@ -200,6 +200,7 @@ fn details(formed: &Formed, known: &Known) -> Vec<NodeDetailDocument> {
     let leader = known.leader;
     let (state, topology) = (&view.state, &view.topology);
     let stats = control.stats();
+    let halvings = |node: &Node| state.primary_share_halvings(node.raft_id, state.planned_at());
     let document = |node: &Arc<Node>| NodeDetailDocument {
         node: MemberDocument::from(&**node),
         is_leader: leader == Some(node.raft_id),
@@ -220,7 +221,9 @@ fn details(formed: &Formed, known: &Known) -> Vec<NodeDetailDocument> {
         epoch: topology.epoch(),
         unhealthy: UnhealthyDocument::of(state, node),
         intent: state.intent(node.raft_id).map(IntentDocument::from),
-        primary_halvings: state.primary_share_halvings(node.raft_id, state.planned_at()),
+        primary_halvings: halvings(node),
+        veto: UnhealthyDocument::of(state, node),
+        leads_less: halvings(node),
     };
     let mut documents: BTreeMap<RaftId, _> = topology
         .nodes()

@@ -56,6 +56,8 @@ impl ClusterApi {
         let view = control.as_ref().map(|control| control.view());
         let stats = control.as_ref().map(|control| control.stats());
         let message = self.backend.unhealthy_because();
+        let unhealthy =
+            (view.as_ref()).map_or_else(Vec::new, |view| UnhealthyDocument::all(&view.state));
         Response::json(
             200,
             &DetailedHealthDocument {
@@ -71,8 +73,8 @@ impl ClusterApi {
                 paused: view
                     .as_ref()
                     .map_or_else(Vec::new, |view| PausesDocument::from(&*view.state).paused),
-                unhealthy_nodes: (view.as_ref())
-                    .map_or_else(Vec::new, |view| UnhealthyDocument::all(&view.state)),
+                vetoes: unhealthy.clone(),
+                unhealthy_nodes: unhealthy,
                 message,
                 cluster: view
                     .filter(|view| view.state.cluster().is_some())
