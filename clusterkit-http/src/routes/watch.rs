@@ -191,7 +191,11 @@ impl Kinds {
             return Ok(Self(None));
         };
         let known = <EventKind>::NAMES;
-        let kinds: Vec<String> = text.split(',').map(String::from).collect();
+        let current = |kind| match kind {
+            "partition_changed" => "partitions_changed",
+            kind => kind,
+        };
+        let kinds: Vec<String> = text.split(',').map(current).map(String::from).collect();
         match kinds.iter().find(|kind| !known.contains(&kind.as_str())) {
             Some(unknown) => Err(Problem::invalid("type", unknown, known.join(", "))),
             None => Ok(Self(Some(kinds))),

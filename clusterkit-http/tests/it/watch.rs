@@ -121,6 +121,10 @@ async fn a_client_asks_for_some_kinds_of_events() {
     let (kinds, page) = ask("type=node_joined,node_changed&limit=1").await;
     assert!(kinds.len() == 1 && page.has_more, "{page:?}");
 
+    let changes = ask("type=partitions_changed").await;
+    assert!(!changes.0.is_empty(), "{all:?}");
+    assert_eq!(ask("type=partition_changed").await, changes);
+
     let wrong = HttpRequest::get("/v1/events?type=node_exploded");
     let answer = client.send(&served.address, wrong).await.unwrap();
     let problem = answer.problem().unwrap().message;
