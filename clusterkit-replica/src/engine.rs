@@ -26,10 +26,10 @@ use crate::position::{Position, Write, Written};
 use crate::store::{Store, StoreError};
 use crate::tasks::Tasks;
 
-/// The longest operation, in bytes.
-pub(crate) const OPERATION_MAX_BYTES: usize = 1 << 20;
+/// The longest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
+pub(crate) const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);
 
-/// The operations of one partition that may be under way, in bytes.
+/// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
 const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
 
 /// The operations of all partitions that may be under way from one node, in bytes.

@@ -143,7 +143,7 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(1, None, directory.path()).await;
     let partition = node.partition(b"any");
-    let refused = node.write(partition, text(0).repeat(2)).await.unwrap_err();
+    let refused = node.write(partition, text(0).repeat(11)).await.unwrap_err();
     assert!(
         matches!(refused, Error::TooLarge { bytes, limit } if bytes > limit),
         "{refused:?}"
