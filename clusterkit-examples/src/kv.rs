@@ -10,15 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Bytes, to_bytes};
-use axum::extract::{Extension, Request, State as Of};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State as Of};
 use axum::http::request::Parts;
-use axum::http::{StatusCode, Uri, header};
-use axum::middleware::map_request;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state, map_request_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use clap::ValueEnum;
 use clusterkit::{ClusterKit, Epoch, Options, PartitionId};
+use clusterkit_http::headers::EPOCH;
 use clusterkit_http::query::{Query, escape};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::TowerHandler;
@@ -32,8 +33,10 @@ use serde_json::{Value, json};
 const SERVICE: &str = "kv";
 /// An escaped key of this length fits into the head of a request.
 const KEY_MAX_BYTES: usize = 4_096;
-/// The largest body of a request. The replica refuses shorter ones, too, if the value is too long.
-const BODY_MAX_BYTES: usize = 2 << 20;
+/// The largest value, in bytes. With its key, it fits into one operation of the replica.
+pub const VALUE_MAX_BYTES: usize = 8 << 20;
+/// The largest request body: a JSON document whose value is escaped to twice its size.
+const BODY_MAX_BYTES: usize = 2 * VALUE_MAX_BYTES + (64 << 10);
 /// How long requests may take after the node has stopped.
 const DRAIN_LIMIT: Duration = Duration::from_millis(200);
 const RAW: &str = "application/octet-stream";
@@ -113,33 +116,95 @@ async fn delete(kv: Of<Kv>, owned: Owned, uri: Uri) -> Result<Json<Value>, Error
     Ok(Json(json!({"status": "deleted", "node_id": id})))
 }
 
-async fn find(kv: Of<Kv>, owned: Option<Owned>, head: Parts) -> Result<Response, Error> {
-    let (key, headers) = (&*parameter(&head.uri, "key"), &head.headers);
+/// Returns the raw value. [`encode_response`] turns it into JSON.
+async fn find(kv: Of<Kv>, owned: Option<Owned>, uri: Uri) -> Result<Response, Error> {
+    let key = &*parameter(&uri, "key");
     let partition = kv.partition(key.as_bytes());
     let fresh = owned.map_or(COPY, |_| Fresh::Latest);
     let record = kv.read(partition, fresh, |records| records.0.get(key).cloned());
-    let Some(value) = record.await? else {
-        return Ok((StatusCode::NOT_FOUND, "key not found\n").into_response());
-    };
-    if headers.get(header::ACCEPT).is_some_and(|kind| kind == RAW) {
-        return Ok(value.into_response());
+    Ok(match record.await? {
+        Some(value) => value.into_response(),
+        None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
+    })
+}
+
+/// Adds the epoch to a response, and encodes a value as JSON unless the client accepts raw bytes.
+///
+/// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
+async fn encode_response(kv: Of<Kv>, mut request: Request, next: Next) -> Response {
+    let uri = request.uri().clone();
+    let accept = request.headers().get(header::ACCEPT);
+    let wants_json = uri.path() == "/kv/get" && accept.is_none_or(|kind| kind != RAW);
+    if wants_json {
+        let raw = HeaderValue::from_static(RAW);
+        request.headers_mut().insert(header::ACCEPT, raw);
+        if request.method() == Method::HEAD {
+            *request.method_mut() = Method::GET;
+        }
     }
-    let Ok(value) = std::str::from_utf8(&value) else {
+    let mut response = next.run(request).await;
+    if wants_json && response.status() == StatusCode::OK {
+        response = match to_bytes(response.into_body(), usize::MAX).await {
+            Ok(value) => value_as_json(kv.cluster(), &uri, &value),
+            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+        };
+    }
+    let epoch = kv.cluster().topology().epoch().value();
+    response
+        .headers_mut()
+        .entry(EPOCH)
+        .or_insert_with(|| epoch.into());
+    response
+}
+
+fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
+    let Ok(value) = std::str::from_utf8(value) else {
         let message = format!("the value is not text: ask for it with `accept: {RAW}`\n");
-        return Ok((StatusCode::BAD_REQUEST, message).into_response());
+        return (StatusCode::BAD_REQUEST, message).into_response();
     };
-    Ok(Json(json!({"key": key, "value": value})).into_response())
+    let key = parameter(uri, "key");
+    let mut document = json!({"key": key, "value": value});
+    if is_local_read(uri) {
+        let topology = cluster.topology();
+        document["node_id"] = json!(cluster.node_id());
+        document["role"] = json!(match topology.partition(key.as_bytes()) {
+            partition if topology.is_primary(partition) => "primary",
+            partition if topology.is_replica(partition) => "replica",
+            _ => "joining",
+        });
+    }
+    Json(document).into_response()
 }
 
 async fn stats(kv: Of<Kv>) -> Result<Json<Value>, Error> {
-    let (topology, mut keys) = (kv.cluster().topology(), 0);
+    let topology = kv.cluster().topology();
+    let (mut keys, mut bytes, mut stored, mut primary, mut replica) = (0, 0, 0, 0, 0);
     for partition in topology.partitions() {
-        if topology.is_primary(partition) || topology.is_replica(partition) {
-            keys += kv.read(partition, COPY, |records| records.0.len()).await?;
+        if topology.is_primary(partition) {
+            primary += 1;
+        } else if topology.is_replica(partition) {
+            replica += 1;
+        } else {
+            continue;
         }
+        let counting = kv.read(partition, COPY, |Records(records)| {
+            let sizes = records.iter().map(|(key, value)| key.len() + value.len());
+            bytes += sizes.sum::<usize>();
+            keys += records.len();
+            stored += usize::from(!records.is_empty());
+        });
+        counting.await?;
     }
-    let stats = json!({"node_id": kv.cluster().node_id(), "keys": keys, "mode": "sync-quorum"});
-    Ok(Json(stats))
+    Ok(Json(json!({
+        "node_id": kv.cluster().node_id(),
+        "keys": keys,
+        "mode": "sync-quorum",
+        // The number of tombstones. A deletion leaves none.
+        "deleted": 0,
+        "bytes": bytes,
+        "partitions": {"stored": stored, "primary": primary, "replica": replica},
+        "epoch": topology.epoch(),
+    })))
 }
 
 /// Returns the copy of one partition on this node.
@@ -161,20 +226,29 @@ async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
     Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
 }
 
-/// Puts the key into the query, where [`by_key`] finds it. Clients may send it in a document, together with the value.
-async fn with_key(request: Request) -> Result<Request, (StatusCode, String)> {
+/// Puts the key into the query, where [`by_key`] finds it, and checks the sizes of key and value. Clients may send both
+/// in a document.
+async fn with_key(limits: Of<KvLimits>, request: Request) -> Result<Request, (StatusCode, String)> {
     let refused = |error: &dyn Display| (StatusCode::BAD_REQUEST, format!("{error}\n"));
     let key = |uri: &Uri| parameter(uri, "key").len();
     let (mut head, mut body) = request.into_parts();
-    if head.uri.path() == "/kv/set" && key(&head.uri) == 0 {
+    if head.uri.path() == "/kv/set" {
         let read = to_bytes(body, BODY_MAX_BYTES).await;
-        let read = read.map_err(|error| refused(&error))?;
-        let Document { key, value } = serde_json::from_slice(&read).map_err(|error| {
-            let expected = r#"the body must be {"key": text, "value": text}"#;
-            refused(&format!("{expected}: {error}"))
-        })?;
-        let target = format!("/kv/set?key={}", escape(&key));
-        head.uri = Uri::try_from(target).map_err(|error| refused(&error))?;
+        let mut value = read.map_err(|error| refused(&error))?;
+        if key(&head.uri) == 0 {
+            let document: Document = serde_json::from_slice(&value).map_err(|error| {
+                let expected = r#"the body must be {"key": text, "value": text}"#;
+                refused(&format!("{expected}: {error}"))
+            })?;
+            let target = format!("/kv/set?key={}", escape(&document.key));
+            head.uri = Uri::try_from(target).map_err(|error| refused(&error))?;
+            value = document.value.into();
+        }
+        let (length, limit) = (value.len(), limits.value_max_bytes.min(VALUE_MAX_BYTES));
+        if length > limit {
+            let message = format!("value has {length} bytes, must be at most {limit}\n");
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
         body = value.into();
     }
     match key(&head.uri) {
@@ -188,14 +262,17 @@ async fn with_key(request: Request) -> Result<Request, (StatusCode, String)> {
     }
 }
 
-/// With the parameter `local`, a request reads the copy of the node that is asked.
-fn by_key(request: &Parts) -> Option<Vec<u8>> {
-    let (uri, key) = (&request.uri, parameter(&request.uri, "key"));
-    let is_local = uri.path() == "/kv/get" && !parameter(uri, "local").is_empty();
-    (!is_local && !key.is_empty()).then(|| key.into_owned().into())
+/// With the parameter `local`, a request reads the replica on the node that receives it.
+fn is_local_read(uri: &Uri) -> bool {
+    uri.path() == "/kv/get" && !parameter(uri, "local").is_empty()
 }
 
-fn router(kv: Kv) -> Router {
+fn by_key(request: &Parts) -> Option<Vec<u8>> {
+    let key = parameter(&request.uri, "key");
+    (!is_local_read(&request.uri) && !key.is_empty()).then(|| key.into_owned().into())
+}
+
+fn router(kv: Kv, limits: KvLimits) -> Router {
     let healthy = || async { Json(json!({"success": true, "message": "healthy"})) };
     Router::new()
         .route("/kv/set", post(set).put(set))
@@ -204,7 +281,12 @@ fn router(kv: Kv) -> Router {
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(migrate))
         .route("/health", get(healthy))
-        .layer((map_request(with_key), OwnerLayer::by(kv.cluster(), by_key)))
+        .layer((
+            DefaultBodyLimit::disable(),
+            map_request_with_state(limits, with_key),
+            from_fn_with_state(kv.clone(), encode_response),
+            OwnerLayer::by(kv.cluster(), by_key),
+        ))
         .with_state(kv)
 }
 
@@ -216,6 +298,25 @@ pub enum Medium {
     Memory,
     /// On the disks of several nodes.
     Disk,
+}
+
+/// The limits of a [`KvNode`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KvLimits {
+    /// The largest value that a client may write, in bytes. Default and maximum: [`VALUE_MAX_BYTES`].
+    pub value_max_bytes: usize,
+    /// The most open connections on the port for keys. Default 8,192.
+    pub connections_max: usize,
+}
+
+impl Default for KvLimits {
+    fn default() -> Self {
+        Self {
+            value_max_bytes: VALUE_MAX_BYTES,
+            connections_max: ServerLimits::default().connections,
+        }
+    }
 }
 
 /// A running node of the service.
@@ -232,10 +333,24 @@ impl KvNode {
     /// # Errors
     /// The error of the step that failed. No port stays bound, and no file stays open.
     pub async fn start(
+        options: Options,
+        listen: &str,
+        advertise: Option<String>,
+        store: Medium,
+    ) -> anyhow::Result<Self> {
+        Self::start_with(options, listen, advertise, store, KvLimits::default()).await
+    }
+
+    /// Starts a node as [`start`](Self::start) does, with other limits.
+    ///
+    /// # Errors
+    /// The same as [`start`](Self::start).
+    pub async fn start_with(
         mut options: Options,
         listen: &str,
         advertise: Option<String>,
         store: Medium,
+        limits: KvLimits,
     ) -> anyhow::Result<Self> {
         let (settings, mut server) = (options.validate()?, None);
         if !settings.is_secured() {
@@ -251,9 +366,14 @@ impl KvNode {
             Medium::Disk => Replica::start(options, InMemory::default()).await?,
         };
         // Nodes pass requests on over the port of the cluster, which may be encrypted.
-        kv.cluster().serve(router(kv.clone()));
-        let handler = Arc::new(TowerHandler::new(router(kv.clone()), BODY_MAX_BYTES));
-        let server = server.map(|(it, at)| (it.serve(handler, ServerLimits::default()), at));
+        kv.cluster().serve(router(kv.clone(), limits));
+        let handler = Arc::new(TowerHandler::new(
+            router(kv.clone(), limits),
+            BODY_MAX_BYTES,
+        ));
+        let mut server_limits = ServerLimits::default();
+        server_limits.connections = limits.connections_max;
+        let server = server.map(|(it, at)| (it.serve(handler, server_limits), at));
         Ok(Self { kv, server })
     }
 

@@ -14,7 +14,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use clusterkit::{Epoch, NodeStatus, Options};
-use clusterkit_examples::kv::{KvNode, Medium};
+use clusterkit_examples::kv::{KvNode, Medium, VALUE_MAX_BYTES};
+use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -176,6 +177,25 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
     let found = serde_json::json!({"key": "user:1", "value": "Jane"});
     fields(get("/kv/get?key=user:1").await, found);
     let stats = serde_json::json!({"node_id": "node-1", "keys": 1, "mode": "sync-quorum"});
+    let local = serde_json::json!({"value": "Jane", "role": "primary", "node_id": "node-1"});
+    fields(get("/kv/get?key=user:1&local=1").await, local);
+    let partitions = serde_json::json!({"stored": 1, "primary": PARTITIONS, "replica": 0});
+    let sizes = serde_json::json!({"bytes": 10, "deleted": 0, "partitions": partitions});
+    fields(get("/kv/stats").await, sizes);
+    let before = node.cluster().topology().epoch().value();
+    let response = send(&node, HttpRequest::get("/kv/stats")).await;
+    let epochs = before..=node.cluster().topology().epoch().value();
+    let document: serde_json::Value = response.json("").unwrap();
+    assert!(epochs.contains(&document["epoch"].as_u64().unwrap()));
+    assert!(
+        epochs.contains(
+            &response
+                .header("x-clusterkit-epoch")
+                .unwrap()
+                .parse()
+                .unwrap()
+        )
+    );
     fields(get("/kv/stats").await, stats);
     let partition = format!("partition-{}", node.cluster().partition(b"user:1"));
     let copy =
@@ -231,6 +251,66 @@ async fn acknowledged_records_survive_the_loss_the_return_and_the_leave_of_nodes
     for node in [one, three, four] {
         node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_value_of_8_mib_is_forwarded_replicated_and_survives_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let one = start(1, None, dir.path(), Medium::Disk).await;
+    let two = start(2, Some(&one), dir.path(), Medium::Disk).await;
+    settled(&one, 2).await;
+    one.cluster().wait_settled(LIMIT).await.unwrap();
+    let mut keys = (0..1_000).map(|number| format!("key-{number}"));
+    let topology = one.cluster().topology();
+    let key = keys.find(|key| topology.is_replica(topology.partition(key.as_bytes())));
+    let key = key.unwrap();
+    // As JSON, it is larger than a forwarded body may be.
+    let value = "\"".repeat(VALUE_MAX_BYTES);
+    let until_ok = async |node: &KvNode, request: HttpRequest| {
+        let retrying = async {
+            loop {
+                let response = send(node, request.clone()).await;
+                if response.status() < 500 && response.status() != 421 {
+                    assert_eq!(response.status(), 200);
+                    return response.into_body();
+                }
+            }
+        };
+        tokio::time::timeout(LIMIT, retrying).await.unwrap()
+    };
+    let write = HttpRequest::post(format!("/kv/set?key={key}"));
+    let too_large = write.clone().body(vec![0; VALUE_MAX_BYTES + 1]);
+    assert_eq!(send(&one, too_large).await.status(), 413);
+    until_ok(&one, write.body(value.clone())).await;
+    let read = HttpRequest::get(format!("/kv/get?key={key}"));
+    let document = until_ok(&one, read.clone()).await;
+    let envelope = format!(r#"{{"key":"{key}","value":""}}"#);
+    assert_eq!(document.len(), 2 * VALUE_MAX_BYTES + envelope.len());
+
+    // The replica becomes the only node.
+    two.cluster().leave().await.unwrap();
+    two.shutdown().await;
+    let alone = async {
+        while one.cluster().wait_settled(LIMIT).await.is_err() || voters(&one).await > 1 {}
+    };
+    tokio::time::timeout(LIMIT, alone).await.unwrap();
+    one.shutdown().await;
+    let one = start(1, None, dir.path(), Medium::Disk).await;
+    let raw = until_ok(&one, read.header("accept", "application/octet-stream")).await;
+    assert!(raw == value, "{} bytes", raw.len());
+    one.shutdown().await;
+}
+
+async fn voters(node: &KvNode) -> usize {
+    let (client, request) = (
+        HttpClient::default(),
+        HttpRequest::get("/v1/status").within(LIMIT),
+    );
+    let status: StatusDocument = client
+        .json(node.cluster().address(), request)
+        .await
+        .unwrap();
+    status.quorum.voters.len()
 }
 
 /// Stops three nodes one after another, or all at once, with writes up to the end. Starts them
