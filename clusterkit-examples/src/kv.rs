@@ -297,6 +297,7 @@ pub enum Medium {
     /// In memory, on several nodes.
     Memory,
     /// On the disks of several nodes.
+    #[value(alias = "redb")]
     Disk,
 }
 

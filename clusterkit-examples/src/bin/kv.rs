@@ -2,16 +2,34 @@
 //! of this crate; `kv --help` lists the options.
 
 use clap::Parser;
+use clap::builder::RangedU64ValueParser;
 use clusterkit::{Hooks, NodeArgs, PartitionChange};
-use clusterkit_examples::kv::{KvNode, Medium};
+use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
 use tracing_subscriber::EnvFilter;
+
+/// The variables that `kv` also reads without the prefix `CLUSTERKIT_`.
+const UNPREFIXED: [&str; 10] = [
+    "CLUSTER_NAME",
+    "HASH",
+    "JOIN_TIMEOUT_MS",
+    "LEAVE_TIMEOUT_MS",
+    "LEGACY_ADDRESSES",
+    "PARTITIONS",
+    "PROFILE",
+    "REPAIR_DELAY_MS",
+    "REPLICATION_FACTOR",
+    "WEIGHT",
+];
 
 /// The options of the program.
 #[derive(Debug, Parser)]
 #[command(
     name = "kv",
     about = "A node of a replicated key-value service",
-    version
+    version,
+    after_help = format!("These variables also work without the prefix CLUSTERKIT_: {}", UNPREFIXED.join(", ")),
+    // There are no positional arguments, so `--bootstrap false` is not ambiguous.
+    mut_args = |arg| arg.require_equals(false)
 )]
 struct Args {
     /// The options of the node.
@@ -32,6 +50,19 @@ struct Args {
     /// Where values are kept.
     #[arg(long, env = "STORE", value_enum, default_value_t = Medium::Disk)]
     store: Medium,
+    /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
+    #[arg(long, env = "NO_LEAVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    no_leave: Option<bool>,
+    /// Largest value in bytes, at most 8 MiB.
+    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = positive())]
+    value_max_bytes: usize,
+    /// Most open connections on the port for keys.
+    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = positive())]
+    connections_max: usize,
+}
+
+fn positive() -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..=u64::from(u32::MAX))
 }
 
 #[tokio::main]
@@ -43,13 +74,27 @@ async fn main() -> anyhow::Result<()> {
         .with_writer(std::io::stderr)
         .init();
     let args = Args::parse();
-    let options = args.node.options()?;
+    let mut options = args.node.options_with_unprefixed(&UNPREFIXED)?;
+    #[allow(deprecated, reason = "the flag is as old as the method")]
+    if let Some(stays) = args.no_leave {
+        options = options.leave_on_shutdown(!stays);
+    }
+    let mut limits = KvLimits::default();
+    limits.connections_max = args.connections_max;
+    limits.value_max_bytes = args.value_max_bytes;
+    if args.value_max_bytes > VALUE_MAX_BYTES {
+        let given = args.value_max_bytes;
+        tracing::warn!(
+            "VALUE_MAX_BYTES is `{given}`, but values have at most {VALUE_MAX_BYTES} bytes"
+        );
+    }
     let port = args.kv_port.or(args.port).unwrap_or_default();
     let listen = args
         .kv_addr
         .unwrap_or_else(|| format!("{}:{port}", options.host()));
     let options = options.hooks(Hooks::new().on_partition_change(log));
-    let node = KvNode::start(options, &listen, args.kv_advertise_addr, args.store).await?;
+    let node =
+        KvNode::start_with(options, &listen, args.kv_advertise_addr, args.store, limits).await?;
     tracing::info!(
         http = node.cluster().address(),
         kv = node.address(),

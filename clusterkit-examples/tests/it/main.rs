@@ -8,6 +8,7 @@
 mod earlier;
 mod outside;
 mod printed;
+mod process;
 mod stores;
 
 use std::path::Path;

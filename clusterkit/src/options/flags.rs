@@ -41,8 +41,17 @@ impl NodeArgs {
     /// # Errors
     /// [`ConfigError`] naming the variable that is missing or cannot be read.
     pub fn options(&self) -> Result<Options, ConfigError> {
+        self.options_with_unprefixed(&[])
+    }
+
+    /// Returns the options, and also reads the variables `names` without their prefix: with `"HASH"`, the variable `HASH`
+    /// applies unless `CLUSTERKIT_HASH` or `--hash` is given.
+    ///
+    /// # Errors
+    /// The same as [`options`](Self::options).
+    pub fn options_with_unprefixed(&self, names: &[&str]) -> Result<Options, ConfigError> {
         let flag = |name: &str| self.given.get(name).cloned();
-        Options::from_sources(flag, |name| std::env::var(name).ok())
+        Options::from_sources(flag, |name| std::env::var(name).ok(), names)
     }
 }
 
@@ -55,8 +64,9 @@ impl FromArgMatches for NodeArgs {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for variable in VARIABLES {
-            if let Some(value) = matches.get_one::<String>(variable.short()) {
-                self.given.insert(variable.short(), value.clone());
+            if let Some(values) = matches.get_many::<String>(variable.short()) {
+                let values: Vec<&str> = values.map(String::as_str).collect();
+                self.given.insert(variable.short(), values.join(","));
             }
         }
         Ok(())
@@ -77,6 +87,7 @@ impl Args for NodeArgs {
                     .num_args(0..=1)
                     .require_equals(true)
                     .default_missing_value("true"),
+                list if list.ends_with(",..") => flag.action(ArgAction::Append),
                 _ => flag,
             }
         });

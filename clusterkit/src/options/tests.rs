@@ -105,14 +105,14 @@ fn the_environment_is_read_with_and_without_prefix() {
         };
         Some(value.to_owned())
     };
-    let settings = Options::from_sources(|_| None, vars)
+    let settings = Options::from_sources(|_| None, vars, &[])
         .unwrap()
         .validate()
         .unwrap();
     assert_eq!(settings.id, "prefixed");
     assert_eq!(settings.listen.to_string(), ":8080");
     assert_eq!(settings.seeds.len(), 2);
-    let error = Options::from_sources(|_| None, |_| None)
+    let error = Options::from_sources(|_| None, |_| None, &[])
         .unwrap_err()
         .to_string();
     assert_eq!(
@@ -123,7 +123,7 @@ fn the_environment_is_read_with_and_without_prefix() {
         "EXPECT" => Some("three".to_owned()),
         _ => vars(name),
     };
-    let error = Options::from_sources(|_| None, vars)
+    let error = Options::from_sources(|_| None, vars, &[])
         .unwrap_err()
         .to_string();
     assert_eq!(
@@ -139,7 +139,8 @@ fn the_place_of_a_variable_decides_before_its_name() {
             let found = all.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         };
-        let options = Options::from_sources(|name| of(flags, name), |name| of(variables, name));
+        let options =
+            Options::from_sources(|name| of(flags, name), |name| of(variables, name), &[]);
         options.unwrap().address
     };
     let address = ("HTTP_ADDR", "127.0.0.1:1");

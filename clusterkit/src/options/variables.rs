@@ -180,19 +180,27 @@ impl Options {
     /// # Errors
     /// [`ConfigError`] naming the variable that is missing or cannot be read.
     pub fn from_env() -> Result<Self, ConfigError> {
-        Self::from_sources(|_| None, |name| std::env::var(name).ok())
+        Self::from_sources(|_| None, |name| std::env::var(name).ok(), &[])
     }
 
-    /// Reads the options from flags, by their names without prefix, and from the environment.
+    /// Reads the options from flags, by their names without prefix, and from the environment. The variables `unprefixed`
+    /// are also read without the prefix.
     pub(crate) fn from_sources(
         flag: impl Fn(&str) -> Option<String>,
         environment: impl Fn(&str) -> Option<String>,
+        unprefixed: &[&str],
     ) -> Result<Self, ConfigError> {
         // The place that counts most comes first, with its rank.
         let find = |variable: &Variable| {
             let short = variable.short();
             let prefixed = environment(&format!("{PREFIX}{short}"));
-            let plain = || environment(variable.name);
+            let plain = || {
+                environment(if unprefixed.contains(&short) {
+                    short
+                } else {
+                    variable.name
+                })
+            };
             let places = [(2, flag(short)), (1, prefixed), (0, plain())];
             let mut given = places.into_iter();
             given.find_map(|(rank, text)| Some((rank, text.filter(|text| !text.is_empty())?)))

@@ -1,0 +1,173 @@
+//! The variables and flags of the program `kv`, tested on its processes.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc::channel;
+
+use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use serde_json::{Value, json};
+
+use crate::LIMIT;
+
+/// A process of `kv`. Dropping it kills the process.
+struct Process {
+    child: Child,
+    /// What it has logged until it started or exited.
+    log: String,
+}
+
+impl Process {
+    /// Runs `kv` in `dir`, which is also its home directory, until it has started or exited.
+    fn run(dir: &Path, variables: &[(&str, &str)], flags: &[&str]) -> Self {
+        let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
+            .args(flags)
+            .current_dir(dir)
+            .env_clear()
+            .env("HOME", dir)
+            .envs([
+                ("NO_COLOR", "1"),
+                ("NODE_ID", "a"),
+                ("HTTP_ADDR", "127.0.0.1:0"),
+                ("KV_PORT", "0"),
+            ])
+            .envs(variables.iter().copied())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let stderr = BufReader::new(child.stderr.take().unwrap());
+        let (sender, lines) = channel();
+        std::thread::spawn(move || {
+            for line in stderr.lines().map_while(Result::ok) {
+                let _ = sender.send(line);
+            }
+        });
+        let mut log = String::new();
+        while !log.contains(" started http=")
+            && let Ok(line) = lines.recv_timeout(LIMIT)
+        {
+            log += &(line + "\n");
+        }
+        Self { child, log }
+    }
+
+    /// Returns the address of the port `http` or `kv`.
+    fn address(&self, port: &str) -> &str {
+        let found = self.log.rsplit_once(&format!(" {port}=\""));
+        let (_, rest) = found.unwrap_or_else(|| panic!("not started: {}", self.log));
+        rest.split('"').next().unwrap()
+    }
+
+    async fn send(&self, port: &str, request: HttpRequest) -> HttpResponse {
+        let client = HttpClient::default();
+        let response = client.send(self.address(port), request.within(LIMIT));
+        response.await.unwrap()
+    }
+
+    async fn get(&self, path: &str) -> Value {
+        let response = self.send("http", HttpRequest::get(path)).await;
+        response.json(path).unwrap()
+    }
+
+    /// Sends SIGTERM and waits for the exit.
+    fn terminate(&mut self) {
+        let kill = format!("kill {}", self.child.id());
+        assert!(
+            Command::new("sh")
+                .args(["-c", &kill])
+                .status()
+                .unwrap()
+                .success()
+        );
+        assert!(self.child.wait().unwrap().success());
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[tokio::test]
+async fn the_variables_and_flags_of_the_first_release_take_effect() {
+    let dir = tempfile::tempdir().unwrap();
+    let variables = [
+        ("HASH", "md5"),
+        ("CLUSTER_NAME", "shop"),
+        ("WEIGHT", "3"),
+        ("REPAIR_DELAY_MS", "7000"),
+        ("LEGACY_ADDRESSES", "true"),
+        ("STORE", "redb"),
+        ("VALUE_MAX_BYTES", "4"),
+        ("PARTITIONS", "4"),
+        ("CLUSTERKIT_PARTITIONS", "8"),
+        ("REPLICATION_FACTOR", "1"),
+    ];
+    let flags = "--replication-factor 2 --bootstrap true --no-leave --connections-max 64";
+    let kv = Process::run(
+        dir.path(),
+        &variables,
+        &flags.split(' ').collect::<Vec<_>>(),
+    );
+    let config = kv.get("/v1/config").await;
+    let expected = json!({"cluster_name": "shop", "partition_count": 8, "replication_factor": 2, "repair_delay_ms": 7000});
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(&config[field], value, "{field}");
+    }
+    assert_eq!(kv.get("/v1/nodes/a").await["node"]["weight"], 3);
+    let cluster = kv.get("/cluster").await;
+    assert_eq!(cluster["hash_config"]["algorithm"], "md5");
+    let service = cluster["cluster"]["nodes"][0]["services"]["kv"].as_str();
+    assert!(service.unwrap().starts_with(':'), "{cluster}");
+    assert!(dir.path().join("clusterkit-data/replica.log").exists());
+    for (value, status) in [("four", 200), ("five!", 413)] {
+        let write = HttpRequest::post("/kv/set?key=k").body(value);
+        assert_eq!(kv.send("kv", write).await.status(), status);
+    }
+    for name in [
+        "PROFILE",
+        "JOIN_TIMEOUT_MS",
+        "LEAVE_TIMEOUT_MS",
+        "CONNECTIONS_MAX",
+        "NO_LEAVE",
+    ] {
+        let refused = Process::run(dir.path(), &[(name, "nonsense")], &[]);
+        assert!(refused.log.contains("nonsense"), "{name}: {}", refused.log);
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_node_leaves_only_with_no_leave_false() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Process::run(dir.path(), &[("PARTITIONS", "4")], &[]);
+    let seed = first.address("http");
+    let flags = [
+        "--node-id",
+        "b",
+        "--data-dir",
+        "b",
+        "--join-addr",
+        seed,
+        "--join-addr",
+        seed,
+    ];
+    for (no_leave, members) in [("true", 2), ("false", 1)] {
+        let mut second = Process::run(dir.path(), &[("NO_LEAVE", no_leave)], &flags);
+        let write = HttpRequest::post("/kv/set?key=k").body("v");
+        let writing = async { while second.send("kv", write.clone()).await.status() != 200 {} };
+        tokio::time::timeout(LIMIT, writing).await.unwrap();
+        let settling = async { while first.get("/v1/settled").await["settled"] != true {} };
+        tokio::time::timeout(LIMIT, settling).await.unwrap();
+        second.terminate();
+        let count = async || {
+            first.get("/v1/nodes").await["nodes"]
+                .as_array()
+                .unwrap()
+                .len()
+        };
+        let counting = async { while count().await != members {} };
+        tokio::time::timeout(LIMIT, counting).await.unwrap();
+    }
+}
