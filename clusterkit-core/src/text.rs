@@ -10,6 +10,46 @@ pub fn counted(number: usize, name: &str) -> String {
     format!("{number} {name}{}", if number == 1 { "" } else { "s" })
 }
 
+/// Returns whether `c` is white space, a byte order mark or a zero-width space.
+#[must_use]
+pub const fn is_blank(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}' | '\u{2060}')
+}
+
+/// Returns `text` without the white space and the pairs of quotes around it.
+#[must_use]
+pub fn clean(mut text: &str) -> &str {
+    const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
+    loop {
+        text = text.trim_matches(is_blank);
+        let unquoted = QUOTES.iter().find_map(|&(open, close)| {
+            let inner = text.strip_prefix(open)?.strip_suffix(close)?;
+            // In `"a","b"`, the outer quotes are not a pair.
+            (!inner.contains(close)).then_some(inner)
+        });
+        match unquoted {
+            Some(inner) => text = inner,
+            None => return text,
+        }
+    }
+}
+
+/// Escapes the characters of `text` that a terminal would obey or hide, as Rust does: `\n`, `\u{1b}`. Escaping the result
+/// again changes nothing.
+#[must_use]
+pub fn escaped(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        let is_bidi = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if c.is_control() || is_bidi || (is_blank(c) && c != ' ') {
+            shown.extend(c.escape_default());
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
 /// Returns an error with its causes, in one line for people.
 #[must_use]
 pub fn describe(error: &(dyn Error + 'static)) -> String {

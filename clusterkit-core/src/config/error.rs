@@ -5,6 +5,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text::escaped;
+
 /// A refused setting: the field, the given value and the allowed values.
 ///
 /// Its `Debug` text is the message, because a `main` that returns the error prints that.
@@ -47,6 +49,7 @@ impl fmt::Display for ConfigError {
             value,
             limit,
         } = self;
+        let (field, value, limit) = (escaped(field), escaped(value), escaped(limit));
         match value.is_empty() {
             true => write!(f, "{field} is empty, must be {limit}"),
             false => write!(f, "{field} is `{value}`, must be {limit}"),

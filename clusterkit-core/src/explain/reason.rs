@@ -11,6 +11,7 @@ use super::cause::Cause;
 use crate::id::{NodeId, PartitionId};
 use crate::pause::Work;
 use crate::placement::ShareBound;
+use crate::text::escaped;
 
 /// One cause of a placement. In JSON `reason` names it, with the values beside it.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -305,13 +306,15 @@ impl fmt::Display for Reason {
                     }
                     ShareBound::ZoneLeast => write!(
                         f,
-                        "zone `{zone}` must hold at least {zone_least} replicas of every partition \
-                         and has {zone_nodes} nodes to hold them"
+                        "zone `{}` must hold at least {zone_least} replicas of every partition \
+                         and has {zone_nodes} nodes to hold them",
+                        escaped(zone)
                     )?,
                     ShareBound::ZoneMost => write!(
                         f,
-                        "zone `{zone}` may hold at most {zone_most} replicas of a partition, shared \
-                         by its {zone_nodes} nodes"
+                        "zone `{}` may hold at most {zone_most} replicas of a partition, shared \
+                         by its {zone_nodes} nodes",
+                        escaped(zone)
                     )?,
                     ShareBound::RestOfOthers => {
                         f.write_str("other nodes cannot take their share, so it takes the rest")?;
@@ -451,7 +454,8 @@ impl fmt::Display for Reason {
                 most,
             } => write!(
                 f,
-                "Zone `{zone}` held {had} copies of partition {partition} and may hold {most}."
+                "Zone `{}` held {had} copies of partition {partition} and may hold {most}.",
+                escaped(zone)
             ),
             Self::ZoneMissing {
                 partition,
@@ -460,7 +464,8 @@ impl fmt::Display for Reason {
                 least,
             } => write!(
                 f,
-                "Zone `{zone}` held {had} copies of partition {partition} and must hold {least}."
+                "Zone `{}` held {had} copies of partition {partition} and must hold {least}.",
+                escaped(zone)
             ),
             Self::Chain {
                 partition,
@@ -487,7 +492,8 @@ impl fmt::Display for Reason {
                 most,
             } => write!(
                 f,
-                "Zone `{zone}` holds {holds} copies of partition {partition} and may hold {most}."
+                "Zone `{}` holds {holds} copies of partition {partition} and may hold {most}.",
+                escaped(zone)
             ),
             Self::WouldCost {
                 partition,
