@@ -32,6 +32,7 @@ use core::time::Duration;
 
 use crate::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
 use crate::planted::{self, Bug};
+use crate::text::{clean, escaped};
 use crate::time::Instant;
 
 pub use self::greeting::{Greeting, Peer, SearchState};
@@ -120,6 +121,8 @@ pub struct ClusterSearch {
     seeds: BTreeMap<Arc<str>, bool>,
     /// Why a node refused the question of this round: it belongs to a cluster that this node cannot join.
     refusal: Option<String>,
+    /// Describes a node that has answered in this round, and whose cluster has another name.
+    other_name: Option<String>,
     /// When this round began.
     asked_at: Instant,
     /// Whether a seed is a host name that may resolve to more nodes later.
@@ -184,6 +187,7 @@ impl ClusterSearch {
             forms: false,
             seeds: BTreeMap::new(),
             refusal: None,
+            other_name: None,
             asked_at: now,
             may_be_more: true,
             met: BTreeMap::new(),
@@ -260,7 +264,7 @@ impl ClusterSearch {
         now: Instant,
     ) -> Vec<Arc<str>> {
         (self.may_be_more, self.asked_at) = (may_be_more, now);
-        self.refusal = None;
+        (self.refusal, self.other_name) = (None, None);
         let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
         self.seeds = seeds.iter().map(known).collect();
         let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect();
@@ -379,8 +383,15 @@ impl ClusterSearch {
             return;
         }
         if let (Some(mine), Some(theirs)) = (&self.rules.cluster_name, &greeting.cluster_name)
-            && mine != theirs
+            && clean(mine) != clean(theirs)
         {
+            if asked_at.is_some() {
+                let [mine, theirs] = [mine, theirs].map(|name| escaped(clean(name)));
+                self.other_name = Some(format!(
+                    "cluster_name is `{mine}`, but node `{}` at {} has `{theirs}`",
+                    from.node, from.address
+                ));
+            }
             return;
         }
         let known = greeting.knows.iter().find(|it| it.disk == self.me.disk);
@@ -448,7 +459,13 @@ impl ClusterSearch {
             return Next::GivenUp(successor);
         }
         match self.me.raft_id {
-            None => self.look(now),
+            None => match (self.look(now), &self.other_name) {
+                (Next::Wait(_), Some(mismatch)) if self.met.is_empty() => {
+                    Next::Wait(mismatch.clone())
+                }
+                (Next::Wait(why), Some(mismatch)) => Next::Wait(format!("{why}; {mismatch}")),
+                (next, _) => next,
+            },
             Some(_) if !self.takes_part => self.come_back(now),
             Some(_) => self.settle(is_alone, now),
         }

@@ -88,7 +88,15 @@ impl Wanted {
             ))
         }
         differs("cluster_id", self.cluster.as_ref(), &id)
-            .or_else(|| differs("cluster_name", self.cluster_name.as_ref(), &config.name))
+            .or_else(|| {
+                // A cluster may have been formed with quotes or white space around its name.
+                let wanted = self.cluster_name.as_deref().map(crate::text::clean);
+                differs(
+                    "cluster_name",
+                    wanted.as_ref(),
+                    &crate::text::clean(&config.name),
+                )
+            })
             .or_else(|| {
                 let found = &config.partition_count;
                 differs("partition_count", self.partition_count.as_ref(), found)

@@ -13,6 +13,7 @@ mod copying;
 mod deprecated;
 mod fitness;
 mod hooks;
+mod input;
 mod killed;
 mod links;
 mod logs;
