@@ -16,6 +16,7 @@ mod clock;
 #[cfg(feature = "server")]
 mod durations;
 pub mod headers;
+pub mod input;
 #[cfg(feature = "server")]
 mod link;
 mod method;

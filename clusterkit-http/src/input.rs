@@ -1,0 +1,274 @@
+//! Normalises input as people type and save it: variables, flags, files and requests.
+//!
+//! Nodes, clients and the command line all read their input through these functions. Each one ignores white space and
+//! quotes around a value. An error is the description of a valid value, for the `limit` of a
+//! [`ConfigError`](clusterkit_core::config::ConfigError). Keys and values of users are data, and are never normalised.
+
+use std::borrow::Cow;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clusterkit_core::text::is_blank;
+pub use clusterkit_core::text::{clean, escaped};
+use jiff::{Span, SpanRelativeTo};
+
+/// Returns whether the environment variable `name` counts as set with `value`. It does not if it is blank, or if it is a
+/// `*PORT` that Kubernetes has injected for a Service; the latter logs a warning.
+#[must_use]
+pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
+    let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+    let is_injected = name.ends_with("PORT")
+        && ["tcp://", "udp://", "sctp://"]
+            .iter()
+            .any(|scheme| value.starts_with(scheme));
+    if is_injected {
+        let value = escaped(&value);
+        tracing::warn!(
+            "ignoring {name}={value}: Kubernetes sets this variable for a Service of that name"
+        );
+    }
+    !is_injected && !clean(&value).is_empty()
+}
+
+/// Returns whether `text` is the keyword `name`, regardless of letter case, `-` and `_`.
+#[must_use]
+pub fn is_keyword(text: &str, name: &str) -> bool {
+    let letters = |text: &str| text.replace(['-', '_'], "").to_ascii_lowercase();
+    letters(clean(text)) == letters(name)
+}
+
+/// Parses a boolean: `true`, `yes`, `on`, `1` and their like.
+///
+/// # Errors
+/// Any other text.
+pub fn switch(text: &str) -> Result<bool, &'static str> {
+    match clean(text).to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "on" | "enabled" | "1" => Ok(true),
+        "false" | "f" | "no" | "n" | "off" | "disabled" | "0" => Ok(false),
+        _ => Err("true or false"),
+    }
+}
+
+/// Splits a list at commas and line breaks, and skips empty items.
+pub fn list(text: &str) -> impl Iterator<Item = &str> {
+    split(text, |c| matches!(c, ',' | '\n'))
+}
+
+/// Splits a list of addresses or keywords at commas, semicolons and white space.
+pub fn words(text: &str) -> impl Iterator<Item = &str> {
+    split(text, separates_words)
+}
+
+const fn separates_words(c: char) -> bool {
+    matches!(c, ',' | ';') || is_blank(c)
+}
+
+fn split(text: &str, at: fn(char) -> bool) -> impl Iterator<Item = &str> {
+    let items = clean(text).split(at).map(clean);
+    items.filter(|item| !item.is_empty())
+}
+
+/// Returns the `host:port` of an address, which may be a URL. The caller validates the result.
+#[must_use]
+pub fn address(text: &str) -> String {
+    let text = clean(text);
+    let mut schemes = ["http://", "https://", "tcp://"].into_iter();
+    let bare = schemes.find_map(|scheme| strip_prefix(text, scheme));
+    let bare = bare.unwrap_or(text);
+    let bare = match bare.split_once('/') {
+        // A further address must not vanish with the path.
+        Some((authority, path)) if !path.contains(separates_words) => authority,
+        _ => bare,
+    };
+    match strip_prefix(bare, "localhost:") {
+        Some(port) => format!("localhost:{port}"),
+        None => bare.to_owned(),
+    }
+}
+
+/// Parses a port, `8080` or `:8080`.
+///
+/// # Errors
+/// Any other text.
+pub fn port(text: &str) -> Result<u16, &'static str> {
+    let text = clean(text);
+    let number = text.strip_prefix(':').unwrap_or(text).parse();
+    number.map_err(|_| "a port, 0 to 65535")
+}
+
+/// Parses a duration with units: `1.5s`, `1h30m`, `2 days`. A day has 24 hours.
+///
+/// # Errors
+/// A number without a unit, a negative duration, months, years, or any other text.
+pub fn duration(text: &str) -> Result<Duration, &'static str> {
+    let text = clean(text).to_ascii_lowercase().replace(is_blank, " ");
+    // `1,500ms` has a decimal separator in one country and a thousands separator in another.
+    let mut after_commas = text.split(',').skip(1);
+    let is_ambiguous = after_commas.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let span = text.parse::<Span>().ok().filter(|_| !is_ambiguous);
+    span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()).ok())
+        .and_then(|duration| Duration::try_from(duration).ok())
+        .ok_or("a duration with a unit (ms, s, m, h, d or w), like `1.5s` or `1h30m`")
+}
+
+/// Parses a number of milliseconds, or a [`duration`].
+///
+/// # Errors
+/// Any other text.
+pub fn millis(text: &str) -> Result<Duration, &'static str> {
+    let number = clean(text).parse().map(Duration::from_millis);
+    let parsed = number.or_else(|_| duration(text));
+    parsed.map_err(|_| "whole milliseconds, or a duration with a unit, like `1.5s` or `1h30m`")
+}
+
+/// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not changed.
+///
+/// # Errors
+/// The path is blank, or begins with a home directory that is not known.
+pub fn path(text: &str) -> Result<PathBuf, &'static str> {
+    let cleaned = clean(text);
+    let (first, rest) = cleaned.split_once('/').unwrap_or((cleaned, ""));
+    let is_home = matches!(first, "~" | "$HOME" | "${HOME}");
+    if (is_home || cleaned != text || first.starts_with('~')) && is_in_use(Path::new(text)) {
+        tracing::warn!(
+            "using the path `{}` exactly as typed, because it exists",
+            escaped(text)
+        );
+        return Ok(text.into());
+    }
+    if is_home {
+        let home = std::env::home_dir().ok_or("a full path: the home directory is not known")?;
+        return Ok(home.join(rest.trim_start_matches('/')));
+    }
+    match cleaned.chars().next() {
+        None => Err("a path"),
+        Some('~') => Err("a full path: `~user` is not expanded"),
+        Some(_) => Ok(cleaned.into()),
+    }
+}
+
+/// Returns whether `path` is a file, or a directory that is not known to be empty.
+#[must_use]
+pub fn is_in_use(path: &Path) -> bool {
+    match path.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(_) => path.exists(),
+    }
+}
+
+/// Returns the content of a text file or a JSON body without its byte order mark. Converts UTF-16, which Windows PowerShell
+/// writes, to UTF-8.
+#[must_use]
+pub fn text_file(content: &[u8]) -> Cow<'_, [u8]> {
+    let (rest, unit): (_, fn([u8; 2]) -> u16) = match content {
+        [0xef, 0xbb, 0xbf, rest @ ..] => return rest.into(),
+        [0xff, 0xfe, rest @ ..] => (rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => (rest, u16::from_be_bytes),
+        _ => return content.into(),
+    };
+    let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
+    // Invalid text stays as it is, and its parser refuses it.
+    String::from_utf16(&units).map_or(Cow::Borrowed(content), |text| text.into_bytes().into())
+}
+
+/// Returns the token in the value of an `Authorization` header with the scheme `Bearer`.
+#[must_use]
+pub fn bearer(header: &str) -> Option<&str> {
+    let (scheme, token) = clean(header).split_once(is_blank)?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| clean(token))
+}
+
+fn strip_prefix<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    let (start, rest) = text.split_at_checked(prefix.len())?;
+    start.eq_ignore_ascii_case(prefix).then_some(rest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_surrounds_a_value_is_removed() {
+        for typed in [
+            "a b",
+            " a b\r\n",
+            "\u{feff}a b\u{a0}",
+            "\t'a b'",
+            "\" a b \"\r",
+            "“a b”",
+            "'\"a b\"'",
+        ] {
+            assert_eq!(clean(typed), "a b", "{typed:?}");
+        }
+        for kept in ["\"", "it's", "\"a\",\"b\"", "'a\""] {
+            assert_eq!(clean(kept), kept);
+        }
+    }
+
+    #[test]
+    fn what_a_terminal_would_obey_or_hide_is_escaped() {
+        let shown = escaped("é \x1b[2J\r\n\u{9b}\u{202e}\u{a0}");
+        assert_eq!(shown, r"é \u{1b}[2J\r\n\u{9b}\u{202e}\u{a0}");
+        assert_eq!(escaped(&shown), shown);
+    }
+
+    #[test]
+    fn durations_have_units_and_ambiguous_ones_are_refused() {
+        for (typed, expected) in [
+            ("250", 250),
+            ("250ms", 250),
+            ("1.5s", 1_500),
+            ("5 S\r", 5_000),
+            ("1h30m", 5_400_000),
+            ("1h, 30m", 5_400_000),
+            ("PT2M", 120_000),
+            ("1d", 86_400_000),
+            ("'1 week'", 604_800_000),
+        ] {
+            assert_eq!(
+                millis(typed),
+                Ok(Duration::from_millis(expected)),
+                "{typed:?}"
+            );
+        }
+        for typed in ["", "-5s", "1.5", "1,500ms", "1mo", "soon"] {
+            assert!(millis(typed).is_err(), "{typed}");
+        }
+        assert!(duration("10").is_err());
+    }
+
+    #[test]
+    fn a_url_is_an_address() {
+        for typed in [
+            "localhost:80",
+            " LOCALHOST:80/",
+            "HTTPS://LocalHost:80/ui/",
+            "tcp://localhost:80",
+        ] {
+            assert_eq!(address(typed), "localhost:80");
+        }
+        assert_eq!(address("http://[::1]:80/"), "[::1]:80");
+        assert_eq!(address("a:1/,b:2"), "a:1/,b:2");
+    }
+
+    #[test]
+    fn byte_order_marks_are_decoded() {
+        for saved in [
+            &b"{}"[..],
+            b"\xef\xbb\xbf{}",
+            b"\xff\xfe{\0}\0",
+            b"\xfe\xff\0{\0}",
+        ] {
+            assert_eq!(*text_file(saved), *b"{}");
+        }
+    }
+
+    #[test]
+    fn the_bearer_scheme_has_any_case() {
+        for header in ["Bearer t", "bearer t", "BEARER \t t "] {
+            assert_eq!(bearer(header), Some("t"));
+        }
+        assert_eq!(bearer("Basic t"), None);
+    }
+}
