@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::config::ConfigError;
 use clusterkit_core::event::{
     ChangeReason, Event, EventKind, LeaveReason, PartitionLost, PlanTrigger, Role,
 };
@@ -14,6 +15,7 @@ use clusterkit_core::text::counted;
 use serde::{Deserialize, Serialize};
 
 use super::text::rfc3339;
+use crate::input;
 
 /// `GET /v1/events`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -104,6 +106,25 @@ impl EventDocument {
             lost: lost.collect(),
             kind: event.kind.clone().resolve(name, rfc3339),
         })
+    }
+}
+
+/// Parses the filter `type`, a list of kinds of events. `partition_changed` selects `partitions_changed`.
+///
+/// # Errors
+/// The list is empty, or has an unknown kind.
+pub fn event_kinds(list: &str) -> Result<Vec<&'static str>, ConfigError> {
+    let known = <EventKind>::NAMES;
+    let refuse = |typed| ConfigError::new("type", typed, known.join(", "));
+    let kinds = input::words(list).map(|typed| {
+        let alias = input::is_keyword(typed, "partition_changed").then_some("partitions_changed");
+        let found = known.iter().find(|name| input::is_keyword(typed, name));
+        found.copied().or(alias).ok_or_else(|| refuse(typed))
+    });
+    let kinds: Vec<_> = kinds.collect::<Result<_, _>>()?;
+    match kinds.is_empty() {
+        true => Err(refuse(list)),
+        false => Ok(kinds),
     }
 }
 

@@ -95,7 +95,9 @@ impl Serialize for GrantName {
 impl<'de> Deserialize<'de> for GrantName {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let name = String::deserialize(deserializer)?;
-        let found = Grant::ALL.into_iter().find(|grant| grant.as_str() == name);
+        let found = Grant::ALL
+            .into_iter()
+            .find(|grant| crate::input::is_keyword(&name, grant.as_str()));
         found.map(Self).ok_or_else(|| {
             let text = format!("grant is `{name}`, must be `join`, `read`, `data` or `operate`");
             serde::de::Error::custom(text)

@@ -9,7 +9,7 @@ use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
 use serde::{Deserialize, Serialize};
 
-pub use super::events::{EventDocument, EventsDocument};
+pub use super::events::{EventDocument, EventsDocument, event_kinds};
 pub use super::operations::{
     BlockerDocument, HeldDocument, IntentDocument, MayStopDocument, OperationDocument,
     OperationsDocument, PauseDocument, PauseRequest, PausesDocument, RecoveryDocument,

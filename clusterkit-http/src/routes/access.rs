@@ -9,12 +9,12 @@ use clusterkit_core::security::{Permission, Proof, Standing};
 use super::endpoint::Endpoint;
 use super::need::{Need, READ};
 use super::{Answer, ClusterApi, params};
-use crate::Method;
-use crate::api::v1::{RotationDocument, RotationRequest, TokenMade, TokensDocument};
+use crate::api::v1::{RotationDocument, RotationRequest, TokenMade, TokenRequest, TokensDocument};
 use crate::api::{Problem, ProblemCode};
 use crate::backend::{Access, Backend};
 use crate::headers::{FROM, OPERATOR};
 use crate::server::{Request, Response};
+use crate::{Method, input};
 
 impl ClusterApi {
     /// Checks whether the sender of the request may make it. `None` stands for the paths of the program.
@@ -86,7 +86,7 @@ impl ClusterApi {
                     token.map_or_else(on_machine, |it| Arc::clone(&it.name)),
                 ))
             }
-            Access::Open => match request.header(OPERATOR) {
+            Access::Open => match operator_header(request).as_deref().map(input::clean) {
                 Some(name) if name.is_empty() || name.len() > BY_MAX_BYTES => {
                     let limit = format!("1 to {BY_MAX_BYTES} bytes");
                     Err(Problem::invalid(OPERATOR, name, limit))
@@ -123,7 +123,8 @@ impl ClusterApi {
             let document = TokensDocument::from(&*formed.view.state);
             return Ok(Response::json(200, &document));
         }
-        let wanted = params::json(request)?;
+        let mut wanted: TokenRequest = params::json(request)?;
+        wanted.name = input::clean(&wanted.name).to_owned();
         let operator = self.operator(request)?;
         let token = self.backend.create_token(wanted, operator.as_deref());
         let token = token.await?;
@@ -132,7 +133,10 @@ impl ClusterApi {
 
     /// `DELETE /v1/tokens/{name}`.
     pub(super) async fn revoke(&self, request: &Request, name: &str) -> Answer {
-        self.formed()?;
+        // A token may have been created with quotes or white space around its name.
+        let known = TokensDocument::from(&*self.formed()?.view.state).tokens;
+        let is_exact = known.iter().any(|token| token.name == name);
+        let name = if is_exact { name } else { input::clean(name) };
         let operator = self.operator(request)?;
         let applied = self.backend.revoke_token(name, operator.as_deref()).await?;
         self.changed(&applied).await
@@ -161,6 +165,13 @@ impl ClusterApi {
         let (backend, head) = (Arc::clone(&self.backend), head.clone());
         Reader { backend, head }
     }
+}
+
+/// Decodes the name of the operator: curl and the CLI send UTF-8, browsers and Python ISO 8859-1.
+fn operator_header(request: &Request) -> Option<String> {
+    let bytes = request.headers.get(OPERATOR)?.as_bytes();
+    let latin1 = |_| bytes.iter().copied().map(char::from).collect();
+    Some(String::from_utf8(bytes.to_vec()).unwrap_or_else(latin1))
 }
 
 /// Checks that a member does not speak for another one.

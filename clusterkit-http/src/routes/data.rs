@@ -74,8 +74,8 @@ impl ClusterApi {
 
     pub(super) fn data_list(&self, request: &Request) -> Answer {
         let limit = params::number(request, "limit", PAGE_DEFAULT, &(1..=DATA_KEYS_MAX))?;
-        let prefix = request.query().text("prefix").unwrap_or_default();
-        let after = request.query().text("after");
+        let prefix = params::key(request, "prefix")?.unwrap_or_default();
+        let after = params::key(request, "after")?;
         let view = self.formed()?.view;
         let mut entries = view
             .state

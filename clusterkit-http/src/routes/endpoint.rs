@@ -6,9 +6,9 @@ use clusterkit_raft::transport::RpcKind;
 use percent_encoding::percent_decode_str;
 
 use super::ui::File;
-use crate::Method;
 use crate::api::Problem;
 use crate::transport::PEER_PATH;
+use crate::{Method, input};
 
 /// An endpoint, with the values from its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,7 +142,11 @@ impl Endpoint {
             .map(|it| it.trim_end_matches('/'))
             && !work.is_empty()
         {
-            return Ok(Some(Self::Pause(decode("work", work)?.parse::<Work>()?)));
+            return Ok(Some(Self::Pause(
+                input::clean(&decode("work", work)?)
+                    .to_ascii_lowercase()
+                    .parse::<Work>()?,
+            )));
         }
         if let Some(rest) = path.strip_prefix("/v1/nodes/")
             && !rest.is_empty()
@@ -160,7 +164,7 @@ impl Endpoint {
             if id.is_empty() {
                 return Ok(None);
             }
-            return Ok(Some(verb(NodeId::new(decode("node_id", id)?)?)));
+            return Ok(Some(verb(NodeId::new(decode("node_id", id)?.trim())?)));
         }
         let path = path.trim_end_matches('/');
         let fixed = FIXED.iter().find(|(fixed, _)| *fixed == path);

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::control::{ControlPlane, Leadership, View};
 use clusterkit_core::coordinator::fair_shares;
-use clusterkit_core::id::{Epoch, LogIndex, RaftId};
+use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
 use clusterkit_core::topology::Topology;
 use clusterkit_raft::transport::RpcKind;
@@ -47,7 +47,7 @@ use crate::backend::Backend;
 use crate::clock;
 use crate::server::{FREE_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES};
-use crate::{Durations, Method, headers, trace};
+use crate::{Durations, Method, headers, input, trace};
 use endpoint::Endpoint;
 use need::Need;
 #[cfg(feature = "openapi")]
@@ -264,13 +264,13 @@ impl ClusterApi {
             Endpoint::Members => self.members(),
             Endpoint::Locate => self.locate(request),
             Endpoint::Node(id) if request.method() == Method::Post => {
-                self.change_node(request, &id).await
+                self.change_node(request, &self.member_id(id)).await
             }
-            Endpoint::Node(id) => self.node(&id),
-            Endpoint::Drain(id) => self.drain(request, &id).await,
-            Endpoint::Handover(id) => self.handover(request, &id).await,
-            Endpoint::RestartIntent(id) => self.restart_intent(request, &id).await,
-            Endpoint::Remove(id) => self.remove(request, &id).await,
+            Endpoint::Node(id) => self.node(&self.member_id(id)),
+            Endpoint::Drain(id) => self.drain(request, &self.member_id(id)).await,
+            Endpoint::Handover(id) => self.handover(request, &self.member_id(id)).await,
+            Endpoint::RestartIntent(id) => self.restart_intent(request, &self.member_id(id)).await,
+            Endpoint::Remove(id) => self.remove(request, &self.member_id(id)).await,
             Endpoint::Recovery => self.recovery(request).await,
             Endpoint::Rebalance => self.rebalance(request).await,
             Endpoint::Explain => self.explain(request).await,
@@ -290,6 +290,17 @@ impl ClusterApi {
             Endpoint::Token(name) => self.revoke(request, &name).await,
             Endpoint::Peer(kind) => self.peer(request, kind).await,
         }
+    }
+
+    /// Returns the id of the member that `typed` names. Either of them may have quotes around it.
+    fn member_id(&self, typed: NodeId) -> NodeId {
+        let Ok(Formed { view, .. }) = self.formed() else {
+            return typed;
+        };
+        let ids = view.topology.nodes().iter().map(|node| &node.id);
+        let alike = ids.filter(|id| input::clean(id.as_str()) == input::clean(typed.as_str()));
+        let exact_first = alike.min_by_key(|id| **id != typed).cloned();
+        exact_first.unwrap_or(typed)
     }
 
     /// Returns the control plane and its current view. Fails while this node has no cluster.

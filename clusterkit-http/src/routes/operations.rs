@@ -14,6 +14,7 @@ use crate::api::v1::{
     PausesDocument, SettledDocument,
 };
 use crate::api::{Problem, ProblemCode};
+use crate::input;
 use crate::server::{Request, Response};
 
 /// Largest and default number of operations in one answer.
@@ -56,15 +57,15 @@ impl ClusterApi {
     /// `GET /v1/may-stop?nodes=a,b`.
     pub(super) async fn may_stop(&self, request: &Request) -> Answer {
         let given = request.query().text("nodes").unwrap_or_default();
-        if given.is_empty() {
+        let nodes: Result<Vec<NodeId>, _> = input::list(&given).map(NodeId::new).collect();
+        let nodes: Vec<NodeId> = nodes?.into_iter().map(|id| self.member_id(id)).collect();
+        if nodes.is_empty() {
             return Err(Problem::invalid(
                 "nodes",
                 "",
                 "one or more ids, with commas",
             ));
         }
-        let nodes: Result<Vec<NodeId>, _> = given.split(',').map(NodeId::new).collect();
-        let nodes = nodes?;
         self.formed()?;
         let answer = self.backend.may_stop(&nodes).await?;
         Ok(Response::json(200, &MayStopDocument::new(nodes, answer)))

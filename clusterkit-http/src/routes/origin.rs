@@ -20,7 +20,10 @@ impl ClusterApi {
             return Ok(());
         }
         let site = origin.split_once("://").map(|(_, site)| site);
-        let is_same = site.is_some_and(|site| head.header("host") == Some(site));
+        let is_same = site.is_some_and(|site| {
+            head.header("host")
+                .is_some_and(|host| host.eq_ignore_ascii_case(site))
+        });
         // The owner of a foreign name can let it lead to this node after the page was loaded.
         if is_same && site.is_some_and(|site| self.is_own_name(host(site))) {
             return Ok(());
@@ -35,10 +38,12 @@ impl ClusterApi {
             let control = self.backend.control();
             control.is_some_and(|control| {
                 let view = control.view();
-                view.state.nodes().any(|node| host(&node.address) == name)
+                view.state
+                    .nodes()
+                    .any(|node| host(&node.address).eq_ignore_ascii_case(name))
             })
         };
-        name == "localhost" || name.parse::<IpAddr>().is_ok() || is_announced()
+        name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok() || is_announced()
     }
 }
 

@@ -9,6 +9,8 @@ use clusterkit_core::planted::{self, Bug};
 use serde::de::DeserializeOwned;
 
 use crate::api::{Problem, ProblemCode};
+use crate::input;
+use crate::query::escape_bytes;
 use crate::server::{Request, Response};
 
 /// Refuses parameters that the endpoint does not take. Otherwise a misspelt `dry_run` would carry out the change.
@@ -26,7 +28,26 @@ pub(super) fn check(request: &Request, known: &[&str]) -> Result<(), Problem> {
     Err(Problem::new(ProblemCode::InvalidArgument, message))
 }
 
-/// Returns the number in the parameter `name`, or `default` if the parameter is missing.
+/// Returns the parameter `name`, without white space and quotes around it.
+pub(super) fn text(request: &Request, name: &str) -> Option<String> {
+    let text = request.query().text(name)?;
+    Some(input::clean(&text).to_owned())
+}
+
+/// Returns the parameter `name` unchanged: a key, or a part of one.
+pub(super) fn key(request: &Request, name: &str) -> Result<Option<String>, Problem> {
+    let key = request
+        .query()
+        .bytes(name)
+        .map(String::from_utf8)
+        .transpose();
+    key.map_err(|error| {
+        Problem::invalid(name, escape_bytes(error.as_bytes()), "UTF-8 when unescaped")
+    })
+}
+
+/// Returns the number in the parameter `name`, or `default` if the parameter is missing. A number of milliseconds (`*_ms`)
+/// may be a duration with a unit.
 pub(super) fn number<T>(
     request: &Request,
     name: &str,
@@ -36,10 +57,15 @@ pub(super) fn number<T>(
 where
     T: FromStr + PartialOrd + Display,
 {
-    let Some(text) = request.query().text(name) else {
+    let Some(text) = text(request, name) else {
         return Ok(default);
     };
-    text.parse()
+    let digits = match input::duration(&text) {
+        Ok(duration) if name.ends_with("_ms") => duration.as_millis().to_string(),
+        _ => text.clone(),
+    };
+    digits
+        .parse()
         .ok()
         .filter(|number| range.contains(number))
         .ok_or_else(|| {
@@ -51,15 +77,15 @@ where
 /// Returns the boolean parameter `name`, or `false` if it is missing.
 pub(super) fn flag(request: &Request, name: &str) -> Result<bool, Problem> {
     match request.query().text(name).as_deref() {
-        None | Some("false" | "0") => Ok(false),
-        Some("" | "true" | "1") => Ok(true),
-        Some(other) => Err(Problem::invalid(name, other, "true or false")),
+        None => Ok(false),
+        Some("") => Ok(true),
+        Some(text) => input::switch(text).map_err(|limit| Problem::invalid(name, text, limit)),
     }
 }
 
 /// Decodes the body as JSON. The error names the position.
 pub(super) fn json<T: DeserializeOwned>(request: &Request) -> Result<T, Problem> {
-    serde_json::from_slice(request.body()).map_err(|error| {
+    serde_json::from_slice(&input::text_file(request.body())).map_err(|error| {
         // The message ends with "at line L column C".
         Problem::new(
             ProblemCode::BadJson,

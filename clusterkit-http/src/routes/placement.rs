@@ -14,6 +14,7 @@ use super::{Answer, ClusterApi, params};
 use crate::Method;
 use crate::api::Problem;
 use crate::api::v1::{ConfigChangeDocument, ConfigDocument, LocateDocument, NodeChangeDocument};
+use crate::input;
 use crate::server::{Request, Response};
 
 impl ClusterApi {
@@ -22,7 +23,7 @@ impl ClusterApi {
         let control = self.formed()?.control;
         let operator = self.operator(request)?;
         let operator = operator.as_deref();
-        let document = match request.query().text("apply") {
+        let document = match params::text(request, "apply") {
             Some(_) if dry_run => {
                 let limit = "left out where `apply` is given";
                 return Err(Problem::invalid("dry_run", true, limit));
@@ -44,10 +45,11 @@ impl ClusterApi {
     pub(super) async fn explain(&self, request: &Request) -> Answer {
         let view = self.formed()?.view;
         let partition = asked_partition(request, &view.topology)?;
-        let node = match request.query().text("node") {
+        let node = match params::text(request, "node") {
             None => None,
             Some(text) => {
-                let known = view.topology.node(&text);
+                let id = NodeId::new(&text).map(|id| self.member_id(id));
+                let known = id.ok().and_then(|id| view.topology.node(id.as_str()));
                 let known = known.ok_or_else(|| {
                     Problem::invalid("node", &text, "the id of a member, see /v1/topology")
                 })?;
@@ -80,7 +82,7 @@ impl ClusterApi {
             return Err(Problem::invalid("body", "{}", "weight, zone or both"));
         }
         self.known(id)?;
-        let zone = change.zone.as_deref().map(Arc::from);
+        let zone = change.zone.as_deref().map(input::clean).map(Arc::from);
         self.adjust(
             request,
             &Adjustment::Node {
@@ -123,7 +125,7 @@ impl ClusterApi {
 /// Reads `partition` (`12` or `partition-12`) or `key`.
 fn asked_partition(request: &Request, topology: &Topology) -> Result<Option<PartitionId>, Problem> {
     let query = request.query();
-    let Some(text) = query.text("partition") else {
+    let Some(text) = params::text(request, "partition") else {
         return Ok(query.bytes("key").map(|key| topology.partition(&key)));
     };
     if query.bytes("key").is_some() {

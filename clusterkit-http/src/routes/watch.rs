@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use clusterkit_core::control::{ControlPlane, View};
-use clusterkit_core::event::{Event, EventKind};
+use clusterkit_core::event::Event;
 use clusterkit_core::id::{Epoch, EventSeq};
 use futures_util::{Stream, stream};
 use tokio::sync::OwnedSemaphorePermit;
@@ -19,7 +19,7 @@ use super::endpoint::Endpoint;
 use super::legacy::NO_EPOCH;
 use super::params::{self, accepts, etag, none_match, not_modified};
 use super::{Answer, ClusterApi, Rendered};
-use crate::api::v1::{EventDocument, EventsDocument};
+use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
 use crate::clock;
 use crate::server::{Request, Response};
@@ -173,7 +173,7 @@ impl ClusterApi {
 /// Returns the cursor: the header `Last-Event-ID` of a client that reconnects, or the parameter `name`.
 fn after(request: &Request, name: &str) -> Result<Option<u64>, Problem> {
     let resumed = request.header("last-event-id").map(str::to_owned);
-    let given = request.query().text(name).map(String::from);
+    let given = params::text(request, name);
     let Some(text) = resumed.or(given) else {
         return Ok(None);
     };
@@ -183,30 +183,19 @@ fn after(request: &Request, name: &str) -> Result<Option<u64>, Problem> {
 }
 
 /// The kinds of events that a client wants; `None` for all.
-struct Kinds(Option<Vec<String>>);
+struct Kinds(Option<Vec<&'static str>>);
 
 impl Kinds {
     fn read(request: &Request) -> Result<Self, Problem> {
         let Some(text) = request.query().text("type") else {
             return Ok(Self(None));
         };
-        let known = <EventKind>::NAMES;
-        let current = |kind| match kind {
-            "partition_changed" => "partitions_changed",
-            kind => kind,
-        };
-        let kinds: Vec<String> = text.split(',').map(current).map(String::from).collect();
-        match kinds.iter().find(|kind| !known.contains(&kind.as_str())) {
-            Some(unknown) => Err(Problem::invalid("type", unknown, known.join(", "))),
-            None => Ok(Self(Some(kinds))),
-        }
+        Ok(Self(Some(event_kinds(&text)?)))
     }
 
     fn include(&self, event: &Event) -> bool {
         let name = event.kind.name();
-        self.0
-            .as_ref()
-            .is_none_or(|kinds| kinds.iter().any(|kind| kind == name))
+        self.0.as_ref().is_none_or(|kinds| kinds.contains(&name))
     }
 }
 

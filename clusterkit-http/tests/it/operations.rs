@@ -208,7 +208,8 @@ async fn may_stop_lists_the_partitions_that_would_be_lost() {
         none.message,
         "nodes is empty, must be one or more ids, with commas"
     );
-    refused(&served, ask("node-1,,node-2")).await;
+    refused(&served, ask(",")).await;
+    assert_eq!(send(&served, ask("node-1,+node-2,")).await.status(), 200);
 }
 
 #[tokio::test]

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use clusterkit::{Options, describe};
+use clusterkit_http::client::{HttpClient, HttpRequest};
 
-use crate::support::Nodes;
+use crate::support::{LIMIT, Nodes};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_with_another_cluster_name_is_reported_with_both_names() {
@@ -19,5 +20,41 @@ async fn a_seed_with_another_cluster_name_is_reported_with_both_names() {
         "{refused}"
     );
     assert!(refused.contains("has `prod`"), "{refused}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_are_read_as_typed() {
+    let cluster = Nodes::form(1, 4).await;
+    let get = |path: &str| HttpRequest::get(path);
+    let change = HttpRequest::post("/v1/nodes/node-1%0D").body("\u{feff}{\"zone\": \"east\\r\"}");
+    for (request, status, expected) in [
+        (change.header("x-clusterkit-operator", "José"), 200, ""),
+        (get("/v1/nodes/%22node-1%22"), 200, r#""zone":"east""#),
+        (
+            get("/v1/events?type=Node-Changed,+node_left,&limit=+5"),
+            200,
+            r#""by":"José""#,
+        ),
+        (get("/v1/events?type=node_join"), 400, "node_joined"),
+        (get("/v1/events?limit=5%0Dx"), 400, r"`5\\rx`"),
+        (get("/v1/may-stop?nodes=+node-1,"), 200, r#"["node-1"]"#),
+        (
+            get("/v1/watch?wait_ms=1s").header("accept", "application/json"),
+            200,
+            "epoch",
+        ),
+        (HttpRequest::post("/v1/pauses/Repair?dry_run=ON"), 200, ""),
+        (get("/v1/data?prefix=M%FC"), 400, "`M%FC`, must be UTF-8"),
+    ] {
+        let (client, shown) = (HttpClient::default(), format!("{request:?}"));
+        let response = client.send(cluster.nodes[0].address(), request.within(LIMIT));
+        let response = response.await.unwrap();
+        let body = String::from_utf8_lossy(response.body());
+        assert!(
+            response.status() == status && body.contains(expected),
+            "{shown}: {body}"
+        );
+    }
     cluster.stop().await;
 }
