@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use clusterkit_http::input;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -30,15 +31,76 @@ impl OwnCertificate {
         let unusable = |what: &str, error: &dyn fmt::Display| {
             KeyError::Unusable(format!("{what} cannot be used: {error}"))
         };
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
+        let (certificate, key) = (normalised(certificate), normalised(key));
+        let chain: Result<Vec<_>, _> =
+            CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
         let chain = chain.map_err(|error| unusable("the certificate", &error))?;
         if chain.is_empty() {
             return Err(unusable("the certificate", &"the file has none in PEM"));
         }
-        let key = PrivateKeyDer::from_pem_slice(key);
+        if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
+            return Err(unusable(
+                "the key",
+                &"it is encrypted; decrypt it with `openssl pkey`",
+            ));
+        }
+        if !key.contains("PRIVATE KEY-----") {
+            return Err(unusable("the key", &"the file has none in PEM"));
+        }
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         let key = key.map_err(|error| unusable("the key", &error))?;
         let certified = CertifiedKey::from_der(chain, key, config::provider());
         let certified = certified.map_err(|error| unusable("the pair", &error))?;
         Ok(Self(Arc::new(certified)))
+    }
+}
+
+/// Returns PEM with each section on lines of its own. Files that were concatenated may lack a line break between them, or
+/// have a byte order mark there.
+fn normalised(pem: &[u8]) -> String {
+    let text =
+        String::from_utf8_lossy(&input::text_file(pem)).replace("-----BEGIN", "\n-----BEGIN");
+    let lines = text.split(['\r', '\n']).map(input::clean);
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{NodeKey, pem};
+
+    #[test]
+    fn pem_is_read_as_saved() {
+        let key = NodeKey::generate().unwrap().secret();
+        let pair = rcgen::KeyPair::try_from(&key[..]).unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&pair);
+        let one = pem(certificate.unwrap().der());
+        let key = pem(&key).replace("CERTIFICATE", "PRIVATE KEY");
+        let forms: [fn(&str) -> String; 5] = [
+            |text| text.trim_end().to_owned(),
+            |text| format!("\u{feff}{text}"),
+            |text| format!("\u{feff}{}", text.trim_end()),
+            |text| text.replace('\n', " \r\n"),
+            |text| text.replace('\n', "\n    "),
+        ];
+        for save in forms {
+            let chain = save(&one).repeat(2);
+            let read = OwnCertificate::read(chain.as_bytes(), save(&key).as_bytes());
+            assert_eq!(read.unwrap().0.cert.len(), 2, "{chain:?}");
+        }
+        for (key, cause) in [
+            (
+                key.replace("PRIVATE", "ENCRYPTED PRIVATE"),
+                "it is encrypted",
+            ),
+            (
+                key.replacen('\n', "\nProc-Type: 4,ENCRYPTED\n", 1),
+                "it is encrypted",
+            ),
+            (String::new(), "the file has none"),
+        ] {
+            let refused = OwnCertificate::read(one.as_bytes(), key.as_bytes()).unwrap_err();
+            assert!(refused.to_string().contains(cause), "{refused}");
+        }
     }
 }

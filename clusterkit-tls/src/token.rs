@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::Grant;
+use clusterkit_http::input;
 use data_encoding::{BASE32_NOPAD, BASE32_NOPAD_NOCASE};
 use rcgen::{KeyPair, PKCS_ED25519, PublicKeyData};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -61,6 +62,9 @@ pub enum TokenError {
     /// A character is wrong.
     #[error("the token has a wrong character: copy it again")]
     Typo,
+    /// The token file has no text.
+    #[error("the file is empty")]
+    EmptyFile,
 }
 
 impl Token {
@@ -79,6 +83,18 @@ impl Token {
     #[must_use]
     pub const fn from_seed(grant: Grant, seed: [u8; 32]) -> Self {
         Self { grant, seed }
+    }
+
+    /// Parses the content of a token file, which may have a byte order mark.
+    ///
+    /// # Errors
+    /// The file is empty, or has something other than one token.
+    pub fn from_file_content(content: &[u8]) -> Result<Self, TokenError> {
+        let content = input::text_file(content);
+        match input::clean(&String::from_utf8_lossy(&content)) {
+            "" => Err(TokenError::EmptyFile),
+            text => text.parse(),
+        }
     }
 
     /// Returns what the token is for.
@@ -139,7 +155,8 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let rest = text.trim().strip_prefix(PREFIX);
+        let text = input::clean(text).to_ascii_lowercase();
+        let rest = text.strip_prefix(PREFIX);
         let (name, secret) = rest
             .and_then(|rest| rest.split_once('_'))
             .ok_or(TokenError::Beginning)?;

@@ -1,6 +1,6 @@
 //! The certificate that an operator has made for clients. The node reads its files again while it runs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +37,10 @@ impl Files {
 
     /// Reads the files. Returns `None` if there is nothing new to say about them.
     fn look(&mut self) -> Option<Result<OwnCertificate, String>> {
-        let found = read_file(&self.certificate).and_then(|it| Ok((it, read_file(&self.key)?)));
+        let read = |file: &Path| {
+            read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
+        };
+        let found = read(&self.certificate).and_then(|it| Ok((it, read(&self.key)?)));
         if found
             .as_ref()
             .ok()
@@ -48,7 +51,10 @@ impl Files {
         }
         let read = found.and_then(|found| {
             let read = OwnCertificate::read(&found.0, &found.1);
-            let read = read.map_err(|error| error.to_string())?;
+            let read = read.map_err(|error| {
+                let (certificate, key) = (self.certificate.display(), self.key.display());
+                format!("{error} (certificate {certificate}, key {key})")
+            })?;
             self.good = Some(found);
             Ok(read)
         });
@@ -168,6 +174,10 @@ mod tests {
         std::fs::write(&certificate, &second.0).unwrap();
         let reason = files.look().unwrap().unwrap_err();
         assert!(reason.starts_with("the pair cannot be used"), "{reason}");
+        assert!(
+            reason.contains("tls.crt") && reason.contains("tls.key"),
+            "{reason}"
+        );
         assert!(files.look().is_none());
         std::fs::write(&key, &second.1).unwrap();
         assert!(matches!(files.look(), Some(Ok(_))));
