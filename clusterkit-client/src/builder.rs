@@ -37,7 +37,7 @@ impl ClientBuilder {
     /// Returns a builder with 1 to 256 seeds (`host:port`) and defaults for everything else.
     pub fn new<S: Into<String>>(seeds: impl IntoIterator<Item = S>) -> Self {
         Self {
-            seeds: seeds.into_iter().map(Into::into).collect(),
+            seeds: normalised(seeds),
             source: Arc::new(HttpSource::default()),
             routing: Arc::new(DefaultRouting),
             retry: Arc::new(ExponentialRetry::default()),
@@ -206,6 +206,14 @@ impl ClientBuilder {
             Duration::from_millis(1),
         )
     }
+}
+
+/// Returns `addresses` as `host:port`, also if they are URLs or have white space around them.
+pub(crate) fn normalised<S: Into<String>>(addresses: impl IntoIterator<Item = S>) -> Vec<String> {
+    let addresses = addresses.into_iter();
+    addresses
+        .map(|address| clusterkit_http::input::address(&address.into()))
+        .collect()
 }
 
 /// Checks the number and the form of `addresses`.

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clusterkit_core::config::ConfigError;
 
-use crate::builder::check_addresses;
+use crate::builder::{check_addresses, normalised};
 use crate::{CallFailure, CallOutcome};
 
 /// Sends requests to a fixed list of nodes in turn. It knows nothing of the cluster, so every node must answer every
@@ -26,7 +26,7 @@ impl SimpleClient {
     pub fn new<S: Into<String>>(
         addresses: impl IntoIterator<Item = S>,
     ) -> Result<Self, ConfigError> {
-        let addresses: Vec<String> = addresses.into_iter().map(Into::into).collect();
+        let addresses = normalised(addresses);
         check_addresses("addresses", &addresses)?;
         Ok(Self {
             addresses,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use clusterkit::client::Client;
 use clusterkit::{Options, describe};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 
@@ -26,6 +27,9 @@ async fn a_seed_with_another_cluster_name_is_reported_with_both_names() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_read_as_typed() {
     let cluster = Nodes::form(1, 4).await;
+    let seed = format!(" HTTP://{}/\r", cluster.nodes[0].address());
+    let client = Client::connect([seed]).await.unwrap();
+    assert_eq!(client.topology().nodes().len(), 1);
     let get = |path: &str| HttpRequest::get(path);
     let change = HttpRequest::post("/v1/nodes/node-1%0D").body("\u{feff}{\"zone\": \"east\\r\"}");
     for (request, status, expected) in [
