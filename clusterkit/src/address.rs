@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use clusterkit_core::config::ConfigError;
+use clusterkit_http::input;
 use clusterkit_http::net::Network;
 
 /// `host:port`. An empty host means every interface.
@@ -24,20 +25,18 @@ impl fmt::Display for HostPort {
 }
 
 impl HostPort {
-    /// Parses `text`, the value of `field`.
+    /// Parses `text`, the value of `field`. It may be a URL.
     pub(crate) fn parse(field: &str, text: &str) -> Result<Self, ConfigError> {
         let refused = || ConfigError::new(field, text, "host:port, or :port for every interface");
-        let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
+        let bare = input::address(text);
+        let (host, port) = bare.rsplit_once(':').ok_or_else(refused)?;
         let port = port.parse().map_err(|_| refused())?;
         let host = match host.strip_prefix('[') {
             Some(inner) => inner.strip_suffix(']').ok_or_else(refused)?,
             None if host.contains(':') => return Err(refused()),
             None => host,
         };
-        if host
-            .bytes()
-            .any(|byte| byte.is_ascii_whitespace() || byte == b'/')
-        {
+        if host.contains(|c: char| !c.is_ascii_graphic() || "/,;@\"'".contains(c)) {
             return Err(refused());
         }
         Ok(Self {
@@ -144,7 +143,9 @@ mod tests {
             "host:",
             "host:70000",
             "::1:80",
-            "http://a:1",
+            "http://a",
+            "ftp://a:1",
+            "a;b:1",
             "a b:1",
         ] {
             assert!(HostPort::parse("field", bad).is_err(), "{bad}");

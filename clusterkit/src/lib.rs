@@ -42,6 +42,7 @@ mod hooks;
 mod inner;
 mod join;
 mod label;
+mod listen;
 mod logging;
 mod mail;
 mod measured;

@@ -14,6 +14,7 @@ use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
+use clusterkit_core::text::clean;
 use clusterkit_http::net::Network;
 use clusterkit_raft::disk::{Directory, OsDirectory};
 use clusterkit_raft::storage::Storage;
@@ -275,7 +276,8 @@ impl Options {
         self
     }
 
-    /// Sets a separate address for requests from other nodes. It must lead to this node's port.
+    /// Sets a separate address for requests from other nodes. The node listens there too if it can;
+    /// otherwise a proxy or NAT must forward the address to this node's port.
     /// With `:port`, the host is that of the address that the node announces.
     pub fn peer_address(mut self, address: impl Into<String>) -> Self {
         self.peer_address = Some(address.into());
@@ -615,12 +617,12 @@ impl Options {
         self
     }
 
-    /// Checks every option.
+    /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
     ///
     /// # Errors
     /// [`ConfigError`] with the first refused field, its value and the limit.
     pub fn validate(&self) -> Result<Settings, ConfigError> {
-        let id = NodeId::new(&self.id)?;
+        let id = NodeId::new(clean(&self.id))?;
         let listen = HostPort::parse("http_addr", &self.address)?;
         let parse = |field: &str, text: &Option<String>| {
             text.as_ref()
@@ -671,14 +673,17 @@ impl Options {
         }
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
-        self.config.validate()?;
+        // `fixed` keeps the name as given: a node of an earlier release compares it exactly.
+        let mut config = self.config.clone();
+        config.name = clean(&config.name).to_owned();
+        config.validate()?;
         let timing = self.profile.timing();
         timing.validate()?;
         Ok(Settings {
             name: self
                 .name
-                .clone()
-                .unwrap_or_else(|| default_name(id.as_str())),
+                .as_deref()
+                .map_or_else(|| default_name(id.as_str()), |name| clean(name).to_owned()),
             id,
             listen,
             advertise,
@@ -690,10 +695,10 @@ impl Options {
                 .directory
                 .clone()
                 .unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir))),
-            config: self.config.clone(),
+            config,
             fixed: self.fixed.clone(),
             services,
-            zone: self.zone.clone(),
+            zone: clean(&self.zone).to_owned(),
             weight: self.weight,
             feature_level: self.feature_level,
             max_voters: self.max_voters,

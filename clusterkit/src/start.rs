@@ -9,22 +9,22 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clusterkit_core::command::Rejected;
 use clusterkit_core::control::ControlPlane;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};
-use clusterkit_core::member::joining::{ClusterSearch, Greeting, Next, Peer, Rules};
+use clusterkit_core::member::joining::{ClusterSearch, Next, Peer, Rules};
 use clusterkit_core::member::{
     IDENTIFY_LIMIT, Input, Member, MemberSettings, Participation, RETURN_LIMIT, ROUND_PAUSE,
 };
 use clusterkit_core::node::NodeSpec;
+use clusterkit_core::text::clean;
 use clusterkit_http::client::ClientLimits;
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
-use clusterkit_http::server::{RunningServer, Server, ServerLimits};
+use clusterkit_http::server::{RunningServer, ServerLimits};
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
-use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
+use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
@@ -35,7 +35,7 @@ use crate::environment::{Environment, WallOf};
 use crate::error::{JoinError, StartError};
 use crate::inner::{INBOX, Inner, Phase};
 use crate::join::refused;
-use crate::messages::decode;
+use crate::listen::{self, copy_of};
 use crate::options::Settings;
 use crate::routes::Routes;
 use crate::runtime::Runtimes;
@@ -178,6 +178,9 @@ async fn open(
         if identity.cluster.is_none() {
             // An earlier start with another id failed before it reached a cluster.
             identity.node = settings.id.clone();
+        } else if clean(identity.node.as_str()) == settings.id.as_str() {
+            // The member may have joined with quotes around its id.
+            settings.id = identity.node.clone();
         }
         identity
             .check(&*storage, &settings.id, None)
@@ -188,29 +191,13 @@ async fn open(
     if let Some(credentials) = &credentials {
         settings.environment.network = credentials.over(&settings.environment.network);
     }
-    let listen = settings.listen.to_string();
     let environment = settings.environment.clone();
     let Environment {
         network, entropy, ..
     } = &environment;
     let transport = HttpTransport::over(network, &ClientLimits::default());
-    let server = match Server::bind_on(&**network, &listen).await {
-        Ok(server) => server,
-        Err(source) => {
-            let disk = identity.as_ref().map(|identity| identity.disk);
-            let here = settings.listen.clone().or_loopback().to_string();
-            if let Some(original) = who_has(&transport, &here)
-                .await
-                .filter(|it| Some(it.disk) == disk)
-            {
-                return Err(copy_of(&*storage, &original).into());
-            }
-            return Err(Ended::Failed(StartError::Bind {
-                address: listen,
-                source: Box::new(source),
-            }));
-        }
-    };
+    let disk = identity.as_ref().map(|identity| identity.disk);
+    let server = listen::bind(&settings, &transport, &*storage, disk).await?;
     let mut identity = identity
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
     let last = identity.active;
@@ -257,6 +244,7 @@ async fn open(
     match (became, driver) {
         (Ok(()), Some(driver)) => {
             steps.log();
+            warn_of_untrimmed_zones(&inner);
             Ok((inner, server, driver))
         }
         (became, driver) => {
@@ -272,6 +260,17 @@ async fn open(
             server.shutdown(Duration::ZERO).await;
             Err(ended)
         }
+    }
+}
+
+/// A member keeps its zone over a restart. If that is `"east"` with the quotes, a new node in `east` is in another zone.
+fn warn_of_untrimmed_zones(inner: &Inner) {
+    let view = inner.view();
+    if let Some(node) = view.state.nodes().find(|it| clean(&it.zone) != &*it.zone) {
+        let (id, zone, trimmed) = (&node.id, &node.zone, clean(&node.zone));
+        tracing::warn!(
+            "zone {zone:?} differs from {trimmed:?}: run `clusterkit set {id} --zone {trimmed:?}`"
+        );
     }
 }
 
@@ -296,26 +295,6 @@ fn search(
         cluster_name: settings.fixed.cluster_name.clone(),
     };
     ClusterSearch::new(me, last, identity.cluster, identity.settled, rules, now)
-}
-
-/// Returns the node that answers at `address`, if there is one.
-async fn who_has(transport: &HttpTransport, address: &str) -> Option<Peer> {
-    let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
-    let asked = transport.send(&peer, kind, Bytes::new());
-    let answer = tokio::time::timeout(IDENTIFY_LIMIT, asked)
-        .await
-        .ok()?
-        .ok()?;
-    let greeting: Greeting = decode(kind, &answer).ok()?;
-    Some(greeting.from)
-}
-
-fn copy_of(storage: &dyn Storage, original: &Peer) -> StartError {
-    StartError::Copy {
-        path: storage.location(),
-        node: original.node.clone(),
-        address: original.address.to_string(),
-    }
 }
 
 async fn open_storage(settings: &Settings) -> Result<Arc<dyn Storage>, StartError> {

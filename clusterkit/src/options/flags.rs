@@ -51,7 +51,7 @@ impl NodeArgs {
     /// The same as [`options`](Self::options).
     pub fn options_with_unprefixed(&self, names: &[&str]) -> Result<Options, ConfigError> {
         let flag = |name: &str| self.given.get(name).cloned();
-        Options::from_sources(flag, |name| std::env::var(name).ok(), names)
+        Options::from_sources(flag, std::env::vars_os(), names)
     }
 }
 

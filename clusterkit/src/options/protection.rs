@@ -125,10 +125,11 @@ impl Options {
     }
 
     /// Reads the token from the file `path`, which the variable `name` gives.
-    pub(super) fn token_file(self, name: &str, path: &str) -> Result<Self, ConfigError> {
-        let found = read_file(Path::new(path));
-        let found = found.map_err(|reason| ConfigError::new(name, path, reason))?;
-        Ok(self.token(String::from_utf8_lossy(&found)))
+    pub(super) fn token_file(self, name: &str, path: &Path) -> Result<Self, ConfigError> {
+        let refuse = |limit: String| ConfigError::new(name, path.display(), limit);
+        let token = Token::from_file_content(&read_file(path).map_err(refuse)?);
+        let token = token.map_err(|error| refuse(format!("a file with a token: {error}")))?;
+        Ok(self.token(&token))
     }
 }
 
@@ -137,6 +138,6 @@ pub(crate) fn read_file(file: &Path) -> Result<Vec<u8>, String> {
     let directory = OsDirectory::new(file.parent().unwrap_or_else(|| Path::new("")));
     let name = file.file_name().and_then(|name| name.to_str());
     let found = directory.read(name.unwrap_or_default());
-    let found = found.map_err(|error| error.to_string())?;
+    let found = found.map_err(|error| format!("a file that can be opened: {error}"))?;
     found.ok_or_else(|| String::from("an existing file"))
 }

@@ -93,39 +93,199 @@ fn names_follow_the_earlier_releases() {
     assert_eq!(default_name("node-a"), "node-a");
 }
 
+/// Reads `variables`, beside an id and an address.
+fn from_variables(variables: &[(&str, &str)]) -> Result<Options, ConfigError> {
+    let all = [("NODE_ID", "a"), ("HTTP_PORT", "8080")]
+        .iter()
+        .chain(variables);
+    Options::from_sources(
+        |_| None,
+        all.map(|(name, value)| (name.into(), value.into())),
+        &[],
+    )
+}
+
+/// Describes everything that variables can set, or the error.
+fn outcome(variables: &[(&str, &str)]) -> String {
+    let it = match from_variables(variables).and_then(|options| options.validate()) {
+        Ok(settings) => settings,
+        Err(error) => return error.to_string(),
+    };
+    let addresses = (
+        it.listen,
+        it.advertise,
+        it.peer_address,
+        it.seeds,
+        it.services,
+    );
+    let node = (
+        it.id,
+        it.name,
+        it.zone,
+        it.weight,
+        it.directory.path(),
+        it.feature_level,
+    );
+    let cluster = (
+        it.config,
+        it.bootstrap,
+        it.expect,
+        it.max_voters,
+        it.standbys,
+        it.timing,
+    );
+    let timeouts = (
+        it.join_timeout,
+        it.leave_timeout,
+        it.stop_limit,
+        it.blocked_limit,
+    );
+    let rest = (
+        it.hook_settings.at_once,
+        it.legacy_addresses,
+        it.protection,
+        it.reception,
+    );
+    format!("{:?}", (addresses, node, cluster, timeouts, rest))
+}
+
+#[test]
+fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
+    let token = crate::Token::generate(crate::Grant::Join)
+        .unwrap()
+        .to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("token");
+    std::fs::write(&file, format!("\u{feff}{token}\r\n")).unwrap();
+    let unset = outcome(&[]);
+    for variable in variables::VARIABLES {
+        let clean = match (variable.short(), variable.form) {
+            ("STRICT_LEASE", _) => "false",
+            ("STANDBYS" | "REPLICATION_FACTOR", _) => "1",
+            ("FEATURE_LEVEL", _) => "0",
+            (_, "NUMBER" | "PORT") => "3",
+            (_, "MS") => "7000",
+            (_, "true|false") => "true",
+            (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",
+            (_, "NAME=HOST:PORT,..") => "api=host:1",
+            (_, "lan|fast|wan") => "wan",
+            (_, "NAME") => "md5",
+            (_, "TOKEN") => &token,
+            (_, "FILE") => file.to_str().unwrap(),
+            (_, "FILE,FILE") => "tls.crt,tls.key",
+            _ => "text",
+        };
+        let name = format!("CLUSTERKIT_{}", variable.short());
+        let expected = outcome(&[(&name, clean)]);
+        assert!(
+            expected.starts_with('(') && expected != unset,
+            "{name}: {expected}"
+        );
+        for form in [
+            " _ ",
+            "_\r",
+            "_\r\n",
+            "\t_\u{a0}",
+            "\u{feff}_",
+            "\"_\"",
+            "'_'\r",
+        ] {
+            let typed = form.replace('_', clean);
+            assert_eq!(outcome(&[(&name, &typed)]), expected, "{name}={typed:?}");
+            let blank = form.replace('_', "");
+            assert_eq!(outcome(&[(&name, &blank)]), unset, "{name}={blank:?}");
+        }
+    }
+}
+
+#[test]
+fn an_ordinary_form_means_the_same_as_the_clean_one() {
+    let home = std::env::home_dir().unwrap().join("x");
+    for (name, typed, clean) in [
+        ("CLUSTERKIT_HASH", "MD5", "md5"),
+        ("CLUSTERKIT_HASH", "SHA-256", "sha256"),
+        ("CLUSTERKIT_PROFILE", "Fast", "fast"),
+        ("SECURE", "On", "true"),
+        ("HTTP_ADDR", "LOCALHOST:8080", "localhost:8080"),
+        ("HTTP_PORT", ":81", "81"),
+        ("CLUSTERKIT_HTTP_PORT", "tcp://10.0.0.1:80", ""),
+        ("ADVERTISE_ADDR", "HTTPS://a:1/", "a:1"),
+        ("JOIN_ADDR", "http://a:1/, http://b:2/,", "a:1,b:2"),
+        ("JOIN_ADDR", "a:1 b:2;c:3\r\nd:4", "a:1,b:2,c:3,d:4"),
+        ("JOIN_ADDR", "\"a:1\", \"b:2\"", "a:1,b:2"),
+        (
+            "CLUSTERKIT_SERVICES",
+            "api = host:1, b=http://c:2,",
+            "api=host:1,b=c:2",
+        ),
+        ("CLUSTERKIT_REPAIR_DELAY_MS", "5s", "5000"),
+        ("DATA_DIR", "~/x", home.to_str().unwrap()),
+        ("DATA_DIR", "$HOME/x", home.to_str().unwrap()),
+    ] {
+        let expected = outcome(&[(name, clean)]);
+        assert!(expected.starts_with('('), "{expected}");
+        assert_eq!(outcome(&[(name, typed)]), expected, "{name}={typed:?}");
+    }
+}
+
+#[test]
+fn an_unusable_value_is_refused_with_its_cause() {
+    let empty = tempfile::NamedTempFile::new().unwrap();
+    for (name, typed, cause) in [
+        (
+            "EXPECT",
+            "3\r4",
+            r"EXPECT is `3\r4`, must be a whole number",
+        ),
+        (
+            "CLUSTERKIT_REPAIR_DELAY_MS",
+            "1.5",
+            "milliseconds, or a duration with a unit",
+        ),
+        ("CLUSTERKIT_SERVICES", "a=h:1;b=h:2", "separated by commas"),
+        ("DATA_DIR", "~ada/x", "`~user` is not expanded"),
+        (
+            "TOKEN_FILE",
+            empty.path().to_str().unwrap(),
+            "a file with a token: the file is empty",
+        ),
+    ] {
+        let refused = outcome(&[(name, typed)]);
+        assert!(refused.contains(cause), "{refused}");
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn a_value_that_is_not_utf8_is_refused() {
+    use std::os::unix::ffi::OsStringExt as _;
+
+    let latin1 = std::ffi::OsString::from_vec(b"d\xe4ta".to_vec());
+    let refused = Options::from_sources(|_| None, [("DATA_DIR".into(), latin1)], &[]);
+    assert_eq!(
+        refused.unwrap_err().to_string(),
+        "DATA_DIR is `d\u{fffd}ta`, must be valid UTF-8"
+    );
+}
+
 #[test]
 fn the_environment_is_read_with_and_without_prefix() {
-    let vars = |name: &str| {
-        let value = match name {
-            "NODE_ID" => "plain",
-            "CLUSTERKIT_NODE_ID" => "prefixed",
-            "HTTP_PORT" => "8080",
-            "JOIN_ADDR" => "127.0.0.1:1, 127.0.0.1:2",
-            _ => return None,
-        };
-        Some(value.to_owned())
-    };
-    let settings = Options::from_sources(|_| None, vars, &[])
-        .unwrap()
-        .validate()
-        .unwrap();
+    let variables = [
+        ("CLUSTERKIT_NODE_ID", "prefixed"),
+        ("JOIN_ADDR", "127.0.0.1:1, 127.0.0.1:2"),
+    ];
+    let settings = from_variables(&variables).unwrap().validate().unwrap();
     assert_eq!(settings.id, "prefixed");
     assert_eq!(settings.listen.to_string(), ":8080");
     assert_eq!(settings.seeds.len(), 2);
-    let error = Options::from_sources(|_| None, |_| None, &[])
+    let error = Options::from_sources(|_| None, [], &[])
         .unwrap_err()
         .to_string();
     assert_eq!(
         error,
         "NODE_ID is empty, must be set as a variable or with the flag --node-id"
     );
-    let vars = |name: &str| match name {
-        "EXPECT" => Some("three".to_owned()),
-        _ => vars(name),
-    };
-    let error = Options::from_sources(|_| None, vars, &[])
-        .unwrap_err()
-        .to_string();
+    let error = outcome(&[("EXPECT", "three")]);
     assert_eq!(
         error,
         "EXPECT is `three`, must be a whole number within the limits of its type"
@@ -139,8 +299,13 @@ fn the_place_of_a_variable_decides_before_its_name() {
             let found = all.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         };
-        let options =
-            Options::from_sources(|name| of(flags, name), |name| of(variables, name), &[]);
+        let options = Options::from_sources(
+            |name| of(flags, name),
+            variables
+                .iter()
+                .map(|(name, value)| (name.into(), value.into())),
+            &[],
+        );
         options.unwrap().address
     };
     let address = ("HTTP_ADDR", "127.0.0.1:1");
@@ -160,4 +325,21 @@ fn the_place_of_a_variable_decides_before_its_name() {
         read(&[], &[id, address, ("PROFILE", "dev"), ("HASH", "x")]),
         "127.0.0.1:1"
     );
+}
+
+#[test]
+fn a_cluster_is_formed_with_the_trimmed_name_and_peers_get_it_as_given() {
+    let options = Options::new("a\r", ":1")
+        .cluster_name("prod\n")
+        .zone("'east'");
+    let settings = options.validate().unwrap();
+    assert_eq!(
+        (
+            settings.id.as_str(),
+            &*settings.config.name,
+            &*settings.zone
+        ),
+        ("a", "prod", "east")
+    );
+    assert_eq!(settings.fixed.cluster_name.as_deref(), Some("prod\n"));
 }
