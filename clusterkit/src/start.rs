@@ -198,6 +198,7 @@ async fn open(
     let transport = HttpTransport::over(network, &ClientLimits::default());
     let disk = identity.as_ref().map(|identity| identity.disk);
     let server = listen::bind(&settings, &transport, &*storage, disk).await?;
+    let server = listen::add_peer_port(server, &settings, credentials.is_some()).await;
     let mut identity = identity
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
     let last = identity.active;

@@ -85,6 +85,16 @@ impl Server {
         Ok(Self { listener, local })
     }
 
+    /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of `self`.
+    #[must_use]
+    pub fn merge(self, other: Self) -> Self {
+        let listener = Box::new(bind::Merged(self.listener, other.listener));
+        Self {
+            listener,
+            local: self.local,
+        }
+    }
+
     /// Returns the bound address, with the real port if port 0 was requested.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {

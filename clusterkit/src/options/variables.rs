@@ -104,7 +104,7 @@ variables! {
         |it, value| Options { address: value.text.into(), ..it };
     "ADVERTISE_ADDR" "HOST:PORT" "Address that others use for the node, if it is another one",
         |it, value| it.advertise(value.text);
-    "RAFT_ADDR" "HOST:PORT" "Address that only other nodes use for the node", |it, value| it.peer_address(value.text);
+    "RAFT_ADDR" "HOST:PORT" "Address that only other nodes use for the node. The node listens there too, unless it belongs to a proxy or another machine", |it, value| it.peer_address(value.text);
     "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",
         |it, value| input::words(value.text).fold(it, Options::join);
     "EXPECT" "NUMBER" "Number of nodes with which the cluster starts", |it, value| it.expect(value.number()?);

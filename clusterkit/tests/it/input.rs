@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use clusterkit::client::Client;
-use clusterkit::{Options, describe};
+use clusterkit::testing::ReservedPort;
+use clusterkit::{ClusterKit, Options, describe};
 use clusterkit_http::client::{HttpClient, HttpRequest};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{LIMIT, Nodes};
 
@@ -60,5 +62,49 @@ async fn requests_are_read_as_typed() {
             "{shown}: {body}"
         );
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_listen_on_their_peer_addresses() {
+    let mut cluster = Nodes::none();
+    for id in ["a", "b"] {
+        let peer = ReservedPort::any();
+        let options = |it: Options| it.partitions(4).peer_address(peer.address());
+        cluster.add(id, options).await.unwrap();
+    }
+    cluster.settled().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_address_may_belong_to_a_proxy() {
+    let cluster = Nodes::form(1, 4).await;
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, dir) = (ReservedPort::any(), tempfile::tempdir().unwrap());
+    let own = port.address();
+    let options = Options::new("b", &own)
+        .data_dir(dir.path())
+        .peer_address(proxy.local_addr().unwrap().to_string())
+        .join(cluster.nodes[0].address());
+    let mut connections = tokio::task::JoinSet::new();
+    let forwarding = async {
+        while let Ok((mut from, _)) = proxy.accept().await {
+            let mut to = TcpStream::connect(&own).await.unwrap();
+            connections
+                .spawn(async move { tokio::io::copy_bidirectional(&mut from, &mut to).await });
+        }
+    };
+    let joining = async {
+        let node = ClusterKit::start(options).await.unwrap();
+        node.wait_ready(LIMIT).await.unwrap();
+        node
+    };
+    let node = tokio::select! {
+        node = joining => node,
+        () = forwarding => panic!("the proxy has failed"),
+    };
+    assert_eq!(node.topology().nodes().len(), 2);
+    node.shutdown().await;
     cluster.stop().await;
 }
