@@ -20,7 +20,8 @@ use axum::{Json, Router};
 use clap::ValueEnum;
 use clusterkit::{ClusterKit, Epoch, Options, PartitionId};
 use clusterkit_http::headers::EPOCH;
-use clusterkit_http::query::{Query, escape};
+use clusterkit_http::input;
+use clusterkit_http::query::{Query, escape, escape_bytes};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::TowerHandler;
 use clusterkit_replica::{
@@ -134,7 +135,8 @@ async fn find(kv: Of<Kv>, owned: Option<Owned>, uri: Uri) -> Result<Response, Er
 async fn encode_response(kv: Of<Kv>, mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let accept = request.headers().get(header::ACCEPT);
-    let wants_json = uri.path() == "/kv/get" && accept.is_none_or(|kind| kind != RAW);
+    let wants_json = uri.path() == "/kv/get"
+        && accept.is_none_or(|kind| !kind.as_bytes().eq_ignore_ascii_case(RAW.as_bytes()));
     if wants_json {
         let raw = HeaderValue::from_static(RAW);
         request.headers_mut().insert(header::ACCEPT, raw);
@@ -210,7 +212,8 @@ async fn stats(kv: Of<Kv>) -> Result<Json<Value>, Error> {
 /// Returns the copy of one partition on this node.
 async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
     let last = kv.cluster().topology().partition_count() - 1;
-    let name = &*parameter(&uri, "partition");
+    let name = parameter(&uri, "partition");
+    let name = input::clean(&name);
     let number = name.strip_prefix("partition-").unwrap_or(name).parse();
     let Some(partition) = number.ok().filter(|it| *it <= last).map(PartitionId) else {
         let message = format!("partition is `{name}`, must be partition-0 to partition-{last}\n");
@@ -232,14 +235,22 @@ async fn with_key(limits: Of<KvLimits>, request: Request) -> Result<Request, (St
     let refused = |error: &dyn Display| (StatusCode::BAD_REQUEST, format!("{error}\n"));
     let key = |uri: &Uri| parameter(uri, "key").len();
     let (mut head, mut body) = request.into_parts();
+    let query = Query::new(head.uri.query().unwrap_or_default());
+    if let Some(Err(error)) = query.bytes("key").map(String::from_utf8) {
+        let key = escape_bytes(error.as_bytes());
+        return Err(refused(&format!(
+            "key is `{key}`, must be UTF-8 when unescaped"
+        )));
+    }
     if head.uri.path() == "/kv/set" {
         let read = to_bytes(body, BODY_MAX_BYTES).await;
         let mut value = read.map_err(|error| refused(&error))?;
         if key(&head.uri) == 0 {
-            let document: Document = serde_json::from_slice(&value).map_err(|error| {
-                let expected = r#"the body must be {"key": text, "value": text}"#;
-                refused(&format!("{expected}: {error}"))
-            })?;
+            let document: Document =
+                serde_json::from_slice(&input::text_file(&value)).map_err(|error| {
+                    let expected = r#"the body must be {"key": text, "value": text}"#;
+                    refused(&format!("{expected}: {error}"))
+                })?;
             let target = format!("/kv/set?key={}", escape(&document.key));
             head.uri = Uri::try_from(target).map_err(|error| refused(&error))?;
             value = document.value.into();
@@ -264,7 +275,8 @@ async fn with_key(limits: Of<KvLimits>, request: Request) -> Result<Request, (St
 
 /// With the parameter `local`, a request reads the replica on the node that receives it.
 fn is_local_read(uri: &Uri) -> bool {
-    uri.path() == "/kv/get" && !parameter(uri, "local").is_empty()
+    let local = parameter(uri, "local");
+    uri.path() == "/kv/get" && !local.is_empty() && input::switch(&local) != Ok(false)
 }
 
 fn by_key(request: &Parts) -> Option<Vec<u8>> {
@@ -353,6 +365,8 @@ impl KvNode {
         store: Medium,
         limits: KvLimits,
     ) -> anyhow::Result<Self> {
+        let listen = &input::address(listen);
+        let advertise = advertise.as_deref().map(input::address);
         let (settings, mut server) = (options.validate()?, None);
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await?;

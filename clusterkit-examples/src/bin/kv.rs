@@ -1,10 +1,12 @@
 //! A node of a replicated key-value service, which runs until it receives a signal to stop. The service is in the library
 //! of this crate; `kv --help` lists the options.
 
-use clap::Parser;
-use clap::builder::RangedU64ValueParser;
+use std::ffi::OsStr;
+
+use clap::{Arg, Parser, ValueEnum};
 use clusterkit::{Hooks, NodeArgs, PartitionChange};
 use clusterkit_examples::kv::{KvLimits, KvNode, Medium, VALUE_MAX_BYTES};
+use clusterkit_http::input;
 use tracing_subscriber::EnvFilter;
 
 /// The variables that `kv` also reads without the prefix `CLUSTERKIT_`.
@@ -28,8 +30,7 @@ const UNPREFIXED: [&str; 10] = [
     about = "A node of a replicated key-value service",
     version,
     after_help = format!("These variables also work without the prefix CLUSTERKIT_: {}", UNPREFIXED.join(", ")),
-    // There are no positional arguments, so `--bootstrap false` is not ambiguous.
-    mut_args = |arg| arg.require_equals(false)
+    mut_args = as_typed
 )]
 struct Args {
     /// The options of the node.
@@ -39,30 +40,50 @@ struct Args {
     #[arg(long, env = "KV_ADDR", required_unless_present_any = ["kv_port", "port"])]
     kv_addr: Option<String>,
     /// Port for keys, on the host of `--http-addr`; 0 means any free port.
-    #[arg(long, env = "KV_PORT")]
+    #[arg(long, env = "KV_PORT", value_parser = input::port)]
     kv_port: Option<u16>,
     /// Same as `--kv-port`: `clusterkit dev` sets it.
-    #[arg(long, env = "PORT", value_name = "KV_PORT")]
+    #[arg(long, env = "PORT", value_name = "KV_PORT", value_parser = input::port)]
     port: Option<u16>,
     /// Address for keys that clients and other nodes use, if it differs from the one that keys are served on.
     #[arg(long, env = "KV_ADVERTISE_ADDR")]
     kv_advertise_addr: Option<String>,
-    /// Where values are kept.
-    #[arg(long, env = "STORE", value_enum, default_value_t = Medium::Disk)]
+    /// Where values are kept: `memory` or `disk`.
+    #[arg(long, env = "STORE", value_parser = medium, default_value = "disk")]
     store: Medium,
     /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
-    #[arg(long, env = "NO_LEAVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(long, env = "NO_LEAVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true", value_parser = input::switch)]
     no_leave: Option<bool>,
     /// Largest value in bytes, at most 8 MiB.
-    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = positive())]
+    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = positive)]
     value_max_bytes: usize,
     /// Most open connections on the port for keys.
-    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = positive())]
+    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = positive)]
     connections_max: usize,
 }
 
-fn positive() -> RangedU64ValueParser<usize> {
-    RangedU64ValueParser::new().range(1..=u64::from(u32::MAX))
+/// Adapts a flag: a variable that does not count as set is not read.
+fn as_typed(arg: Arg) -> Arg {
+    let is_set =
+        |name: &OsStr| std::env::var_os(name).is_none_or(|value| input::is_set(name, &value));
+    let arg = if arg.get_env().is_none_or(is_set) {
+        arg
+    } else {
+        arg.env(None)
+    };
+    // There are no positional arguments, so `--bootstrap false` is not ambiguous.
+    arg.require_equals(false)
+}
+
+fn positive(text: &str) -> Result<usize, &'static str> {
+    let number = input::clean(text).parse().ok();
+    number
+        .filter(|number| (1..=1 << 28).contains(number))
+        .ok_or("must be 1 to 268435456")
+}
+
+fn medium(text: &str) -> Result<Medium, &'static str> {
+    Medium::from_str(input::clean(text), true).map_err(|_| "must be memory or disk")
 }
 
 #[tokio::main]

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use clusterkit::{Epoch, NodeStatus, Options};
 use clusterkit_examples::kv::{KvNode, Medium, VALUE_MAX_BYTES};
+use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 
@@ -216,6 +217,17 @@ async fn the_answers_have_the_shapes_of_earlier_releases() {
     for path in ["/kv/get", "/kv/delete?key=", "/kv/get?key=&local=1"] {
         assert_eq!(get(path).await, (400, text("key required\n")), "{path}");
     }
+    for path in ["/kv/get", "/kv/set", "/kv/delete"] {
+        let method = if path == "/kv/get" {
+            Method::Get
+        } else {
+            Method::Post
+        };
+        let latin1 = HttpRequest::new(method, format!("{path}?key=M%FCller"));
+        assert_eq!(send(&node, latin1).await.status(), 400, "{path}");
+    }
+    let with_bom = HttpRequest::post("/kv/set").body("\u{feff}{\"key\": \"k\", \"value\": \"v\"}");
+    assert_eq!(send(&node, with_bom).await.status(), 200);
     assert_eq!(set(&node, "", "Jane").await.status(), 400);
     assert_eq!(set(&node, &"k".repeat(4_097), "Jane").await.status(), 400);
     node.shutdown().await;

@@ -171,3 +171,58 @@ async fn a_stopping_node_leaves_only_with_no_leave_false() {
         tokio::time::timeout(LIMIT, counting).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn variables_are_read_as_an_env_file_gives_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let variables = [
+        ("HTTP_ADDR", "http://LOCALHOST:0/\r"),
+        ("KV_PORT", "tcp://10.0.0.1:80"),
+        ("PORT", " 0\r"),
+        ("KV_ADDR", ""),
+        ("KV_ADVERTISE_ADDR", "\r"),
+        ("STORE", "'Memory'"),
+        ("NO_LEAVE", "on\r"),
+        ("VALUE_MAX_BYTES", "\"16\""),
+        ("PARTITIONS", "4\r"),
+        ("DATA_DIR", "~/x\r"),
+        ("CLUSTERKIT_SECURED", "true"),
+    ];
+    let kv = Process::run(dir.path(), &variables, &[]);
+    assert_eq!(kv.get("/v1/config").await["partition_count"], 4);
+    assert!(kv.address("kv").starts_with("localhost:"), "{}", kv.log);
+    assert!(dir.path().join("x/clusterkit.redb").exists());
+    assert!(!dir.path().join("x/replica.log").exists());
+    for warning in [
+        "Kubernetes",
+        "CLUSTERKIT_SECURED: did you mean CLUSTERKIT_SECURE?",
+    ] {
+        assert!(kv.log.contains(warning), "{}", kv.log);
+    }
+    let kv = Process::run(dir.path(), &[("PORT", ""), ("STORE", "")], &[]);
+    assert_eq!(
+        kv.send("kv", HttpRequest::get("/health")).await.status(),
+        200
+    );
+}
+
+#[tokio::test]
+async fn a_data_directory_with_an_untrimmed_name_stays_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |name| Process::run(dir.path(), &[("DATA_DIR", name), ("PARTITIONS", "4")], &[]);
+    let cluster = run("d ").get("/v1/topology").await["cluster"].clone();
+    assert!(!cluster.is_null());
+    let mut old = "d";
+    std::fs::create_dir(dir.path().join("~")).unwrap();
+    for typed in ["d ", "\"d\"", "~/d", "\r"] {
+        std::fs::rename(dir.path().join(old), dir.path().join(typed)).unwrap();
+        let kv = run(typed);
+        assert_eq!(
+            kv.get("/v1/topology").await["cluster"],
+            cluster,
+            "{typed:?}"
+        );
+        assert!(kv.log.contains("exactly as typed"), "{}", kv.log);
+        old = typed;
+    }
+}
