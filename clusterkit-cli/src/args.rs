@@ -5,16 +5,21 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::ArgValueCandidates;
-use clusterkit_http::api::v1::GrantName;
+use clusterkit_http::api::v1::{GrantName, event_kinds};
+use clusterkit_http::input;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
 use crate::clock::duration;
 use crate::common::Common;
 use crate::shell::nodes;
+use crate::typed::{Lenient, keyword, name, node_id};
 
 /// The work that can be paused.
 const WORK: [&str; 3] = ["repair", "drain", "balance"];
+
+/// The value of one `--type`.
+type Kinds = Vec<&'static str>;
 
 /// Looks at a cluster, operates it, and runs one on this machine.
 #[derive(Debug, Parser)]
@@ -57,7 +62,7 @@ pub(crate) enum Command {
     /// Say whether nodes may be stopped together. Exits with 10 if not.
     MayStop {
         /// The nodes. In a container of a node, NODE_ID names it.
-        #[arg(required = true, env = "NODE_ID", add = ArgValueCandidates::new(nodes))]
+        #[arg(required = true, env = "NODE_ID", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
         nodes: Vec<String>,
         /// Wait until the answer is yes. `--timeout` limits the wait.
         #[arg(long)]
@@ -68,6 +73,7 @@ pub(crate) enum Command {
     /// Carry out a rebalance exactly as `plan` has shown it.
     Apply {
         /// The id that `plan` has printed.
+        #[arg(value_parser = name())]
         id: String,
         /// Wait until the data has moved.
         #[arg(long)]
@@ -82,7 +88,7 @@ pub(crate) enum Command {
     /// Go on after the majority of the nodes that vote is lost for good. Name the survivors with --connect.
     Recover {
         /// The nodes that do not come back.
-        #[arg(required = true)]
+        #[arg(required = true, value_parser = node_id())]
         lost: Vec<String>,
         /// Only show which data is lost.
         #[arg(long)]
@@ -96,7 +102,7 @@ pub(crate) enum Command {
     /// Pause a kind of work: `repair`, `drain` or `balance`.
     Pause {
         /// The work.
-        #[arg(value_parser = WORK)]
+        #[arg(value_parser = keyword(WORK))]
         work: String,
         /// A reason, for the others.
         #[arg(long, default_value = "")]
@@ -105,7 +111,7 @@ pub(crate) enum Command {
     /// Resume paused work.
     Resume {
         /// The work.
-        #[arg(value_parser = WORK)]
+        #[arg(value_parser = keyword(WORK))]
         work: String,
         /// Only show what would move.
         #[arg(long)]
@@ -123,7 +129,7 @@ pub(crate) enum Command {
     /// Print the script that completes commands in a shell.
     Completions {
         /// The shell.
-        #[arg(value_parser = ["bash", "zsh", "fish"])]
+        #[arg(value_parser = keyword(["bash", "zsh", "fish"]))]
         shell: String,
     },
 }
@@ -149,7 +155,7 @@ fn role(text: &str) -> Result<GrantName, String> {
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Wait until the cluster has this state.
-    #[arg(long, value_name = "STATE", value_parser = ["healthy", "moving", "degraded", "unavailable"])]
+    #[arg(long, value_name = "STATE", value_parser = keyword(["healthy", "moving", "degraded", "unavailable"]))]
     pub(crate) wait: Option<String>,
     /// With `--wait`: until it has had this state for so long.
     #[arg(long = "for", value_parser = duration, value_name = "TIME", requires = "wait")]
@@ -159,10 +165,10 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Args)]
 pub(crate) struct NodesArgs {
     /// Only nodes in this zone.
-    #[arg(long)]
+    #[arg(long, value_parser = name())]
     pub(crate) zone: Option<String>,
     /// Only nodes with this status: `joining`, `active`, `draining` or `down`.
-    #[arg(long)]
+    #[arg(long, value_parser = keyword(["joining", "active", "draining", "down"]))]
     pub(crate) status: Option<String>,
 }
 
@@ -175,7 +181,7 @@ pub(crate) struct PartitionsArgs {
     #[arg(long)]
     pub(crate) moving: bool,
     /// Only partitions of this node.
-    #[arg(long, add = ArgValueCandidates::new(nodes))]
+    #[arg(long, value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: Option<String>,
 }
 
@@ -198,10 +204,10 @@ pub(crate) struct ExplainArgs {
     #[arg(conflicts_with = "partition")]
     pub(crate) key: Option<String>,
     /// Explain this partition.
-    #[arg(long)]
+    #[arg(long, value_parser = Lenient(clap::value_parser!(u32)))]
     pub(crate) partition: Option<u32>,
     /// Explain what this node has.
-    #[arg(long, add = ArgValueCandidates::new(nodes))]
+    #[arg(long, value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: Option<String>,
     /// List the last plans instead.
     #[arg(long, conflicts_with_all = ["key", "partition", "node"])]
@@ -217,10 +223,10 @@ pub(crate) struct EventsArgs {
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(crate) since: Option<Duration>,
     /// Only events of these kinds, such as `node_left`, separated by commas.
-    #[arg(long = "type", value_delimiter = ',', value_name = "KIND")]
-    pub(crate) kinds: Vec<String>,
+    #[arg(long = "type", value_parser = event_kinds, value_name = "KIND")]
+    pub(crate) kinds: Vec<Kinds>,
     /// Only events whose text names this node.
-    #[arg(long, add = ArgValueCandidates::new(nodes))]
+    #[arg(long, value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: Option<String>,
 }
 
@@ -238,6 +244,7 @@ pub(crate) enum OperationsCommand {
     /// Cancel an operation.
     Cancel {
         /// Its id.
+        #[arg(value_parser = name())]
         id: String,
     },
 }
@@ -245,7 +252,7 @@ pub(crate) enum OperationsCommand {
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
     /// Show what a drain of this node would move.
-    #[arg(long, conflicts_with = "weight", add = ArgValueCandidates::new(nodes))]
+    #[arg(long, conflicts_with = "weight", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) drain: Option<String>,
     /// Show what another weight of a node would move, as `node-1=2`.
     #[arg(long, value_parser = node_weight, value_name = "NODE=WEIGHT")]
@@ -253,23 +260,25 @@ pub(crate) struct PlanArgs {
 }
 
 fn node_weight(text: &str) -> Result<(String, u32), String> {
-    let parsed = text.rsplit_once('=').and_then(|(node, weight)| {
-        let weight = weight.parse().ok()?;
-        Some((node.to_owned(), weight))
-    });
+    let parsed = input::clean(text)
+        .rsplit_once('=')
+        .and_then(|(node, weight)| {
+            let weight = input::clean(weight).parse().ok()?;
+            Some((node.trim().to_owned(), weight))
+        });
     parsed.ok_or_else(|| String::from("write the node and its weight like `node-1=2`"))
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct SetArgs {
     /// The node.
-    #[arg(add = ArgValueCandidates::new(nodes))]
+    #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
     /// Its share of the data relative to other nodes; 0 means none.
-    #[arg(long, required_unless_present = "zone", allow_negative_numbers = true)]
+    #[arg(long, required_unless_present = "zone", allow_negative_numbers = true, value_parser = Lenient(clap::value_parser!(u32)))]
     pub(crate) weight: Option<u32>,
     /// Its failure domain; an empty text means none.
-    #[arg(long)]
+    #[arg(long, value_parser = name())]
     pub(crate) zone: Option<String>,
     /// Only show what would move.
     #[arg(long)]
@@ -279,7 +288,7 @@ pub(crate) struct SetArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DrainArgs {
     /// The node.
-    #[arg(add = ArgValueCandidates::new(nodes))]
+    #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
     /// Wait until the node has no data.
     #[arg(long)]
@@ -301,7 +310,7 @@ pub(crate) struct DrainArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
     /// The node.
-    #[arg(add = ArgValueCandidates::new(nodes))]
+    #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
     /// Remove it even if it has data. Data that only this node has is lost.
     #[arg(long)]
@@ -314,7 +323,7 @@ pub(crate) struct RemoveArgs {
 #[derive(Debug, Args)]
 pub(crate) struct HandoverArgs {
     /// The node.
-    #[arg(add = ArgValueCandidates::new(nodes))]
+    #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
     /// The node will restart within this time. Until then, its copies are not replaced.
     #[arg(long, value_parser = duration, value_name = "TIME")]
@@ -350,10 +359,10 @@ pub(crate) enum DataCommand {
         /// The value. Without it and without `--file`, the value is read from standard input.
         value: Option<String>,
         /// Read the value from this file.
-        #[arg(long, conflicts_with = "value")]
+        #[arg(long, conflicts_with = "value", value_parser = input::path)]
         file: Option<PathBuf>,
         /// Only if the value still has this revision; 0 means that there is none.
-        #[arg(long, value_name = "REVISION")]
+        #[arg(long, value_name = "REVISION", value_parser = Lenient(clap::value_parser!(u64)))]
         if_revision: Option<u64>,
     },
     /// Delete a value.
@@ -371,13 +380,13 @@ pub(crate) enum TokenCommand {
         #[arg(long, default_value = "join", value_parser = role)]
         role: GrantName,
         /// Its name, unique in the cluster. Default: its role and the present time.
-        #[arg(long)]
+        #[arg(long, value_parser = name())]
         name: Option<String>,
         /// When it ends. Default: a token for joining after one day, others never.
         #[arg(long = "for", value_parser = duration, value_name = "TIME")]
         lifetime: Option<Duration>,
         /// How many nodes may join with it.
-        #[arg(long)]
+        #[arg(long, value_parser = Lenient(clap::value_parser!(u32)))]
         uses: Option<u32>,
     },
     /// Print a new token for nodes that will form a cluster together. Asks no cluster.
@@ -407,16 +416,16 @@ pub(crate) enum AuthorityCommand {
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
     /// How many nodes start.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=40))]
+    #[arg(long, default_value_t = 3, value_parser = Lenient(clap::value_parser!(u16).range(1..=40)))]
     pub(crate) nodes: u16,
     /// Zones, separated by commas. The nodes take them in turn.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long)]
     pub(crate) zones: Vec<String>,
     /// Node N gets the ports PORT + N for the cluster and PORT + 50 + N for the program.
-    #[arg(long, default_value_t = 28_000, value_parser = clap::value_parser!(u16).range(1_024..=65_400))]
+    #[arg(long, default_value_t = 28_000, value_parser = Lenient(clap::value_parser!(u16).range(1_024..=65_400)))]
     pub(crate) port: u16,
     /// Where the nodes keep their data and logs. Without it, the data is deleted at the end.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) keep: Option<PathBuf>,
     /// The program and its arguments. It reads its options from the environment, as `Options::from_env` does.
     #[arg(required = true, last = true, value_name = "PROGRAM")]

@@ -26,9 +26,7 @@ impl Stopwatch {
 
 /// Reads a duration such as `30s` or `10m`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let parsed: Option<SignedDuration> = text.parse().ok();
-    let parsed = parsed.and_then(|duration| Duration::try_from(duration).ok());
-    parsed.ok_or_else(|| String::from("write a duration like `30s`, `10m` or `1h 30m`"))
+    clusterkit_http::input::duration(text).map_err(|limit| format!("must be {limit}"))
 }
 
 /// Writes `duration` in whole seconds: `12s`, `1m 30s`.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest, HttpResponse};
-use clusterkit_client::secured_http;
+use clusterkit_client::{Token, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::api::compat::{ConsensusStatsDocument, ReadyDocument};
 use clusterkit_http::api::v1::{NodeDetailDocument, NodeListDocument, StatusDocument};
@@ -62,11 +62,16 @@ async fn find(http: &HttpClient) -> Result<String, Failure> {
     Err(Failure::Unreachable(text))
 }
 
+fn token_in(path: &Path) -> std::io::Result<String> {
+    let token = Token::from_file_content(&std::fs::read(path)?);
+    Ok(token.map_err(std::io::Error::other)?.to_string())
+}
+
 /// Reads the token in `path`. A node writes its file when it starts, so this waits for it while `is_early`.
 async fn read_token(path: &Path, is_early: impl Fn() -> bool) -> Result<String, Failure> {
     let mut is_told = false;
     loop {
-        match std::fs::read_to_string(path) {
+        match token_in(path) {
             Ok(token) => return Ok(token),
             Err(error) if error.kind() == ErrorKind::NotFound && is_early() => {
                 if !is_told {
@@ -76,7 +81,7 @@ async fn read_token(path: &Path, is_early: impl Fn() -> bool) -> Result<String, 
                 sleep(POLL).await;
             }
             Err(error) => {
-                let text = format!("cannot read {}: {error}", path.display());
+                let text = format!("cannot read a token from {}: {error}", path.display());
                 return Err(Failure::Usage(text));
             }
         }
@@ -88,7 +93,7 @@ fn holder_of(token: Option<&str>) -> Result<HttpClient, Failure> {
     let Some(token) = token else {
         return Ok(HttpClient::default());
     };
-    secured_http(token.trim()).map_err(|error| Failure::Usage(error.to_string()))
+    secured_http(token).map_err(|error| Failure::Usage(error.to_string()))
 }
 
 /// Returns how a question failed. It changes nothing, so it may be asked again.
@@ -120,7 +125,7 @@ impl Cluster {
             None => None,
         };
         let http = holder_of(token.as_deref())?;
-        let mut nodes = common.connect.clone();
+        let mut nodes = common.connect.concat();
         while nodes.is_empty() {
             match find(&http).await {
                 Ok(node) => nodes.push(node),
@@ -170,7 +175,7 @@ impl Cluster {
 
     /// Reads the token again, because a node writes a new one into its data directory each time it starts.
     fn renew(&self) {
-        let read = self.token_file.as_ref().map(std::fs::read_to_string);
+        let read = self.token_file.as_deref().map(token_in);
         let Some(Ok(token)) = read else { return };
         let mut client = self.client.borrow_mut();
         if client.0.as_ref() != Some(&token)

@@ -3,9 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::EnumValueParser;
 use clap::{Args, ValueEnum};
+use clusterkit_http::input;
 
 use crate::clock::duration;
+use crate::typed::{Lenient, name};
 
 /// Where a cluster is looked for if the user names no node: the usual port, and the first nodes of `clusterkit dev`.
 pub(crate) const USUAL: [&str; 4] = [
@@ -24,12 +27,12 @@ pub(crate) struct Common {
         long,
         global = true,
         env = "CLUSTERKIT_CONNECT",
-        value_delimiter = ',', value_parser = address,
+        value_parser = addresses,
         value_name = "HOST:PORT"
     )]
-    pub(crate) connect: Vec<String>,
+    pub(crate) connect: Vec<Addresses>,
     /// How the answer is written. `json` prints the document of the node unchanged.
-    #[arg(long, global = true, value_enum, default_value_t = Format::Table)]
+    #[arg(long, global = true, value_parser = Lenient(EnumValueParser::<Format>::new()), default_value = "table")]
     pub(crate) format: Format,
     /// How long the command may wait for the cluster, such as `30s`. Default: 10 s for an answer, no limit with `--wait`.
     #[arg(long, global = true, value_parser = duration, value_name = "TIME")]
@@ -39,11 +42,12 @@ pub(crate) struct Common {
         long,
         global = true,
         env = "CLUSTERKIT_CLI_TOKEN_FILE",
-        value_name = "FILE"
+        value_name = "FILE",
+        value_parser = input::path
     )]
     pub(crate) token_file: Option<PathBuf>,
     /// Your name, for the events of the cluster. In a secured cluster, the name of your token counts.
-    #[arg(long, global = true, env = "CLUSTERKIT_OPERATOR", value_name = "NAME")]
+    #[arg(long, global = true, env = "CLUSTERKIT_OPERATOR", value_name = "NAME", value_parser = name())]
     pub(crate) operator: Option<String>,
     /// Print without colours. The variable NO_COLOR does the same.
     #[arg(long, global = true)]
@@ -58,15 +62,22 @@ pub(crate) enum Format {
     Json,
 }
 
+/// The value of one `--connect`.
+type Addresses = Vec<String>;
+
+fn addresses(text: &str) -> Result<Addresses, String> {
+    match input::words(text).next() {
+        Some(_) => input::words(text).map(address).collect(),
+        None => Err(String::from("name at least one node")),
+    }
+}
+
 /// Reads an address, also in the form in which a browser shows it.
 fn address(text: &str) -> Result<String, String> {
-    let bare = text
-        .trim_start_matches("http://")
-        .trim_start_matches("https://");
-    let bare = bare.split('/').next().unwrap_or_default();
+    let bare = input::address(text);
     let port = bare.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     match port {
-        Some(Ok(1..)) => Ok(bare.to_owned()),
+        Some(Ok(1..)) => Ok(bare),
         _ => Err(String::from(
             "write the address of a node like `127.0.0.1:8080`",
         )),

@@ -13,6 +13,7 @@ use clusterkit_http::api::v1::{
     PlansDocument, StatusDocument,
 };
 use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
+use clusterkit_http::input::clean;
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
 use futures_util::future::join_all;
@@ -226,7 +227,7 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
     cluster.show(&found, |document| {
         let listed = document.nodes.iter().filter(|it| {
             let is = |wanted: &Option<String>, value: &str| {
-                wanted.as_ref().is_none_or(|wanted| wanted == value)
+                wanted.as_ref().is_none_or(|wanted| wanted == clean(value))
             };
             is(&args.zone, &it.node.zone) && is(&args.status, it.node.status.as_str())
         });
@@ -375,7 +376,7 @@ pub(crate) async fn partitions(
 
 pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answer, Failure> {
     let read = |text: &str| match args.hex {
-        true => unhex(text).ok_or_else(|| {
+        true => unhex(clean(text)).ok_or_else(|| {
             Failure::Usage(format!(
                 "the key is `{text}`, must be pairs of hexadecimal digits"
             ))
@@ -384,9 +385,12 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
     };
     let Some(key) = &args.key else {
         let (_, topology) = topology(cluster).await?;
-        for line in std::io::stdin().lock().lines() {
-            let line = line.map_err(|error| Failure::Refused(error.to_string()))?;
-            let partition = topology.partition(&read(&line)?);
+        for (number, line) in std::io::stdin().lock().lines().enumerate() {
+            let line =
+                line.map_err(|error| Failure::Refused(format!("line {}: {error}", number + 1)))?;
+            let without_bom = line.strip_prefix('\u{feff}').filter(|_| number == 0);
+            let line = without_bom.unwrap_or(&line);
+            let partition = topology.partition(&read(line)?);
             let found = LocateDocument::new(&topology, partition);
             if cluster.format == Format::Json {
                 let found = serde_json::to_string(&found);
@@ -474,19 +478,20 @@ fn say_event(event: &EventDocument) {
 }
 
 pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answer, Failure> {
+    let kinds = args.kinds.concat();
     let is_wanted = |event: &EventDocument| {
         let kind = event.kind.as_ref().map(|kind| kind.name());
-        let is_kind = |wanted: &String| kind == Some(wanted.as_str());
+        let is_kind = |wanted: &&str| kind == Some(*wanted);
         let is_recent = |limit: Duration| since(&event.at).is_some_and(|ago| ago <= limit);
         let names = |node: &String| {
             let mut words = event
                 .text
                 .split(|it: char| it.is_whitespace() || ",:;".contains(it));
-            words.any(|word| word == node)
+            words.any(|word| clean(word) == clean(node))
         };
         // One plan causes many of these. After a failure, the text says more.
         let is_detail = kind == Some("partitions_changed") && event.text.ends_with(" changed");
-        (args.kinds.is_empty() && !is_detail || args.kinds.iter().any(is_kind))
+        (kinds.is_empty() && !is_detail || kinds.iter().any(is_kind))
             && args.since.is_none_or(is_recent)
             && args.node.as_ref().is_none_or(names)
     };

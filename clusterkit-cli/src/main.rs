@@ -15,10 +15,11 @@ mod failure;
 mod look;
 mod output;
 mod shell;
+mod typed;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use clap_complete::CompleteEnv;
 
 use args::{Cli, Command, TokenCommand};
@@ -28,7 +29,17 @@ use failure::{Answer, Failure};
 fn main() -> ExitCode {
     // Answers the shell if it asks for completions, and ends then.
     CompleteEnv::with_factory(Cli::command).complete();
-    let cli = Cli::parse();
+    typed::warn_of_misspelt_variables(&Cli::command());
+    let matches = typed::without_unset_variables(Cli::command()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() => {
+            // The message quotes the refused argument.
+            output::tell(output::escaped_lines(error.to_string().trim_end()));
+            return ExitCode::from(2);
+        }
+        Err(help) => help.exit(),
+    };
     if cli.common.no_color {
         console::set_colors_enabled(false);
         console::set_colors_enabled_stderr(false);

@@ -3,9 +3,16 @@
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 
+use clusterkit_http::input::escaped;
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
 use console::{Term, style};
+
+/// Escapes each line of `text`.
+pub(crate) fn escaped_lines(text: &str) -> String {
+    let lines: Vec<String> = text.split('\n').map(escaped).collect();
+    lines.join("\n")
+}
 
 /// Prints a result. Ends the process if nothing reads it any more.
 pub(crate) fn say(text: impl Display) {
@@ -50,7 +57,7 @@ pub(crate) fn ask(question: &str) -> Option<bool> {
     }
     term.write_str(&format!("{question} Go on? [y/N] ")).ok()?;
     let answer = term.read_line().ok()?;
-    Some(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Some(matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes"))
 }
 
 /// Formats rows as a table. `heads` are the titles of the columns; those that end with `#` are numbers.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches, Parser};
 use clap_complete::CompletionCandidate;
 use clap_complete::env::Shells;
 use clusterkit_http::api::v1::NodeListDocument;
@@ -12,6 +12,7 @@ use crate::cluster::{Cluster, Document};
 use crate::common::Common;
 use crate::failure::{Answer, Failure};
 use crate::output;
+use crate::typed::without_unset_variables;
 
 /// The longest time that a shell waits for the names of nodes.
 const COMPLETION_MAX: Duration = Duration::from_millis(200);
@@ -52,9 +53,10 @@ pub(crate) fn nodes() -> Vec<CompletionCandidate> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    let (Ok(Environment { common }), Ok(runtime)) =
-        (Environment::try_parse_from(["clusterkit"]), runtime)
-    else {
+    let matches =
+        without_unset_variables(Environment::command()).try_get_matches_from(["clusterkit"]);
+    let environment = matches.and_then(|matches| Environment::from_arg_matches(&matches));
+    let (Ok(Environment { common }), Ok(runtime)) = (environment, runtime) else {
         return Vec::new();
     };
     let asking = async {

@@ -12,6 +12,7 @@ use clusterkit_client::http::{HttpClient, HttpRequest};
 use clusterkit_client::secured_http;
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;
+use clusterkit_http::input;
 use clusterkit_http::query::escape;
 use console::style;
 use futures_util::future::join_all;
@@ -108,8 +109,13 @@ impl Dev {
                 "there are {NODES_MAX} nodes, the most that can run"
             )));
         }
-        let zones = &self.args.zones;
-        let zone = (!zones.is_empty()).then(|| zones[self.nodes.len() % zones.len()].clone());
+        let zones: Vec<&str> = self
+            .args
+            .zones
+            .iter()
+            .flat_map(|it| input::list(it))
+            .collect();
+        let zone = (!zones.is_empty()).then(|| zones[self.nodes.len() % zones.len()].to_owned());
         let first = self.args.nodes;
         let seeds: Vec<String> = (1..=first)
             .map(|seed| format!("127.0.0.1:{}", self.args.port + seed))

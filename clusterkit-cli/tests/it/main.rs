@@ -6,3 +6,4 @@
 
 mod dev;
 mod guide;
+mod typed;
