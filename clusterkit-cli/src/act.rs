@@ -9,6 +9,7 @@ use clusterkit_http::api::v1::{
     ChangedDocument, NodeChangeDocument, NodeDetailDocument, OperationDocument, OperationsDocument,
     PauseRequest, PausesDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest,
 };
+use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 use serde::Serialize;
 
@@ -124,7 +125,7 @@ fn describe(plan: &RebalanceDocument) -> String {
     });
     let _ = write!(shown, "\n{}", table(&["NODE", "COPIES", "PRIMARY"], rows));
     for limit in &plan.limits {
-        let _ = write!(shown, "\n{}", limit.text);
+        let _ = write!(shown, "\n{}", escaped(&limit.text));
     }
     shown
 }
@@ -168,7 +169,7 @@ pub(crate) async fn apply(cluster: &Cluster, id: &str, wait: bool) -> Result<Ans
 /// Returns what an operation waits for, such as its slowest copy.
 fn reason(operation: &OperationDocument) -> String {
     let reason = operation.blockers.first();
-    reason.map_or_else(String::new, |it| format!(": {}", it.text))
+    reason.map_or_else(String::new, |it| format!(": {}", escaped(&it.text)))
 }
 
 /// Returns what the first operation of the cluster waits for.
@@ -213,7 +214,7 @@ pub(crate) async fn done(
     text: &str,
 ) -> Result<Answer, Failure> {
     let changed: Document<ChangedDocument> = cluster.change(method, path, body).await?;
-    cluster.show(&changed, |_| text.to_owned());
+    cluster.show(&changed, |_| escaped(text));
     Ok(Answer::Yes)
 }
 

@@ -256,7 +256,7 @@ impl Cluster {
             }
             let is_time = told_at.elapsed() >= TELL_AGAIN;
             if left != told && (is_time || words(&left) != words(&told)) {
-                output::tell(format_args!("  {left}"));
+                output::tell(format_args!("  {}", output::escaped_lines(&left)));
                 (told, told_at) = (left, Stopwatch::start());
             }
             sleep(POLL).await;

@@ -9,6 +9,7 @@ use clusterkit_http::api::v1::{
     TokensDocument,
 };
 use clusterkit_http::headers::REVISION;
+use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 
 use crate::act::{NONE, done};
@@ -72,7 +73,9 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
                 }
             });
             let changed: Document<ChangedDocument> = cluster.decode(sent.await?)?;
-            cluster.show(&changed, |it| format!("{key} is at revision {}", it.index));
+            cluster.show(&changed, |it| {
+                format!("{} is at revision {}", escaped(&key), it.index)
+            });
         }
         DataCommand::Delete { key } => {
             let text = format!("{key} is deleted");

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use clusterkit_client::http::HttpError;
 use clusterkit_http::api::{ProblemCode, describe};
+use clusterkit_http::input::escaped;
 
 /// A command did what it should.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,11 +71,12 @@ impl fmt::Display for Failure {
             | Self::Usage(text)
             | Self::Unreachable(text)
             | Self::Outdated(text)
-            | Self::Unfinished(text) => f.write_str(text),
+            | Self::Unfinished(text) => f.write_str(&escaped(text)),
             Self::Unknown(text) => {
                 write!(
                     f,
-                    "{text}. Look at the cluster before you repeat the command"
+                    "{}. Look at the cluster before you repeat the command",
+                    escaped(text)
                 )
             }
         }

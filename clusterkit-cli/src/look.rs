@@ -13,7 +13,7 @@ use clusterkit_http::api::v1::{
     PlansDocument, StatusDocument,
 };
 use clusterkit_http::api::{TopologyDocument, counted, rfc3339};
-use clusterkit_http::input::clean;
+use clusterkit_http::input::{clean, escaped};
 use clusterkit_http::query::{escape, escape_bytes};
 use console::{Term, style};
 use futures_util::future::join_all;
@@ -28,7 +28,7 @@ use crate::clock::{POLL, Stopwatch, human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
 use crate::common::Format;
 use crate::failure::{Answer, Failure};
-use crate::output::{say, table, tell};
+use crate::output::{escaped_lines, say, table, tell};
 
 pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answer, Failure> {
     let look = async || cluster.get::<StatusDocument>("/v1/status").await;
@@ -52,7 +52,7 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
                 has_it.set(is_so.then_some(since));
                 let is_over = is_so && since.elapsed() >= lasting;
                 let reason = reason.borrow();
-                (!is_over).then(|| format!("{}: {}{reason}", status.state, status.text))
+                (!is_over).then(|| format!("{}: {}{reason}", status.state, escaped(&status.text)))
             };
             cluster.wait_until(look, left).await?
         }
@@ -74,7 +74,11 @@ pub(crate) fn headline(status: &StatusDocument) -> String {
         let ago = since(at).map(human).unwrap_or_default();
         format!(" since {} ({ago})", local(at))
     });
-    format!("{state}{}: {}", since.unwrap_or_default(), status.text)
+    format!(
+        "{state}{}: {}",
+        since.unwrap_or_default(),
+        escaped(&status.text)
+    )
 }
 
 /// Returns the verdict with the figures behind it.
@@ -82,7 +86,7 @@ fn describe(status: &StatusDocument) -> String {
     let mut text = headline(status);
     let mut line = |name: &str, value: String| {
         // Writing to a string cannot fail.
-        let _ = write!(text, "\n  {name:<11} {value}");
+        let _ = write!(text, "\n  {name:<11} {}", escaped(&value));
     };
     let partitions = status.partitions;
     let served = partitions.total - partitions.unserved;
@@ -133,11 +137,15 @@ fn describe(status: &StatusDocument) -> String {
 pub(crate) async fn ready(cluster: &Cluster, wait: bool) -> Result<Answer, Failure> {
     let look = async || cluster.ready().await;
     let found = match wait {
-        true => cluster.wait_until(look, |it| it.message.clone()).await?,
+        true => {
+            cluster
+                .wait_until(look, |it| it.message.as_deref().map(escaped))
+                .await?
+        }
         false => look().await?,
     };
     cluster.show(&found, |it| match &it.message {
-        Some(reason) => format!("not ready: {reason}"),
+        Some(reason) => format!("not ready: {}", escaped(reason)),
         None => String::from("ready"),
     });
     Ok(Answer::is(found.read.ready))
@@ -399,7 +407,11 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
             }
             let holders = found.holders.iter().map(|it| it.node.to_string());
             let holders: Vec<String> = holders.collect();
-            say(format!("{line}\t{partition}\t{}", holders.join(",")));
+            say(format!(
+                "{}\t{partition}\t{}",
+                escaped(line),
+                holders.join(",")
+            ));
         }
         return Ok(Answer::Yes);
     };
@@ -419,8 +431,10 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         });
         let rows = table(&["  NODE", "ROLE", "ADDRESS", "SERVICES"], rows);
         format!(
-            "{key} is in partition {} (epoch {})\n{rows}",
-            it.partition, it.epoch
+            "{} is in partition {} (epoch {})\n{rows}",
+            escaped(key),
+            it.partition,
+            it.epoch
         )
     });
     Ok(Answer::Yes)
@@ -467,14 +481,14 @@ pub(crate) async fn explain(cluster: &Cluster, args: &ExplainArgs) -> Result<Ans
     let query = [of_key, of_partition, of_node].into_iter().flatten();
     let path = format!("/v1/explain?{}", query.collect::<Vec<_>>().join("&"));
     let found: Document<ExplainDocument> = cluster.get(&path).await?;
-    cluster.show(&found, |it| it.text.clone());
+    cluster.show(&found, |it| escaped_lines(&it.text));
     Ok(Answer::Yes)
 }
 
 fn say_event(event: &EventDocument) {
     let by = event.by.as_ref().map(|by| format!(" ({by})"));
     let (at, by) = (local(&event.at), by.unwrap_or_default());
-    say(format_args!("{at}  {}{by}", event.text));
+    say(escaped(&format!("{at}  {}{by}", event.text)));
 }
 
 pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answer, Failure> {
@@ -649,7 +663,7 @@ pub(crate) async fn may_stop(
     let nodes: Vec<_> = nodes.iter().map(|node| escape(node)).collect();
     let path = format!("/v1/may-stop?nodes={}", nodes.join(","));
     let risks = |it: &MayStopDocument| {
-        let risks: Vec<_> = it.risks.iter().map(|risk| risk.text.as_str()).collect();
+        let risks: Vec<_> = it.risks.iter().map(|risk| escaped(&risk.text)).collect();
         risks.join("\n    ")
     };
     let look = async || cluster.get::<MayStopDocument>(&path).await;

@@ -60,13 +60,13 @@ pub(crate) fn ask(question: &str) -> Option<bool> {
     Some(matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes"))
 }
 
-/// Formats rows as a table. `heads` are the titles of the columns; those that end with `#` are numbers.
+/// Formats rows as a table, and escapes its cells. `heads` are the titles of the columns; those that end with `#` are numbers.
 pub(crate) fn table(heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);
     table.set_header(heads.iter().map(|head| head.trim_end_matches('#')));
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| escaped(cell)));
     }
     for (index, head) in heads.iter().enumerate() {
         if let Some(column) = table.column_mut(index) {

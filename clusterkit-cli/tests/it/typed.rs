@@ -95,3 +95,30 @@ async fn a_token_file_is_read_as_saved() {
     }
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn control_characters_in_the_text_of_users_are_escaped() {
+    let (text, shown) = ("x\x1b[2J\ny", r"x\u{1b}[2J\ny");
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), |it| it.zone(text).service(text, "127.0.0.1:1")).await;
+    for (args, code) in [
+        ("pause|repair|--reason|_", 0),
+        ("pauses", 0),
+        ("events", 0),
+        ("nodes|--format|wide", 0),
+        ("locate|k", 0),
+        ("locate|_", 0),
+        ("data|set|_|v", 0),
+        ("data|list", 0),
+        ("data|delete|_", 0),
+        ("data|get|_", 1),
+    ] {
+        let expected = if args.starts_with("pause|") {
+            "is paused"
+        } else {
+            shown
+        };
+        check(&node, &[], &args.replace('_', text), code, expected);
+    }
+    node.shutdown().await;
+}
