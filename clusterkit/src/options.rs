@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::config::{ClusterConfig, ConfigError};
+use clusterkit_core::config::{ClusterConfig, ConfigError, NODES_MAX};
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
@@ -656,8 +656,9 @@ impl Options {
             let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
             services.insert(name.clone(), address);
         }
-        if self.expect == 0 {
-            return Err(ConfigError::new("expect", 0, "1 or more nodes"));
+        if !(1..=NODES_MAX).contains(&self.expect) {
+            let limit = format_args!("1 to {NODES_MAX} nodes");
+            return Err(ConfigError::new("expect", self.expect, limit));
         }
         let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
         if !matches!(voters, 1 | 3 | 5 | 7) {

@@ -243,6 +243,11 @@ fn an_unusable_value_is_refused_with_its_cause() {
             "milliseconds, or a duration with a unit",
         ),
         ("CLUSTERKIT_SERVICES", "a=h:1;b=h:2", "separated by commas"),
+        (
+            "EXPECT",
+            "4097",
+            "expect is `4097`, must be 1 to 4096 nodes",
+        ),
         ("DATA_DIR", "~ada/x", "`~user` is not expanded"),
         (
             "TOKEN_FILE",
