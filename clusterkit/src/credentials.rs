@@ -569,7 +569,7 @@ impl Credentials {
     pub(crate) fn access(&self, head: &Request) -> Access {
         // Other texts in this header are for the program.
         let given = head.header("authorization");
-        let given = given.and_then(|text| text.strip_prefix("Bearer "));
+        let given = given.and_then(clusterkit_http::input::bearer);
         let given = given.filter(|text| text.starts_with("ck1_"));
         let (judged, token) = match (&head.caller().proof, given) {
             (Proof::Plain, Some(_)) => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clusterkit::client::Client;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, Options, describe};
+use clusterkit::{ClusterKit, Grant, Options, Permission, describe};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -106,5 +106,36 @@ async fn a_peer_address_may_belong_to_a_proxy() {
     };
     assert_eq!(node.topology().nodes().len(), 2);
     node.shutdown().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_bearer_scheme_has_any_case() {
+    let mut cluster = Nodes::none();
+    cluster
+        .add("a", |it| it.partitions(4).secure())
+        .await
+        .unwrap();
+    let token = std::fs::read_to_string(cluster.dir(0).join("operator")).unwrap();
+    let client = clusterkit::client::secured_http(&token).unwrap();
+    // The header takes precedence over the token of the connection, which may do everything.
+    let admin = cluster.nodes[0].admin();
+    let reader = admin
+        .create_token(Grant::Use(Permission::Read), "reader")
+        .await
+        .unwrap();
+    for scheme in ["Bearer", "bearer", "BEARER "] {
+        let request = HttpRequest::post("/v1/pauses/repair").within(LIMIT);
+        let request = request.header("authorization", format!("{scheme} {reader}"));
+        let response = client
+            .send(cluster.nodes[0].address(), request)
+            .await
+            .unwrap();
+        let message = response.problem().unwrap().message;
+        assert!(
+            message.contains("this token has `read`"),
+            "{scheme}: {message}"
+        );
+    }
     cluster.stop().await;
 }
