@@ -225,7 +225,7 @@ impl Journal {
             None if directory.open(FORMER).map_err(failed)?.is_some() => {
                 return Err(failed(io::Error::other(format!(
                     "an earlier build kept the partitions in {FORMER}, which this build cannot read: if other nodes \
-                     that run have all copies, delete {FORMER}, and this node copies them"
+                     that run have all copies, move {FORMER} aside, and this node copies them"
                 ))));
             }
             None => {
@@ -543,7 +543,7 @@ mod tests {
         drop(directory.create(FORMER).unwrap());
         let refused = Journal::open(&directory, |_| Ok(())).unwrap_err();
         let refused = clusterkit::describe(&refused);
-        assert!(refused.contains("delete replica.redb"), "{refused}");
+        assert!(refused.contains("move replica.redb aside"), "{refused}");
         directory.remove(FORMER).unwrap();
         Journal::open(&directory, |_| Ok(())).unwrap();
     }

@@ -39,7 +39,7 @@ pub(crate) fn restore<S: Store>(
             let (after, count) = (copy.position, copy.entries.len());
             return Err(format!(
                 "the store has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
-                 operation {after}: {ADVICE}; if other nodes have all copies, you can also delete the store and {FILE}"
+                 operation {after}: {ADVICE}; if other nodes have all copies, you can also move the store and {FILE} aside"
             )
             .into());
         }
@@ -80,7 +80,7 @@ pub(crate) fn expect_empty(
     match partitions.find_map(|it| Some((it, store.kept(it)?))) {
         Some((partition, kept)) => Err(format!(
             "the store has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
-             another cluster: {ADVICE}; if other nodes have all copies, you can also delete the store"
+             another cluster: {ADVICE}; if other nodes have all copies, you can also move the store aside"
         )
         .into()),
         None => Ok(()),

@@ -154,8 +154,8 @@ pub enum JoinError {
         reason: String,
     },
     /// The node was removed from the cluster, but its data directory still says that it is a
-    /// member. Remove the directory to join as a new node.
-    #[error("{reason}: remove the data directory to join as a new node")]
+    /// member. Move the directory aside to join as a new node.
+    #[error("{reason}: move the data directory aside to join as a new node")]
     Removed {
         /// The answer of the cluster.
         reason: String,

@@ -162,7 +162,7 @@ pub enum StorageError {
     /// The data is damaged: it is truncated, overwritten or was not written by this library. Nothing was
     /// changed. Retrying does not help; the node must join again as a new one.
     #[error(
-        "data in {} is damaged ({detail}): remove the data directory and rejoin as a new node",
+        "data in {} is damaged ({detail}): move the data directory aside and rejoin as a new node",
         path.display()
     )]
     Corrupted {

@@ -125,7 +125,7 @@ fn a_foreign_file_is_reported_as_damaged_with_a_way_out() {
         let text = error.to_string();
         assert!(text.contains(&path.display().to_string()), "{text}");
         assert!(
-            text.ends_with("remove the data directory and rejoin as a new node"),
+            text.ends_with("move the data directory aside and rejoin as a new node"),
             "{text}"
         );
     }

@@ -98,7 +98,7 @@ async fn directories_are_refused_with_what_to_do() {
     damage(&dir);
     let error = refused(options("node-1", &dir)).await;
     assert!(
-        error.contains("remove the data directory and rejoin as a new node"),
+        error.contains("move the data directory aside and rejoin as a new node"),
         "{error}"
     );
 
