@@ -18,6 +18,7 @@ mod draw;
 mod example;
 mod harness;
 mod kv;
+mod migrate;
 mod picture;
 mod place;
 mod random;
@@ -64,6 +65,8 @@ enum Task {
     Sim(sim::SimArgs),
     /// Draw the pictures of the documentation, or check that they are up to date.
     Draw(draw::DrawArgs),
+    /// Convert the data directories of a stopped cluster from format 1 (f3c2f78).
+    Migrate(migrate::MigrateArgs),
 }
 
 fn main() -> ExitCode {
@@ -79,6 +82,7 @@ fn main() -> ExitCode {
         Task::Place(args) => place::run(&args),
         Task::Sim(args) => sim::run(&args),
         Task::Draw(args) => draw::run(&args),
+        Task::Migrate(args) => migrate::run(&args),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
