@@ -3,6 +3,8 @@
 //! A node writes this record before it contacts the cluster. So the directory can never be used for another
 //! node, another cluster or another Raft id. The caller creates the ids and counts the starts.
 
+use std::path::Path;
+
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
 use clusterkit_core::member::joining::Peer;
@@ -11,7 +13,22 @@ use serde::{Deserialize, Serialize};
 use super::{Storage, StorageError, WriteOp};
 use crate::codec;
 
-const IDENTITY_KEY: &str = "identity";
+pub(super) const IDENTITY_KEY: &str = "identity";
+
+/// The version byte of an identity in format 1, which encoded every value with bincode.
+const FORMAT_1: u8 = 1;
+
+/// Refuses the storage at `path` if its encoded `identity` has format 1.
+pub(super) fn refuse_format_1(path: &Path, identity: &[u8]) -> Result<(), StorageError> {
+    match identity.first() {
+        Some(&FORMAT_1) => Err(StorageError::OlderFormat {
+            path: path.to_path_buf(),
+            found: FORMAT_1,
+            known: codec::RECORD,
+        }),
+        _ => Ok(()),
+    }
+}
 
 /// The owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,11 +78,12 @@ impl Identity {
     /// Returns the identity in `storage`, `None` if the storage was never used.
     ///
     /// # Errors
-    /// [`StorageError`] when the storage fails or the record is damaged.
+    /// [`StorageError`] when the storage fails, or the record is damaged or has format 1.
     pub fn load(storage: &dyn Storage) -> Result<Option<Self>, StorageError> {
         let Some(bytes) = storage.meta(IDENTITY_KEY)? else {
             return Ok(None);
         };
+        refuse_format_1(&storage.location(), &bytes)?;
         match codec::decode("identity", &bytes) {
             Ok(identity) => Ok(Some(identity)),
             Err(error) => Err(StorageError::damaged(storage, error)),
@@ -117,6 +135,16 @@ impl Identity {
 mod tests {
     use super::*;
     use crate::storage::MemoryStorage;
+
+    #[test]
+    fn format_1_in_a_custom_storage_is_not_reported_as_damage() {
+        let storage = MemoryStorage::new();
+        let (key, value) = (IDENTITY_KEY, Bytes::from_static(b"\x01\x06node-1"));
+        storage.write(&[WriteOp::SetMeta { key, value }]).unwrap();
+        let error = Identity::load(&storage).unwrap_err();
+        let is_older = matches!(error, StorageError::OlderFormat { found: 1, .. });
+        assert!(is_older, "{error}");
+    }
 
     #[test]
     fn a_directory_belongs_to_one_node_of_one_cluster() {

@@ -20,7 +20,7 @@ use clusterkit_core::id::{ClusterId, NodeId, RaftId};
 
 pub use self::identity::Identity;
 pub use self::memory::MemoryStorage;
-pub use self::redb::{DATABASE_FILE, RedbStorage};
+pub use self::redb::{DATABASE_FILE, RedbStorage, check_format};
 use crate::disk::{Directory, DirectoryLock};
 
 /// Creates `directory` if it is missing, and takes the lock `name`.
@@ -237,6 +237,20 @@ pub enum StorageError {
         /// The format found.
         found: u8,
         /// The newest format known.
+        known: u8,
+    },
+    /// An earlier release wrote the data, in a format that has to be migrated. Nothing was changed.
+    #[error(
+        "data in {} has format {found}, this build reads format {known}: stop all nodes and convert their data \
+         directories with `cargo xtask migrate --out NEW_DIR DATA_DIR...` in ClusterKit's repository (see docs/migrate.md)",
+        path.display()
+    )]
+    OlderFormat {
+        /// The file.
+        path: PathBuf,
+        /// The format found.
+        found: u8,
+        /// The oldest format that this build reads.
         known: u8,
     },
     /// The medium failed. After a failed write it is unknown whether the batch was applied.

@@ -20,7 +20,8 @@ use redb::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::verify::is_intact;
+use super::identity::{IDENTITY_KEY, refuse_format_1};
+use super::verify::open_if_intact;
 use super::{LogRecord, Storage, StorageError, WriteOp, lock};
 use crate::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
 use crate::panics::panic_text;
@@ -82,6 +83,7 @@ impl RedbStorage {
     /// - [`StorageError::Locked`] if the directory is already in use;
     /// - [`StorageError::Corrupted`] if the file is damaged or was not written by this library;
     /// - [`StorageError::NewerFormat`] if a newer version of this library wrote the file;
+    /// - [`StorageError::OlderFormat`] if the file has to be migrated;
     /// - [`StorageError::Io`] for other errors of the system, such as a full disk.
     pub fn open_in(directory: Arc<dyn Directory>) -> Result<Self, StorageError> {
         let path = directory.path().join(DATABASE_FILE);
@@ -98,13 +100,7 @@ impl RedbStorage {
         file.sync().map_err(unusable)?;
         let database = guarded(&path, || {
             if made {
-                let intact = is_intact(Arc::clone(&file), CACHE_BYTES);
-                if !intact.map_err(|error| opening(&path, error))? {
-                    return Err(StorageError::Corrupted {
-                        path: path.clone(),
-                        detail: String::from("checksums do not match"),
-                    });
-                }
+                inspect(&path, Arc::clone(&file))?;
             }
             let database = Database::builder()
                 .set_cache_size(CACHE_BYTES)
@@ -313,6 +309,45 @@ impl StorageBackend for Backend {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.0.write(offset, data)
     }
+}
+
+/// Checks that the file [`DATABASE_FILE`] in `directory`, if there is one, needs no migration. Changes nothing.
+///
+/// [`RedbStorage::open_in`] checks this too. Call it before you add other files to the directory.
+///
+/// # Errors
+/// Only [`StorageError::OlderFormat`]. Other defects are reported when the storage is opened.
+pub fn check_format(directory: &dyn Directory) -> Result<(), StorageError> {
+    let Ok(Some(file)) = directory.open(DATABASE_FILE) else {
+        return Ok(());
+    };
+    let path = directory.path().join(DATABASE_FILE);
+    match guarded(&path, || inspect(&path, file.into())) {
+        Err(error @ StorageError::OlderFormat { .. }) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a file that is damaged or needs a migration. Unlike opening it, this does not write to the file.
+fn inspect(path: &Path, file: Arc<dyn DiskFile>) -> Result<(), StorageError> {
+    let database = open_if_intact(file, CACHE_BYTES).map_err(|error| opening(path, error))?;
+    let database = database.ok_or_else(|| StorageError::Corrupted {
+        path: path.to_path_buf(),
+        detail: String::from("checksums do not match"),
+    })?;
+    let read = || -> Result<Option<Vec<u8>>, redb::Error> {
+        let meta = match database.begin_read()?.open_table(META) {
+            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
+            meta => meta?,
+        };
+        Ok(meta.get(IDENTITY_KEY)?.map(|value| value.value().to_vec()))
+    };
+    let sealed = read().map_err(|error| failed(path, error))?;
+    let identity = unseal(
+        text_seed(IDENTITY_KEY),
+        sealed.as_deref().unwrap_or_default(),
+    );
+    refuse_format_1(path, identity.unwrap_or_default())
 }
 
 /// Creates the tables in a new file, or checks the format of an existing one.

@@ -17,15 +17,15 @@ use crate::disk::DiskFile;
 /// Size of a piece of the overlay, in bytes. It is the size of a page in redb.
 const PIECE: u64 = 4_096;
 
-/// Returns whether all checksums in `file` match.
-pub(super) fn is_intact(
+/// Opens the database in `file` on an overlay. Returns `None` unless all its checksums match.
+pub(super) fn open_if_intact(
     file: Arc<dyn DiskFile>,
     cache_bytes: usize,
-) -> Result<bool, DatabaseError> {
+) -> Result<Option<Database>, DatabaseError> {
     let mut database = Database::builder()
         .set_cache_size(cache_bytes)
         .create_with_backend(Overlay::new(file)?)?;
-    database.check_integrity()
+    Ok(database.check_integrity()?.then_some(database))
 }
 
 /// A file whose changes stay in memory.
