@@ -9,6 +9,7 @@ mod earlier;
 mod outside;
 mod printed;
 mod process;
+mod releases;
 mod stores;
 
 use std::path::Path;
