@@ -22,6 +22,7 @@ mod migrate;
 mod picture;
 mod place;
 mod random;
+mod release;
 mod runtime;
 mod scenarios;
 mod sim;
@@ -67,6 +68,8 @@ enum Task {
     Draw(draw::DrawArgs),
     /// Convert the data directories of a stopped cluster from format 1 (f3c2f78).
     Migrate(migrate::MigrateArgs),
+    /// Freeze the checked-out commit as a release that later builds are tested against.
+    Release,
 }
 
 fn main() -> ExitCode {
@@ -83,6 +86,7 @@ fn main() -> ExitCode {
         Task::Sim(args) => sim::run(&args),
         Task::Draw(args) => draw::run(&args),
         Task::Migrate(args) => migrate::run(&args),
+        Task::Release => release::run(),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
