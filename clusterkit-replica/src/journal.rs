@@ -17,7 +17,7 @@ use std::time::Duration;
 use clusterkit::disk::{Directory, DiskFile};
 use clusterkit::storage::StorageError;
 use clusterkit_raft::disk::DirectoryLock;
-use clusterkit_raft::storage::{check_format, lock};
+use clusterkit_raft::storage::{RedbStorage, lock};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The name of the file.
@@ -218,9 +218,12 @@ impl Journal {
             path: path.clone(),
             detail,
         };
-        if let Ok(None) = directory.open(FILE) {
-            // A directory that has to be migrated must not get new files.
-            check_format(&**directory)?;
+        // A directory that has to be migrated must not get new files. The node reports other defects.
+        if let Ok(None) = directory.open(FILE)
+            && let Err(error @ StorageError::OlderFormat { .. }) =
+                RedbStorage::peek(Arc::clone(directory))
+        {
+            return Err(error);
         }
         let lock = lock(&**directory, LOCK)?;
         // A process that did not complete it may have left the disk full.

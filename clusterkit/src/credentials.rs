@@ -34,12 +34,10 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Clock;
 use crate::environment::{Entropy, Environment};
 use crate::error::StartError;
-use crate::options::{Protection, Settings};
+use crate::options::{KEYS, Protection, Settings, has_keys};
 use crate::seeded::{new_key, new_token};
 
 mod signing;
-
-const KEYS: &str = "keys";
 
 /// The keys of the members.
 const MEMBERS: &str = "member-keys";
@@ -158,9 +156,7 @@ impl Credentials {
         let failed = |source: CredentialsError| StartError::Keys {
             source: Box::new(source),
         };
-        // Keys without a cluster are from a start that failed.
-        let exist = Self::exist(&**storage).map_err(|source| failed(source.into()))?
-            && identity.is_some_and(|it| it.cluster.is_some());
+        let exist = has_keys(&**storage, identity).map_err(|source| failed(source.into()))?;
         let token = match &settings.protection {
             Protection::Guarded if exist => {
                 return Err(StartError::OtherSecurity {
@@ -194,11 +190,6 @@ impl Credentials {
         let (directory, environment) = (&settings.directory, &settings.environment);
         let opened = Self::open(storage, directory, environment, token, is_member);
         opened.map(|it| Some(Arc::new(it))).map_err(failed)
-    }
-
-    /// Returns whether the node whose files are in `storage` belongs to a secured cluster.
-    fn exist(storage: &dyn Storage) -> Result<bool, StorageError> {
-        Ok(storage.meta(KEYS)?.is_some())
     }
 
     /// Reads the keys from `storage`, or makes new ones. `token` replaces the one that is known. `is_member`: whether the

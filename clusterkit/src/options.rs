@@ -36,7 +36,7 @@ mod variables;
 
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
-pub(crate) use protection::{Protection, Reception, read_file};
+pub(crate) use protection::{KEYS, Protection, Reception, has_keys, read_file};
 
 /// The most hooks that may run at once.
 const HOOKS_AT_ONCE_MAX: usize = 10_000;
@@ -137,6 +137,7 @@ pub struct Settings {
     #[cfg(feature = "tower")]
     pub(crate) open_network: Arc<dyn Network>,
     pub(crate) protection: Protection,
+    is_secured: bool,
     pub(crate) reception: Reception,
 }
 
@@ -188,10 +189,11 @@ impl Settings {
         Arc::clone(&self.environment.network)
     }
 
-    /// Returns whether the node takes part only in a secured cluster: see [`Options::secure`] and [`Options::token`].
+    /// Returns whether the node takes part only in a secured cluster: because of [`Options::secure`] or [`Options::token`], or
+    /// because its data directory belongs to one. A directory that cannot be read counts as secured.
     #[must_use]
     pub const fn is_secured(&self) -> bool {
-        matches!(self.protection, Protection::Secured(_))
+        self.is_secured
     }
 
     /// Returns where the node does work that blocks.
@@ -619,6 +621,8 @@ impl Options {
 
     /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
     ///
+    /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
+    ///
     /// # Errors
     /// [`ConfigError`] with the first refused field, its value and the limit.
     pub fn validate(&self) -> Result<Settings, ConfigError> {
@@ -680,6 +684,9 @@ impl Options {
         config.validate()?;
         let timing = self.profile.timing();
         timing.validate()?;
+        let directory = self.directory.clone();
+        let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
+        let (protection, is_secured) = self.effective_protection(&directory)?;
         Ok(Settings {
             name: self
                 .name
@@ -692,10 +699,7 @@ impl Options {
             seeds,
             bootstrap: self.bootstrap,
             expect: self.expect,
-            directory: self
-                .directory
-                .clone()
-                .unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir))),
+            directory,
             config,
             fixed: self.fixed.clone(),
             services,
@@ -725,7 +729,8 @@ impl Options {
             environment: self.environment.clone(),
             #[cfg(feature = "tower")]
             open_network: Arc::clone(&self.environment.network),
-            protection: self.protection()?,
+            protection,
+            is_secured,
             reception: self.reception.clone(),
         })
     }

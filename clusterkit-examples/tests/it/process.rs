@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::channel;
 
+use clusterkit::testing::ReservedPort;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 
@@ -225,4 +226,25 @@ async fn a_data_directory_with_an_untrimmed_name_stays_in_use() {
         assert!(kv.log.contains("exactly as typed"), "{}", kv.log);
         old = typed;
     }
+}
+
+#[tokio::test]
+async fn a_secured_node_that_restarts_without_its_options_opens_no_plain_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = ReservedPort::any();
+    let variables = [("KV_PORT", &*port.port().to_string()), ("PARTITIONS", "4")];
+    let secured = Process::run(dir.path(), &variables, &["--secure"]);
+    assert_eq!(secured.address("kv"), secured.address("http"));
+    drop(secured);
+    // The keys in the storage decide, not the files beside it.
+    for name in ["ca.pem", "operator", "join-token"] {
+        let _ = std::fs::remove_file(dir.path().join("clusterkit-data").join(name));
+    }
+
+    let restarted = Process::run(dir.path(), &variables, &[]);
+    let read = restarted
+        .send("kv", HttpRequest::get("/kv/get?key=k"))
+        .await;
+    assert_eq!(read.status(), 403);
+    assert!(std::net::TcpStream::connect(port.address()).is_err());
 }

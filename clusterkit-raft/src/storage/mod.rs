@@ -20,7 +20,7 @@ use clusterkit_core::id::{ClusterId, NodeId, RaftId};
 
 pub use self::identity::Identity;
 pub use self::memory::MemoryStorage;
-pub use self::redb::{DATABASE_FILE, RedbStorage, check_format};
+pub use self::redb::{DATABASE_FILE, RedbStorage};
 use crate::disk::{Directory, DirectoryLock};
 
 /// Creates `directory` if it is missing, and takes the lock `name`.

@@ -64,7 +64,7 @@ pub struct RedbStorage {
 struct Open {
     database: Database,
     /// Never read. Dropping it releases the lock, after `database` was dropped.
-    _lock: Box<dyn DirectoryLock>,
+    _lock: Option<Box<dyn DirectoryLock>>,
 }
 
 impl RedbStorage {
@@ -115,7 +115,7 @@ impl RedbStorage {
             path: path.clone(),
             open: RwLock::new(Some(Open {
                 database,
-                _lock: lock,
+                _lock: Some(lock),
             })),
         };
         if !made {
@@ -125,6 +125,30 @@ impl RedbStorage {
         // Needed for an existing file too: the process that renamed it may have stopped before this sync.
         storage.directory.sync().map_err(unusable)?;
         Ok(storage)
+    }
+
+    /// Opens the file [`DATABASE_FILE`] in `directory` to read it before a node starts. Returns `None` if there is none.
+    ///
+    /// Takes no lock and changes no file: writes stay in memory.
+    ///
+    /// # Errors
+    /// The same as [`open_in`](Self::open_in), except for the lock.
+    pub fn peek(directory: Arc<dyn Directory>) -> Result<Option<Self>, StorageError> {
+        let path = directory.path().join(DATABASE_FILE);
+        let found = directory.open(DATABASE_FILE);
+        let Some(file) = found.map_err(|source| StorageError::of_file(&path, source))? else {
+            return Ok(None);
+        };
+        let database = guarded(&path, || inspect(&path, file.into()))?;
+        let open = RwLock::new(Some(Open {
+            database,
+            _lock: None,
+        }));
+        Ok(Some(Self {
+            directory,
+            path,
+            open,
+        }))
     }
 
     /// Runs `work` on the open database. A panic within redb is returned as an error.
@@ -311,25 +335,8 @@ impl StorageBackend for Backend {
     }
 }
 
-/// Checks that the file [`DATABASE_FILE`] in `directory`, if there is one, needs no migration. Changes nothing.
-///
-/// [`RedbStorage::open_in`] checks this too. Call it before you add other files to the directory.
-///
-/// # Errors
-/// Only [`StorageError::OlderFormat`]. Other defects are reported when the storage is opened.
-pub fn check_format(directory: &dyn Directory) -> Result<(), StorageError> {
-    let Ok(Some(file)) = directory.open(DATABASE_FILE) else {
-        return Ok(());
-    };
-    let path = directory.path().join(DATABASE_FILE);
-    match guarded(&path, || inspect(&path, file.into())) {
-        Err(error @ StorageError::OlderFormat { .. }) => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// Refuses a file that is damaged or needs a migration. Unlike opening it, this does not write to the file.
-fn inspect(path: &Path, file: Arc<dyn DiskFile>) -> Result<(), StorageError> {
+/// Opens `file` without writing to it. Refuses a file that is damaged or needs a migration.
+fn inspect(path: &Path, file: Arc<dyn DiskFile>) -> Result<Database, StorageError> {
     let database = open_if_intact(file, CACHE_BYTES).map_err(|error| opening(path, error))?;
     let database = database.ok_or_else(|| StorageError::Corrupted {
         path: path.to_path_buf(),
@@ -347,7 +354,8 @@ fn inspect(path: &Path, file: Arc<dyn DiskFile>) -> Result<(), StorageError> {
         text_seed(IDENTITY_KEY),
         sealed.as_deref().unwrap_or_default(),
     );
-    refuse_format_1(path, identity.unwrap_or_default())
+    refuse_format_1(path, identity.unwrap_or_default())?;
+    Ok(database)
 }
 
 /// Creates the tables in a new file, or checks the format of an existing one.

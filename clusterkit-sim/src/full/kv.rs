@@ -3,7 +3,7 @@
 //! `workload` has the calls of its clients. [`crate::check`] judges at the end what they saw.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -39,6 +39,8 @@ const LOOK_LIMIT: Duration = Duration::from_secs(2);
 struct Kv {
     shape: Shape,
     workload: Workload,
+    /// The first node of a secured cluster that served records on a port without TLS.
+    exposed: OnceLock<Violation>,
 }
 
 /// Options that all nodes have in common.
@@ -61,7 +63,12 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
     let about = format!("{shape:?}");
     let workload = Workload::new(rng.within(2..=12));
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
-    let cast = Cast::new(Kv { shape, workload }, about, clients);
+    let kv = Kv {
+        shape,
+        workload,
+        exposed: OnceLock::new(),
+    };
+    let cast = Cast::new(kv, about, clients);
     cast.with_store("replica.log").with_tokens()
 }
 
@@ -79,6 +86,11 @@ impl Program for Kv {
         let node = KvNode::start(options, &address, None, Medium::Disk)
             .await
             .map_err(|error| format!("{error:#}"))?;
+        if process.is_secured() && node.address() == address {
+            let detail = format!("{} serves records on {address} without TLS", process.id());
+            self.exposed
+                .get_or_init(|| Violation::new("plain-port", detail, process.true_time()));
+        }
         let cluster = node.cluster().clone();
         process.started(&cluster);
         tokio::select! {
@@ -95,6 +107,9 @@ impl Program for Kv {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
+        if let Some(exposed) = self.exposed.get() {
+            return Err(exposed.clone());
+        }
         let (history, data) = self.workload.take();
         check_order(&client, &data)?;
         if client.may_have_lost_data() {

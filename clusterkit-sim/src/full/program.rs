@@ -266,10 +266,19 @@ impl Process {
         for seed in seeds {
             options = options.join(seed);
         }
-        if let Some(keys) = &self.shared.keys {
+        // A member needs its token only once, so the operator of every second node takes it away.
+        let has_joined = || matches!(self.directory.open("operator"), Ok(Some(_)));
+        if let Some(keys) = &self.shared.keys
+            && !(self.number.is_multiple_of(2) && has_joined())
+        {
             options = options.token(&keys.joining);
         }
         options
+    }
+
+    /// Returns whether the run has a secured cluster.
+    pub(super) fn is_secured(&self) -> bool {
+        self.shared.keys.is_some()
     }
 
     /// Returns `hooks` with a recorder around them. The run then checks that they receive every

@@ -1,13 +1,18 @@
 //! The options that protect the port of a node.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::security::Grant;
 use clusterkit_raft::disk::{Directory, OsDirectory};
+use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_tls::Token;
 
 use super::{Options, Settings};
+
+/// The name under which the storage has the keys of a secured node.
+pub(crate) const KEYS: &str = "keys";
 
 /// How the options protect the port of the node.
 #[derive(Clone, Debug)]
@@ -93,7 +98,33 @@ impl Options {
         self
     }
 
-    pub(super) fn protection(&self) -> Result<Protection, ConfigError> {
+    /// Returns the protection of the node, and whether the application must treat its cluster as secured. A member of a
+    /// secured cluster may restart without any option that says so.
+    pub(super) fn effective_protection(
+        &self,
+        directory: &Arc<dyn Directory>,
+    ) -> Result<(Protection, bool), ConfigError> {
+        Ok(match self.protection()? {
+            Protection::Unset => match self.is_stored_as_secured(directory) {
+                Ok(true) => (Protection::Secured(None), true),
+                Ok(false) => (Protection::Unset, false),
+                // The start of the node reports the error.
+                Err(_) => (Protection::Unset, true),
+            },
+            Protection::Guarded => (Protection::Guarded, false),
+            secured @ Protection::Secured(_) => (secured, true),
+        })
+    }
+
+    fn is_stored_as_secured(&self, directory: &Arc<dyn Directory>) -> Result<bool, StorageError> {
+        let read = |storage: &dyn Storage| has_keys(storage, Identity::load(storage)?.as_ref());
+        match &self.storage {
+            Some(storage) => read(&**storage),
+            None => RedbStorage::peek(Arc::clone(directory))?.map_or(Ok(false), |it| read(&it)),
+        }
+    }
+
+    fn protection(&self) -> Result<Protection, ConfigError> {
         let token = self.token.as_ref().map(|text| text.parse::<Token>());
         // The error must not show the token.
         let token = token.transpose().map_err(|error| {
@@ -131,6 +162,15 @@ impl Options {
         let token = token.map_err(|error| refuse(format!("a file with a token: {error}")))?;
         Ok(self.token(&token))
     }
+}
+
+/// Returns whether `storage`, whose identity is `identity`, belongs to a secured cluster.
+pub(crate) fn has_keys(
+    storage: &dyn Storage,
+    identity: Option<&Identity>,
+) -> Result<bool, StorageError> {
+    // Keys without a cluster are from a start that failed.
+    Ok(identity.is_some_and(|it| it.cluster.is_some()) && storage.meta(KEYS)?.is_some())
 }
 
 /// Reads a file that the operator has named. The error says what is wrong with it.
