@@ -30,6 +30,8 @@ use clusterkit_replica::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::legacy_store::refuse_lone_file;
+
 /// The name under which nodes announce the address of the service.
 const SERVICE: &str = "kv";
 /// An escaped key of this length fits into the head of a request.
@@ -368,6 +370,7 @@ impl KvNode {
         let listen = &input::address(listen);
         let advertise = advertise.as_deref().map(input::address);
         let (settings, mut server) = (options.validate()?, None);
+        refuse_lone_file(&*settings.directory())?;
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await?;
             let (host, _) = listen.rsplit_once(':').unwrap_or_default();

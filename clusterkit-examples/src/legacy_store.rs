@@ -1,7 +1,7 @@
 //! Detects `kv.redb`, in which `kv` kept its records in format 1. `cargo xtask migrate` converts it.
 
 use anyhow::bail;
-use clusterkit::Options;
+use clusterkit::disk::Directory;
 use clusterkit::storage::DATABASE_FILE;
 
 const FILE: &str = "kv.redb";
@@ -10,11 +10,7 @@ const FILE: &str = "kv.redb";
 ///
 /// The node itself refuses a Raft log of format 1. It cannot do the same for `kv.redb`, because another application may
 /// have a file of that name.
-///
-/// # Errors
-/// The options are invalid, or the directory has to be migrated.
-pub fn refuse_lone_file(options: &Options) -> anyhow::Result<()> {
-    let directory = options.validate()?.directory();
+pub(crate) fn refuse_lone_file(directory: &dyn Directory) -> anyhow::Result<()> {
     // The start of the node reports a directory that cannot be read.
     let is_missing = |name| directory.open(name).map(|file| file.is_none());
     if let (Ok(false), Ok(true)) = (is_missing(FILE), is_missing(DATABASE_FILE)) {

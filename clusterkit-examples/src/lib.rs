@@ -4,4 +4,4 @@
 //! To use ClusterKit, you need only the crates `clusterkit` and `clusterkit-replica`.
 
 pub mod kv;
-pub mod legacy_store;
+mod legacy_store;

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use clusterkit::{Options, describe};
 use clusterkit_client::secured_http;
-use clusterkit_examples::legacy_store::refuse_lone_file;
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
@@ -28,7 +27,7 @@ use crate::LIMIT;
 const FORMAT_1: &str = "f3c2f78";
 
 /// The variables of a sample's command lines that are not passed on. The nodes listen on ports that the system chooses.
-const NOT_PASSED: &[&str] = &["HTTP_ADDR", "KV_PORT", "JOIN_ADDR", "STORE"];
+const NOT_PASSED: &[&str] = &["HTTP_ADDR", "KV_PORT", "JOIN_ADDR"];
 
 /// The `.json` of a sample. A field that no check reads fails the test.
 #[derive(Deserialize)]
@@ -419,20 +418,14 @@ async fn a_node_on_format_1_names_the_migration_and_changes_nothing() {
     }
 }
 
-#[test]
-fn a_lone_kv_redb_names_the_migration_and_changes_nothing() {
+#[tokio::test]
+async fn a_lone_kv_redb_names_the_migration_and_changes_nothing() {
     let sample = Sample::unpack(FORMAT_1, "plain");
     let directory = sample.folder.join("node-1");
-    let options = |directory| Options::new("node-1", "127.0.0.1:0").data_dir(directory);
-    refuse_lone_file(&options(sample.folder.join("new"))).unwrap();
-    refuse_lone_file(&options(directory.clone())).unwrap();
-
     fs::remove_file(directory.join("clusterkit.redb")).unwrap();
     let before = contents(&directory);
-    let error = refuse_lone_file(&options(directory.clone())).unwrap_err();
-    assert!(
-        error.to_string().contains("`cargo xtask migrate "),
-        "{error}"
-    );
+    let mut kv = Node::spawn(&sample.folder, "NODE_ID=node-1 DATA_DIR=node-1 kv", &[]);
+    let error = kv.started().await.unwrap_err();
+    assert!(error.contains("`cargo xtask migrate "), "{error}");
     assert!(contents(&directory) == before);
 }
