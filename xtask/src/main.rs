@@ -51,7 +51,7 @@ enum Task {
     /// Check the rules of the repository that a program can check.
     Tidy,
     /// Check that the programs and the public interface of the releases still hold.
-    Compat { freeze: Option<String> },
+    Compat,
     /// Form a cluster of real processes, load data, break it and show that it recovers.
     Demo(demo::DemoArgs),
     /// Run one of three ways to replicate data, while a node fails and another one joins.
@@ -76,8 +76,7 @@ fn main() -> ExitCode {
     let outcome = match Cli::parse().task {
         Task::Test(args) => check::run(&args, &Cli::command()),
         Task::Tidy => tidy::run(&Cli::command()),
-        Task::Compat { freeze: None } => compat::run(),
-        Task::Compat { freeze: Some(c) } => compat::freeze(&c),
+        Task::Compat => compat::run(),
         Task::Demo(args) => demo::run(&args),
         Task::Example(args) => example::run(&args),
         Task::ClusterTest(args) => scenarios::run(&args),

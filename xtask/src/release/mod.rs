@@ -1,6 +1,6 @@
 //! `cargo xtask release`: freezes the checked-out commit as a release, which every later build is tested against.
 //!
-//! `data` records its data directories.
+//! `data` records its data directories, and `compat` its programs.
 
 mod data;
 
@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
+use crate::compat;
 use crate::workspace::root;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -20,6 +21,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let commit = git(&root, &["rev-parse", "--short=7", "HEAD"])?;
     data::record(&root, &commit)?;
+    compat::freeze(&commit)?;
     println!("release {commit} is recorded: commit the new files, and never change them");
     Ok(())
 }
