@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use console::style;
 
 use crate::clock::{Stopwatch, human};
+use crate::migrate::converter_cargo;
 use crate::skipped::Skipped;
 use crate::workspace::{self, run_cargo, run_command};
 use crate::{compat, tidy};
@@ -39,6 +40,8 @@ enum Step {
     Clippy,
     /// Clippy for the client alone, which must build without the server.
     ClippyClient,
+    /// Lints and tests of the converter for format 1, a package outside the workspace.
+    Migrate,
     /// Unit and integration tests, with nextest if it is installed.
     Tests,
     /// Examples in the documentation.
@@ -92,6 +95,16 @@ impl Step {
             Self::Tidy => tidy::run(cli),
             Self::Clippy => cargo("clippy --workspace --all-targets --locked -- -D warnings"),
             Self::ClippyClient => cargo("clippy -p clusterkit-client --locked -- -D warnings"),
+            Self::Migrate => {
+                cargo("fmt --manifest-path xtask/migrate/Cargo.toml --check")?;
+                run_command(converter_cargo("clippy")?.args([
+                    "--all-targets",
+                    "--",
+                    "-D",
+                    "warnings",
+                ]))?;
+                run_command(&mut converter_cargo("test")?)
+            }
             Self::Tests if needs("cargo nextest --version").is_ok() => {
                 cargo("nextest run --workspace --locked --no-tests=pass")
             }
