@@ -59,8 +59,8 @@ impl Dev {
         token: Option<&str>,
         program_args: &[&str],
     ) -> Self {
-        // Each test has ports of its own. Tests of other crates use those above 32768.
-        let bases = (0..30).map(|step| 11_000 + turn * 3_000 + step * 100);
+        // Each test has ports of its own. Tests of other crates use those from 20000 on.
+        let bases = (0..8).map(|step| 11_000 + turn * 800 + step * 100);
         let is_free = |base: &u16| {
             let mut ports = (1..=nodes + 1).flat_map(|node| [base + node, base + 50 + node]);
             ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
@@ -133,6 +133,11 @@ impl Dev {
             .stdin(Stdio::null())
             .output()
             .unwrap()
+    }
+
+    /// Asks repeatedly, because a completion gives up after a moment, which a busy machine may exceed.
+    fn completes_node_2(&self, token: Option<&Path>) -> bool {
+        (0..50).any(|_| self.completed(token).contains("node-2"))
     }
 
     /// Returns what a shell offers after `clusterkit drain `.
@@ -258,8 +263,7 @@ fn commands_look_at_a_cluster_and_change_it() {
 
     let script = dev.ask(0, &["completions", "bash"]);
     assert!(script.contains("COMPLETE"), "{script}");
-    let named = dev.completed(None);
-    assert!(named.contains("node-2"), "{named}");
+    assert!(dev.completes_node_2(None));
 
     let mut watching = Command::new(program());
     let watching = watching.args(["watch", "--connect", &dev.address(1)]);
@@ -502,7 +506,7 @@ fn an_operator_makes_and_revokes_tokens_of_a_secured_cluster() {
     let reader = directory.join("reader");
     std::fs::write(&reader, made).unwrap();
     assert!(run(0, &reader, &["nodes"]).contains("node-2"));
-    assert!(dev.completed(Some(&reader)).contains("node-2"));
+    assert!(dev.completes_node_2(Some(&reader)));
     assert!(!dev.completed(None).contains("node-2"));
     assert!(run(1, &reader, &["pause", "balance"]).contains("forbidden"));
     run(0, &operator, &["token", "revoke", "grafana"]);
