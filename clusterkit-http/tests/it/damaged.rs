@@ -53,8 +53,12 @@ const REQUESTS: [(&str, &str); 19] = [
 async fn no_damaged_request_breaks_a_node() {
     let panics = Arc::new(AtomicUsize::new(0));
     let (counted, before) = (Arc::clone(&panics), std::panic::take_hook());
+    // The server runs on this thread. Other tests of the process panic on purpose.
+    let own = std::thread::current().id();
     std::panic::set_hook(Box::new(move |panic| {
-        counted.fetch_add(1, Ordering::SeqCst);
+        if std::thread::current().id() == own {
+            counted.fetch_add(1, Ordering::SeqCst);
+        }
         before(panic);
     }));
     let served = Cluster::default().serve().await;
