@@ -81,6 +81,14 @@ impl Directory for OsDirectory {
         }
     }
 
+    /// Needs no permission to write: tokens and certificates are often mounted read-only.
+    fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        match fs::read(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => read.map(Some),
+        }
+    }
+
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = Self::options()
             .create(true)
@@ -214,6 +222,16 @@ mod tests {
         let directory = OsDirectory::new(temporary.path().join("made/on/the/way"));
         directory.make().unwrap();
         (temporary, directory)
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_written_can_be_read() {
+        // Not even root may open a running executable for writing.
+        let executable = std::env::current_exe().unwrap();
+        let directory = OsDirectory::new(executable.parent().unwrap());
+        let name = executable.file_name().unwrap().to_str().unwrap();
+        assert!(directory.open(name).is_err());
+        assert!(!directory.read(name).unwrap().unwrap().is_empty());
     }
 
     #[test]
