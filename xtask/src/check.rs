@@ -21,7 +21,7 @@ pub(crate) struct TestArgs {
     /// Run only this step (repeatable).
     #[arg(long = "step", value_enum)]
     steps: Vec<Step>,
-    /// Run every step: also clusters of real processes, external tools and long runs.
+    /// Run every step: also the compatibility guards, clusters of real processes, external tools and long runs.
     #[arg(long, conflicts_with = "steps")]
     full: bool,
     /// Stop at the first step that fails.
@@ -29,7 +29,7 @@ pub(crate) struct TestArgs {
     fail_fast: bool,
 }
 
-/// A check. Those before [`Self::Scenarios`] run by default.
+/// A check. Those before [`Self::ClippyClient`] run by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
     /// `cargo fmt --all --check`
@@ -38,18 +38,18 @@ enum Step {
     Tidy,
     /// Clippy with warnings denied, for all targets.
     Clippy,
-    /// Clippy for the client alone, which must build without the server.
-    ClippyClient,
-    /// Lints and tests of the converter for format 1, a package outside the workspace.
-    Migrate,
     /// Unit and integration tests, with nextest if it is installed.
     Tests,
     /// Examples in the documentation.
     Doctests,
+    /// Clippy for the client alone, which must build without the server.
+    ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
     /// The programs and the public interface of the releases.
     Compat,
+    /// Lints and tests of the converter for format 1, a package outside the workspace.
+    Migrate,
     /// Short scenarios of `cluster-test`.
     Scenarios,
     /// The three replication strategies of `cargo xtask example`.
@@ -66,6 +66,8 @@ enum Step {
     Python,
     /// The manual as a book. Needs mdbook.
     Book,
+    /// The programs of the documentation in packages outside the workspace, which compile all dependencies again.
+    Outside,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
     /// The files of `deploy` as containers. Needs Docker.
@@ -78,6 +80,8 @@ enum Step {
     Planted,
 }
 
+/// The tests that are a step of their own.
+const OUTSIDE: &str = "outside::";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
 impl Step {
@@ -106,11 +110,17 @@ impl Step {
                 run_command(&mut converter_cargo("test")?)
             }
             Self::Tests if needs("cargo nextest --version").is_ok() => {
-                cargo("nextest run --workspace --locked --no-tests=pass")
+                // Many tests wait for timeouts, so one test per core would leave cores idle.
+                let threads = std::thread::available_parallelism()?.get() * 3 / 2;
+                cargo(&format!(
+                    "nextest run --workspace --locked --test-threads {threads} -- --skip {OUTSIDE}"
+                ))
             }
             Self::Tests => {
                 cargo("build --workspace --examples --locked")?;
-                cargo("test --workspace --tests --locked")
+                cargo(&format!(
+                    "test --workspace --tests --locked -- --skip {OUTSIDE}"
+                ))
             }
             Self::Doctests => cargo("test --workspace --doc --locked"),
             Self::Docs => run_cargo(
@@ -159,6 +169,7 @@ impl Step {
                 let book = tempfile::tempdir()?;
                 run_command(command("mdbook build docs --dest-dir").arg(book.path()))
             }
+            Self::Outside => cargo(&format!("test --workspace --tests --locked {OUTSIDE}")),
             Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-kv"]),
             Self::Containers => {
                 needs("docker info")?;
@@ -181,7 +192,7 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     let mut steps = args.steps.clone();
     if steps.is_empty() {
         let all = Step::value_variants().iter();
-        steps.extend(all.filter(|step| args.full || **step < Step::Scenarios));
+        steps.extend(all.filter(|step| args.full || **step < Step::ClippyClient));
     }
     let whole = Stopwatch::start();
     let mut results = Vec::new();
