@@ -21,7 +21,7 @@ pub(crate) struct TestArgs {
     /// Run only this step (repeatable).
     #[arg(long = "step", value_enum)]
     steps: Vec<Step>,
-    /// Run every step: also the compatibility guards, clusters of real processes, external tools and long runs.
+    /// Run every step: also lints, the compatibility guards, clusters of real processes, external tools and long runs.
     #[arg(long, conflicts_with = "steps")]
     full: bool,
     /// Stop at the first step that fails.
@@ -29,26 +29,26 @@ pub(crate) struct TestArgs {
     fail_fast: bool,
 }
 
-/// A check. Those before [`Self::ClippyClient`] run by default.
+/// A check. Those before [`Self::Clippy`] run by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
     /// `cargo fmt --all --check`
     Fmt,
     /// Rules of the repository that a program can check.
     Tidy,
-    /// Clippy with warnings denied, for all targets.
-    Clippy,
     /// Unit and integration tests, with nextest if it is installed.
     Tests,
     /// Examples in the documentation.
     Doctests,
+    /// Clippy with warnings denied, for all targets.
+    Clippy,
     /// Clippy for the client alone, which must build without the server.
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
     /// The programs and the public interface of the releases.
     Compat,
-    /// Lints and tests of the converter for format 1, a package outside the workspace.
+    /// The converter for format 1, and `kv` on what it makes of the samples. Needs the git history.
     Migrate,
     /// Short scenarios of `cluster-test`.
     Scenarios,
@@ -80,8 +80,9 @@ enum Step {
     Planted,
 }
 
-/// The tests that are a step of their own.
+/// The tests that run cargo belong to steps of their own.
 const OUTSIDE: &str = "outside::";
+const MIGRATED: &str = "after_its_migration";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
 impl Step {
@@ -107,19 +108,20 @@ impl Step {
                     "-D",
                     "warnings",
                 ]))?;
-                run_command(&mut converter_cargo("test")?)
+                run_command(&mut converter_cargo("test")?)?;
+                cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
             Self::Tests if needs("cargo nextest --version").is_ok() => {
                 // Many tests wait for timeouts, so one test per core would leave cores idle.
                 let threads = std::thread::available_parallelism()?.get() * 3 / 2;
                 cargo(&format!(
-                    "nextest run --workspace --locked --test-threads {threads} -- --skip {OUTSIDE}"
+                    "nextest run --workspace --locked --test-threads {threads} -- --skip {OUTSIDE} --skip {MIGRATED}"
                 ))
             }
             Self::Tests => {
                 cargo("build --workspace --examples --locked")?;
                 cargo(&format!(
-                    "test --workspace --tests --locked -- --skip {OUTSIDE}"
+                    "test --workspace --tests --locked -- --skip {OUTSIDE} --skip {MIGRATED}"
                 ))
             }
             Self::Doctests => cargo("test --workspace --doc --locked"),
@@ -192,7 +194,7 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
     let mut steps = args.steps.clone();
     if steps.is_empty() {
         let all = Step::value_variants().iter();
-        steps.extend(all.filter(|step| args.full || **step < Step::ClippyClient));
+        steps.extend(all.filter(|step| args.full || **step < Step::Clippy));
     }
     let whole = Stopwatch::start();
     let mut results = Vec::new();

@@ -5,9 +5,10 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::build::{AS_IN_TESTS, build};
+use crate::skipped::Skipped;
 use crate::ui::headline;
 use crate::workspace::root;
 
@@ -59,11 +60,12 @@ pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathB
     let mut find = git(repository);
     find.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found = find.stderr(Stdio::null()).status();
-    ensure!(
-        found.context("cannot run git")?.success(),
-        "this clone lacks the commit {commit}, with which the old program is built: a shallow clone \
-         has only the newest commits, and `git fetch --unshallow` gets the others"
-    );
+    if !found.context("cannot run git")?.success() {
+        bail!(Skipped(format!(
+            "this clone lacks the commit {commit}, with which the old program is built: a shallow clone \
+             has only the newest commits, and `git fetch --unshallow` gets the others"
+        )));
+    }
     let home = repository.join("target/upgrade");
     let checkout = home.join(commit);
     std::fs::create_dir_all(&checkout)
@@ -131,7 +133,11 @@ mod tests {
         let url = format!("file://{}", full.display());
         run(git(directory.path()).args(["clone", "--quiet", "--depth=1", &url, "shallow"]));
         let refused = check_out(&directory.path().join("shallow"), &first);
-        let error = refused.unwrap_err().to_string();
+        let error = refused
+            .unwrap_err()
+            .downcast::<Skipped>()
+            .unwrap()
+            .to_string();
         assert!(error.contains("`git fetch --unshallow`"), "{error}");
     }
 }
