@@ -16,12 +16,13 @@ use crate::command::{Command, Rejected};
 use crate::config::ConfigChange;
 use crate::id::{LogIndex, NodeId};
 use crate::intent::Intent;
+use crate::level::STOPS_RESERVED;
 use crate::pause::Work;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-pub(crate) use may_stop::copies_without;
 pub use may_stop::{UnknownMember, may_stop};
+pub(crate) use may_stop::{copies_without, risks_of_stopping};
 pub use risk::{MayStop, StopRisk};
 pub(crate) use risk::{Named, TooFew};
 
@@ -68,6 +69,14 @@ pub enum Adjustment {
         /// The kind of work.
         work: Work,
     },
+    /// Declares the restart of a node if the cluster can spare it: see [`Command::ReserveStop`]. Below feature level 5, only
+    /// the checks of an unforced [`Self::Intent`] are made.
+    ReserveStop {
+        /// The node.
+        node: NodeId,
+        /// How long the reservation lasts, as in [`Intent::Restart`].
+        ttl_ms: u64,
+    },
 }
 
 impl Adjustment {
@@ -75,14 +84,16 @@ impl Adjustment {
     #[must_use]
     pub const fn node(&self) -> Option<&NodeId> {
         match self {
-            Self::Node { node, .. } | Self::Drain { node, .. } | Self::Intent { node, .. } => {
-                Some(node)
-            }
+            Self::Node { node, .. }
+            | Self::Drain { node, .. }
+            | Self::Intent { node, .. }
+            | Self::ReserveStop { node, .. } => Some(node),
             Self::Config(_) | Self::Pause { .. } | Self::Resume { .. } => None,
         }
     }
 
-    /// Returns the command for this adjustment. Returns `None` if the node is not a member in `state`.
+    /// Returns the command for this adjustment. Returns `None` if the node is not a member in `state`. The caller adds
+    /// the promotions, and the voters of [`Command::ReserveStop`].
     #[must_use]
     pub fn command(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let member = |node: &NodeId| Some(state.node_by_id(node.as_str())?.raft_id);
@@ -114,6 +125,22 @@ impl Adjustment {
                 node: member(node)?,
                 intent: *intent,
                 force: *force,
+                promotions: Vec::new(),
+                at,
+                by: None,
+            },
+            Self::ReserveStop { node, ttl_ms } if state.feature_level() < STOPS_RESERVED => {
+                let intent = Self::Intent {
+                    node: node.clone(),
+                    intent: Some(Intent::Restart { ttl_ms: *ttl_ms }),
+                    force: false,
+                };
+                intent.command(state, at)?
+            }
+            Self::ReserveStop { node, ttl_ms } => Command::ReserveStop {
+                node: member(node)?,
+                ttl_ms: *ttl_ms,
+                voters: Vec::new(),
                 promotions: Vec::new(),
                 at,
                 by: None,

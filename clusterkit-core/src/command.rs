@@ -19,7 +19,7 @@ use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
 use crate::intent::Intent;
-use crate::level::OPERATORS_NAMED;
+use crate::level::{ELIGIBLE_REPLICAS, LINKS_RECORDED, OPERATORS_NAMED, STOPS_RESERVED};
 use crate::node::NodeSpec;
 use crate::pause::Work;
 use crate::security::{Authority, Succession, TokenRecord};
@@ -348,7 +348,8 @@ pub enum Command {
     /// Two cases are accepted. A node reports its own copies as `lost`, that is damaged or missing. Or a
     /// primary reports copies on other nodes that it does not reach, so that it can acknowledge writes
     /// without them. The latter is refused for a copy without which fewer than
-    /// [`min_in_sync`](ClusterConfig::min_in_sync) live copies would be in sync.
+    /// [`min_in_sync`](ClusterConfig::min_in_sync) live copies would be in sync: the state then records a
+    /// [broken link](crate::state::ClusterState::broken_links).
     Lagging {
         /// The node that reports.
         reporter: RaftId,
@@ -427,6 +428,36 @@ pub enum Command {
         /// The operator who asked for the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
+    /// Declares that the application commits no write to a partition while fewer of its members are in sync than
+    /// [`min_in_sync`](ClusterConfig::min_in_sync). A member that leaves such a partition's in-sync replica set then stays
+    /// an [eligible replica](crate::state::ClusterState::eligible_replicas). Cannot be withdrawn.
+    EnforceMinInSync {
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
+    /// Forgets the [broken links](crate::state::ClusterState::broken_links) that primaries do not report any more.
+    ExpireLinks {
+        /// A link ends if it was not reported after this log index.
+        until: LogIndex,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
+    /// Declares the restart of a node if [`may_stop`](crate::adjust::may_stop()) finds no risk, in one step. So two nodes
+    /// that the cluster cannot spare together never both get a yes.
+    ReserveStop {
+        /// The node.
+        node: RaftId,
+        /// How long the reservation lasts, as in [`Intent::Restart`].
+        ttl_ms: u64,
+        /// The Raft voters.
+        voters: Vec<RaftId>,
+        /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
+        promotions: Vec<(PartitionId, RaftId)>,
+        /// Wall-clock time.
+        at: UnixMillis,
+        /// The operator who asked for the command: see [`Self::by`].
+        by: Option<Arc<str>>,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -452,6 +483,7 @@ impl Command {
             | Self::ReplaceAuthority { by, .. }
             | Self::AddToken { by, .. }
             | Self::RevokeToken { by, .. }
+            | Self::ReserveStop { by, .. }
             | Self::SetIntent { by, .. } => by.as_ref(),
             Self::Bootstrap { .. }
             | Self::Join { .. }
@@ -473,6 +505,8 @@ impl Command {
             | Self::AddAuthority { .. }
             | Self::DropAuthority { .. }
             | Self::Introduce { .. }
+            | Self::EnforceMinInSync { .. }
+            | Self::ExpireLinks { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -513,6 +547,7 @@ impl Command {
             | Self::ReplaceAuthority { by, .. }
             | Self::AddToken { by, .. }
             | Self::RevokeToken { by, .. }
+            | Self::ReserveStop { by, .. }
             | Self::SetIntent { by, .. } => *by = name,
             _ => {}
         }
@@ -526,6 +561,9 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
+            Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
+            Self::ExpireLinks { .. } => LINKS_RECORDED,
+            Self::ReserveStop { .. } => STOPS_RESERVED,
             Self::ReplaceAuthority { .. } | Self::DropAuthority { .. } | Self::Introduce { .. } => {
                 4
             }

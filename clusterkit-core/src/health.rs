@@ -100,4 +100,7 @@ pub struct UnhealthyReport {
     pub reason: Arc<str>,
     /// When the cluster first learned that the node is not healthy.
     pub since: UnixMillis,
+    /// Whether the node cannot serve the partitions of which it stays the primary: see [`HealthReport::is_blocked`].
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_blocked: bool,
 }

@@ -22,6 +22,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         4,
         "the authority can be replaced; a new token can take the name of one that has ended; events tell what operators changed",
     ),
+    (
+        5,
+        "the newest replica replaces a lost one, also if it is down; eligible replicas; broken links; reserved stops",
+    ),
 ];
 
 /// The level from which on commands have the names of operators.
@@ -35,6 +39,15 @@ pub(crate) const CHANGES_TOLD: u32 = 4;
 
 /// The level from which on the authority can be replaced, and a token that has ended gives up its name.
 pub const AUTHORITY_CHANGES: u32 = 4;
+
+/// The level from which on the newest replica replaces a lost one, and an application can enforce `min_in_sync`.
+pub const ELIGIBLE_REPLICAS: u32 = 5;
+
+/// The level from which on the state has broken links, and knows which unhealthy nodes are blocked.
+pub(crate) const LINKS_RECORDED: u32 = 5;
+
+/// The level from which on a stop can be reserved.
+pub(crate) const STOPS_RESERVED: u32 = 5;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

@@ -107,7 +107,7 @@ pub struct Partition {
     pub primary: Option<RaftId>,
     /// The other members in order of preference. Invariant: distinct.
     pub replicas: Vec<RaftId>,
-    /// Members that are not in sync. Invariant: distinct members, and not all members.
+    /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct members, and not all members.
     pub behind: Vec<Behind>,
     /// The stage of the partition.
     pub stage: Stage,

@@ -131,6 +131,10 @@ bugs! {
     AckBeforeCopies = "ack-before-copies",
     /// A primary that was paused or cut off still answers: its lease counts as of a time before the request.
     CheckTokenBeforeRead = "check-token-before-read",
+    /// A live replica replaces the lost last in-sync one, although a replica that is down has newer data.
+    PreferLiveReplica = "prefer-live-replica",
+    /// The commit index advances on fewer replicas than `min_in_sync`.
+    CommitBelowMinimum = "commit-below-minimum",
 }
 
 impl Bug {

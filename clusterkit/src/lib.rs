@@ -40,6 +40,7 @@ mod guards;
 mod health;
 mod hooks;
 mod inner;
+mod isr;
 mod join;
 mod label;
 mod listen;

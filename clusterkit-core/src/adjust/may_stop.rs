@@ -9,10 +9,11 @@ use crate::id::{NodeId, PartitionId, RaftId};
 use crate::state::ClusterState;
 
 /// Returns the partitions that would have no live in-sync copy without the nodes `stopped`, and those that
-/// would have fewer than `min_in_sync`.
+/// would have fewer than `min_in_sync`. The nodes `leaving` do not count either.
 pub(crate) fn copies_without(
     state: &ClusterState,
     stopped: &[RaftId],
+    leaving: &[RaftId],
 ) -> (Vec<PartitionId>, Vec<PartitionId>) {
     let min_in_sync = state.config().min_in_sync as usize;
     let (mut lost, mut short) = (Vec::new(), Vec::new());
@@ -21,7 +22,8 @@ pub(crate) fn copies_without(
         if !in_sync().any(|node| stopped.contains(&node)) {
             continue;
         }
-        match in_sync().filter(|node| !stopped.contains(node)).count() {
+        let stays = |node: &RaftId| !stopped.contains(node) && !leaving.contains(node);
+        match in_sync().filter(stays).count() {
             0 => lost.push(id),
             left if left < min_in_sync => short.push(id),
             _ => {}
@@ -43,7 +45,8 @@ pub struct UnknownMember {
 /// if the list is empty, the majority is not checked.
 ///
 /// The answer contains only risks that stopping the nodes would cause or increase. A partition that already
-/// has too few copies is not a risk if none of its live copies is on `nodes`.
+/// has too few copies is not a risk if none of its live copies is on `nodes`. Nodes that are shutting down,
+/// or whose restart is declared, count as stopped already.
 ///
 /// # Errors
 /// [`UnknownMember`] naming the first of `nodes` that is not a member.
@@ -58,12 +61,24 @@ pub fn may_stop(
         let known = known.ok_or_else(|| UnknownMember { node: node.clone() })?;
         stopped.push(known.raft_id);
     }
-    let (lost, short) = copies_without(state, &stopped);
+    Ok(risks_of_stopping(state, &stopped, voters))
+}
+
+/// Does what [`may_stop`] does, for members.
+pub(crate) fn risks_of_stopping(
+    state: &ClusterState,
+    stopped: &[RaftId],
+    voters: &[RaftId],
+) -> MayStop {
+    let leaves = |node: &RaftId| state.is_stopping(*node) || state.expected_until(*node).is_some();
+    let leaving: Vec<RaftId> = state.nodes().map(|it| it.raft_id).filter(leaves).collect();
+    let (lost, short) = copies_without(state, stopped, &leaving);
     let mut risks = copy_risks(lost, short, state.config().min_in_sync);
     let votes = voters
         .iter()
         .any(|voter| stopped.contains(voter) && state.is_live(*voter));
-    let left = |voter: &&RaftId| state.is_live(**voter) && !stopped.contains(voter);
+    let left =
+        |voter: &&RaftId| state.is_live(**voter) && !stopped.contains(voter) && !leaves(voter);
     let (live, needed) = (voters.iter().filter(left).count(), voters.len() / 2 + 1);
     if votes && live < needed {
         let [voters, live, needed] =
@@ -78,8 +93,8 @@ pub fn may_stop(
         let at = risks.iter().take_while(lost).count();
         risks.insert(at, risk);
     }
-    Ok(MayStop {
+    MayStop {
         epoch: state.epoch(),
         risks,
-    })
+    }
 }

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-use crate::adjust::{Named, TooFew};
+use crate::adjust::{MayStop, Named, TooFew};
 use crate::config::ConfigError;
 use crate::id::{ClusterId, Epoch, Incarnation, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::node::NodeStatus;
@@ -209,6 +209,14 @@ pub enum Rejected {
         short: Vec<PartitionId>,
         /// [`ClusterConfig::min_in_sync`](crate::config::ClusterConfig::min_in_sync).
         min_in_sync: u32,
+    },
+    /// The cluster cannot spare the node now, so its stop is not reserved. A retry can help.
+    #[error("node `{id}` may not stop now: {answer}")]
+    StopNotReserved {
+        /// The node.
+        id: NodeId,
+        /// The risks.
+        answer: MayStop,
     },
     /// The cluster is secured, and the node has no valid token.
     #[error("node `{id}` may not join: {flaw}")]

@@ -53,6 +53,7 @@ impl ClusterState {
             return Err(Rejected::Invalid(ConfigError::new("by", by, limit)));
         }
         let mut change = Change::new(self, index, command_time(command), command.by());
+        let before = self.enforces_min_in_sync.then(|| self.partitions.clone());
         match command {
             Command::Bootstrap { .. } => {}
             Command::Join { node, replaces, .. } => self.join(node, *replaces, &mut change)?,
@@ -193,9 +194,23 @@ impl ClusterState {
                     false => self.report_unreached(*reporter, copies, &mut change),
                 }
             }
+            Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
+            Command::ExpireLinks { until, .. } => self.expire_links(*until),
+            Command::ReserveStop {
+                node,
+                ttl_ms,
+                voters,
+                promotions,
+                ..
+            } => {
+                self.reserve_stop(*node, *ttl_ms, voters, promotions, &mut change)?;
+            }
         }
         if !self.handovers.is_empty() {
             self.revise_handovers(&mut change);
+        }
+        if let Some(before) = before {
+            self.revise_eligible(&before, matches!(command, Command::UpdateConfig { .. }));
         }
         if change.published {
             // A node with an older build may have left or been upgraded.
@@ -359,6 +374,9 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::Introduce { at, .. }
         | Command::AddToken { at, .. }
         | Command::RevokeToken { at, .. }
+        | Command::EnforceMinInSync { at }
+        | Command::ExpireLinks { at, .. }
+        | Command::ReserveStop { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

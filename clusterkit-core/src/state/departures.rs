@@ -7,8 +7,10 @@ use super::change::Change;
 use super::{ClusterState, DEPARTED_KEPT};
 use crate::event::{ChangeReason, EventKind, LeaveReason, NodeLeft, PartitionLost};
 use crate::id::{Epoch, PartitionId, RaftId};
+use crate::level::ELIGIBLE_REPLICAS;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Behind, Joining, Partition, Stage};
+use crate::planted::{self, Bug};
 
 impl ClusterState {
     /// Removes `node` permanently, even if it has copies.
@@ -55,8 +57,8 @@ impl ClusterState {
     }
 
     /// Removes the failed `node` from the members of `id`. If the node had the last in-sync copy, a joining
-    /// node with a complete copy replaces it. Without such a node the partition is lost, and the member with the
-    /// newest data takes over.
+    /// node with a complete copy replaces it. Without such a node, the member with the newest data
+    /// takes over.
     fn remove_member(&mut self, id: PartitionId, node: RaftId, change: &mut Change) {
         let mut partition = self.partitions[id.index()].clone();
         let last = partition.is_in_sync(node) && partition.in_sync().all(|member| member == node);
@@ -71,9 +73,7 @@ impl ClusterState {
                 admit_synced(&mut partition, stand_in);
                 stand_in
             } else {
-                let (successor, lost) = lose(id, &mut partition, |node| self.is_live(node));
-                change.emit(lost);
-                successor
+                self.replace_last_in_sync(id, &mut partition, change)
             };
             partition.epoch = change.next;
             if let Some(successor) = successor.filter(|&successor| self.is_live(successor)) {
@@ -89,6 +89,49 @@ impl ClusterState {
         // The partition has fewer members than planned. Resetting the basis makes the leader plan again.
         self.plan_basis = 0;
         change.published = true;
+    }
+
+    /// Fills the empty in-sync replica set of `partition` with its newest member, even if that one is down: a live
+    /// member with older data would overwrite it. Unless the member is an eligible replica, writes may be lost: all
+    /// others then count as diverged, and `PartitionLost` is emitted. Returns the member.
+    pub(super) fn replace_last_in_sync(
+        &self,
+        id: PartitionId,
+        partition: &mut Partition,
+        change: &mut Change,
+    ) -> Option<RaftId> {
+        let waits =
+            self.feature_level >= ELIGIBLE_REPLICAS && !planted::is_on(Bug::PreferLiveReplica);
+        if waits && let Some(successor) = self.restore_eligible(id, partition) {
+            return Some(successor);
+        }
+        let rank = |behind: &&Behind| {
+            let has_age = behind.since > Epoch(0);
+            let is_there = self.is_live(behind.node) || (waits && has_age);
+            (
+                !behind.empty,
+                has_age,
+                is_there,
+                !behind.diverged,
+                behind.since,
+            )
+        };
+        // Members stand in `behind` in the order in which they fell behind, and the last of equals is chosen.
+        let successor = partition.behind.iter().max_by_key(rank).copied();
+        let node = successor.map(|successor| successor.node);
+        partition.behind.retain(|behind| Some(behind.node) != node);
+        for behind in &mut partition.behind {
+            behind.diverged = true;
+            // The member was asked to catch up from the lost copy.
+            behind.stage = None;
+        }
+        change.emit(EventKind::PartitionLost(PartitionLost {
+            partition: id,
+            recovered_from: successor
+                .filter(|successor| !successor.empty)
+                .map(|successor| successor.node),
+        }));
+        node
     }
 
     /// Returns a live joining node with a complete copy, which can replace the last in-sync member.
@@ -131,34 +174,4 @@ pub(super) fn admit_synced(partition: &mut Partition, node: Option<RaftId>) {
             .retain(|joining| Some(joining.node) != node);
     }
     partition.replicas.extend(node);
-}
-
-/// Replaces the lost last in-sync copy by the best remaining one, which counts as in sync from now on. A
-/// member with data is preferred to one that lost its store, and a live member to one that is down. All other
-/// members count as diverged. Returns the chosen member and the `PartitionLost` event.
-pub(super) fn lose(
-    id: PartitionId,
-    partition: &mut Partition,
-    is_live: impl Fn(RaftId) -> bool,
-) -> (Option<RaftId>, EventKind) {
-    let rank = |behind: &&Behind| {
-        let has_age = behind.since > Epoch(0);
-        let live = is_live(behind.node);
-        (!behind.empty, has_age, live, !behind.diverged, behind.since)
-    };
-    let successor = partition.behind.iter().max_by_key(rank).copied();
-    let node = successor.map(|successor| successor.node);
-    partition.behind.retain(|behind| Some(behind.node) != node);
-    for behind in &mut partition.behind {
-        behind.diverged = true;
-        // The member was asked to catch up from the lost copy.
-        behind.stage = None;
-    }
-    let lost = EventKind::PartitionLost(PartitionLost {
-        partition: id,
-        recovered_from: successor
-            .filter(|successor| !successor.empty)
-            .map(|successor| successor.node),
-    });
-    (node, lost)
 }

@@ -15,6 +15,7 @@ use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::level::LINKS_RECORDED;
 use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::time::UnixMillis;
@@ -147,6 +148,7 @@ impl ClusterState {
             health: report.health,
             reason: Arc::clone(&report.reason),
             since,
+            is_blocked: report.is_blocked && self.feature_level >= LINKS_RECORDED,
         };
         self.unhealthy.insert(node, report);
         self.hand_over(node, promotions, (ChangeReason::Failover, waits), change);

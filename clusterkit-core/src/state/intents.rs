@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
-use crate::adjust::copies_without;
+use crate::adjust::{copies_without, risks_of_stopping};
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::id::{PartitionId, RaftId};
@@ -65,7 +65,7 @@ impl ClusterState {
         };
         intent.validate().map_err(Rejected::Invalid)?;
         if matches!(intent, Intent::Restart { .. }) && !force {
-            let (lost, short) = copies_without(self, &[node]);
+            let (lost, short) = copies_without(self, &[node], &[]);
             if !lost.is_empty() || !short.is_empty() {
                 let min_in_sync = self.config.min_in_sync;
                 return Err(Rejected::MayNotStop {
@@ -92,6 +92,23 @@ impl ClusterState {
         self.intents.insert(node, intended);
         self.hand_over(node, promotions, (ChangeReason::Manual, true), change);
         Ok(())
+    }
+
+    pub(super) fn reserve_stop(
+        &mut self,
+        node: RaftId,
+        ttl_ms: u64,
+        voters: &[RaftId],
+        promotions: &[(PartitionId, RaftId)],
+        change: &mut Change,
+    ) -> Result<(), Rejected> {
+        let id = self.member(node)?.id.clone();
+        let answer = risks_of_stopping(self, &[node], voters);
+        if !answer.is_yes() {
+            return Err(Rejected::StopNotReserved { id, answer });
+        }
+        let intent = Some(Intent::Restart { ttl_ms });
+        self.set_intent(node, intent, true, promotions, change)
     }
 
     /// Ends the intents that have expired at the time of the command.

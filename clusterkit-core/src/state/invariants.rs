@@ -207,6 +207,15 @@ impl ClusterState {
                 "partition {id}: this handover is impossible: {open:?}"
             ));
         }
+        for (id, eligible) in &*self.eligible {
+            let partition = &self.partitions[id.index()];
+            let are_members = eligible.iter().all(|&node| partition.is_member(node));
+            if !are_members || !self.is_below_min_in_sync(partition) {
+                return Err(format!(
+                    "partition {id}: {eligible:?} cannot be eligible replicas of {partition:?}"
+                ));
+            }
+        }
         let authorities = 1 + usize::from(self.security.succession.is_some());
         if self.is_secured() && self.security.authorities.len() != authorities {
             return Err(format!(

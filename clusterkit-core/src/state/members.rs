@@ -462,6 +462,7 @@ impl ClusterState {
             }
             let id = PartitionId::from_index(i);
             let mut partition = self.partitions[i].clone();
+            self.readmit_eligible(id, &mut partition, raft_id);
             let knew = |a: &Absence| a.held.contains(&id) || a.copied.contains(&id);
             if partition.is_member(raft_id) && absence.as_ref().is_some_and(knew) {
                 let behind = partition

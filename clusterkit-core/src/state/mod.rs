@@ -8,12 +8,14 @@ mod apply;
 mod cancelled_moves;
 mod change;
 mod departures;
+mod eligible;
 mod fitness;
 mod generation;
 mod handovers;
 mod home;
 mod intents;
 mod invariants;
+mod links;
 mod members;
 mod moves;
 mod partitions;
@@ -53,7 +55,9 @@ use records::Absence;
 
 pub use partitions::{Iter, Partitions};
 pub use recall::Dropped;
-pub use records::{ActivePlan, CancelledMoves, DataEntry, DrainBegun, Handover, Outages};
+pub use records::{
+    ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
+};
 
 /// Number of former members whose records are kept, so that old events can be resolved.
 const DEPARTED_KEPT: usize = 256;
@@ -122,6 +126,13 @@ pub struct ClusterState {
     handovers: Arc<BTreeMap<PartitionId, Handover>>,
     #[serde(default)]
     security: Arc<Security>,
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    enforces_min_in_sync: bool,
+    /// Invariant: has only partitions that are below `min_in_sync`, each with some of its members.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    eligible: Arc<BTreeMap<PartitionId, Vec<RaftId>>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    broken_links: Vec<BrokenLink>,
 }
 
 impl ClusterState {

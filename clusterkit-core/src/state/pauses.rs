@@ -12,6 +12,7 @@ use super::change::Change;
 use crate::command::Rejected;
 use crate::event::{EventKind, WorkPaused, WorkResumed};
 use crate::id::{PartitionId, RaftId};
+use crate::level::ELIGIBLE_REPLICAS;
 use crate::node::{Drain, Node};
 use crate::pause::{Pause, Work};
 
@@ -47,7 +48,10 @@ impl ClusterState {
             let members = || partition.members().filter_map(|id| self.node(id));
             let short = partition.members().count() < wanted;
             let missing = members().any(|node| node.evicted && !takes(node.raft_id));
-            Some(if short || missing {
+            let is_urgent = self.feature_level >= ELIGIBLE_REPLICAS
+                && self.is_below_min_in_sync(partition)
+                && members().any(|node| !node.status.is_live());
+            Some(if short || missing || is_urgent {
                 Work::Repair
             } else if members().any(|node| node.drain != Drain::No) {
                 Work::Drain

@@ -88,6 +88,22 @@ pub struct Handover {
     pub asked_at: UnixMillis,
 }
 
+/// A primary does not reach an in-sync replica without which it cannot commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct BrokenLink {
+    /// The primary.
+    pub primary: RaftId,
+    /// The replica.
+    pub replica: RaftId,
+    /// When the primary first reported it.
+    pub since: UnixMillis,
+    /// When the primary last reported it.
+    pub reported_at: UnixMillis,
+    /// The log index of that report.
+    pub reported_in: LogIndex,
+}
+
 /// A drain that has not ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

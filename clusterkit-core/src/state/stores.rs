@@ -3,13 +3,13 @@
 //!
 //! The log entry that reports such a copy also marks it as behind, so that it is never promoted or used as a
 //! source. If the primary has lost its copy, another in-sync member takes over. If there is none, the member with
-//! the newest data takes over and a `PartitionLost` event reports the loss.
+//! the newest data does: see `departures`.
 
 use alloc::vec::Vec;
 
 use super::ClusterState;
 use super::change::Change;
-use super::departures::{admit_synced, lose};
+use super::departures::admit_synced;
 use super::members::{mark_behind, reopen_joining, set_primary};
 use crate::command::Rejected;
 use crate::id::{Epoch, PartitionId, RaftId};
@@ -51,8 +51,7 @@ impl ClusterState {
             if stand_in.is_some() {
                 admit_synced(&mut partition, stand_in);
             } else {
-                let (_, event) = lose(id, &mut partition, |node| self.is_live(node));
-                change.emit(event);
+                self.replace_last_in_sync(id, &mut partition, change);
                 is_lost = true;
             }
             partition.epoch = change.next;
@@ -88,6 +87,7 @@ impl ClusterState {
                 let left = others.filter(|&other| self.is_live(other)).count();
                 let needed = planted::pick(Bug::ReportIgnoresMinimum, 1, self.config.min_in_sync);
                 if left < needed as usize {
+                    self.note_broken_link(reporter, node, change);
                     continue;
                 }
                 mark_behind(&mut partition, &[node], epoch);

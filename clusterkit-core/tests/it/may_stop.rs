@@ -1,10 +1,11 @@
 //! Rule 10: [`may_stop`] tells an operator which risks there are if given nodes stop together.
 
 use clusterkit_core::adjust::{MayStop, StopRisk, may_stop};
+use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
-use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 
-use crate::world::{World, ids};
+use crate::world::{AT, World, ids};
 
 fn ask(world: &World, nodes: &[u64], voters: &[u64]) -> MayStop {
     let named = nodes.iter().map(|node| NodeId::new(format!("n{node}")));
@@ -103,4 +104,27 @@ fn an_unknown_node_is_refused_by_name() {
     let refused = may_stop(&world.state, &nodes, &[]).unwrap_err();
     assert_eq!(refused.node, nodes[1]);
     assert_eq!(refused.to_string(), "no member is called `n9`");
+}
+
+#[test]
+fn a_reserved_stop_counts_against_the_next_one_until_the_node_has_restarted() {
+    let reserve = |node: u64| Command::ReserveStop {
+        node: RaftId(node),
+        ttl_ms: 60_000,
+        voters: ids(&[1, 2, 3]),
+        promotions: Vec::new(),
+        at: AT,
+        by: None,
+    };
+    let mut world = World::placed(3, 2, &[1, 2, 3]);
+    world.ok(reserve(1));
+    world.ok(reserve(1));
+    assert!(!ask(&world, &[2], &[1, 2, 3]).is_yes());
+    assert_eq!(
+        world.refused(reserve(2)).to_string(),
+        "node `n2` may not stop now: 1 of 3 voters would be left, the log needs 2"
+    );
+    world.restart(1);
+    world.sync(1);
+    world.ok(reserve(2));
 }

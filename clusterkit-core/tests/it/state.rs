@@ -141,19 +141,20 @@ fn an_unfinished_copy_of_a_lost_partition_is_cancelled() {
 }
 
 #[test]
-fn a_member_with_newer_writes_than_the_successor_of_a_lost_partition_has_diverged() {
-    let mut world = World::placed(3, 1, &[1, 2, 3]);
+fn a_lost_partition_waits_for_its_newest_member_and_the_others_have_diverged() {
+    let mut world = World::placed(4, 1, &[1, 2, 3]);
     world.down(&[3]);
     world.write();
     world.down(&[2]);
     world.write();
-    world.up(&[3]);
     let removed = world.ok(remove(1, true));
     assert!(has_lost(&removed.events));
-    assert_eq!(world.row(0)[0], 3);
-    let back = world.up(&[2]);
-    assert_eq!(verdict(&back.events, 2), [CopyState::Diverged]);
-    world.sync(2);
+    let back = world.up(&[3]);
+    assert_eq!(verdict(&back.events, 3), [CopyState::Diverged]);
+    assert_eq!(world.row(0)[0], 0, "node 2 has newer writes");
+    world.up(&[2]);
+    assert_eq!(world.row(0)[0], 2);
+    world.sync(3);
     assert!(world.behind(0).is_empty());
 }
 
@@ -162,13 +163,13 @@ fn rule_09_a_returning_node_gets_a_verdict_for_each_partition() {
     let mut world = World::formed(4, 4, 3);
     world.plan(&[(0, &[2]), (1, &[4, 2]), (2, &[4]), (3, &[1, 2, 3])]);
     world.write();
-    // Node 2 joins partition 2. Of partition 3 it has the only copy besides the one that gets lost.
+    // Node 2 joins partition 2. Partition 3 is lost, and goes on from a newer copy than that of node 2.
     world.start(&[(0, &[2]), (1, &[4, 2]), (2, &[4, 2]), (3, &[1, 2, 3])]);
-    world.down(&[3]);
-    world.write();
     world.down(&[2]);
     world.revert();
     let away = world.state.partition(PartitionId(1)).unwrap().epoch;
+    world.write();
+    world.down(&[3]);
     world.write();
     world.up(&[3]);
     world.ok(remove(1, true));

@@ -13,14 +13,14 @@ const P: PartitionId = PartitionId(0);
 
 /// The condition of the store that a starting process finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
+pub(crate) enum Found {
     Store,
     OldCopy,
     Nothing,
 }
 
 /// Returns a cluster whose partitions have the members `row`, and whose nodes have announced their stores.
-fn placed(nodes: u64, partitions: u32, row: &[u64]) -> World {
+pub(crate) fn placed(nodes: u64, partitions: u32, row: &[u64]) -> World {
     let mut world = World::placed(nodes, partitions, row);
     for node in 1..=nodes {
         start(&mut world, node, Found::Store);
@@ -31,7 +31,7 @@ fn placed(nodes: u64, partitions: u32, row: &[u64]) -> World {
 }
 
 /// Restarts the process of `node`, which finds its store as given by `found`.
-fn start(world: &mut World, node: u64, found: Found) -> Applied {
+pub(crate) fn start(world: &mut World, node: u64, found: Found) -> Applied {
     let mut command = restarted(&world.state, node);
     if let Command::Announce { spec, .. } = &mut command {
         let known = spec.store.unwrap_or_else(|| StoreSpec {
@@ -50,7 +50,7 @@ fn start(world: &mut World, node: u64, found: Found) -> Applied {
 }
 
 /// Returns the partitions reported as lost, each with the node from which it was recovered.
-fn lost(applied: &Applied) -> Vec<(u32, Option<u64>)> {
+pub(crate) fn lost(applied: &Applied) -> Vec<(u32, Option<u64>)> {
     let lost = applied.events.iter().filter_map(|event| match event.kind {
         EventKind::PartitionLost(PartitionLost {
             partition,

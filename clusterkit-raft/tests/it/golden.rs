@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
 
+use clusterkit_core::adjust::may_stop;
 use clusterkit_core::command::{Applied, Command, Expected, MoveStart, Rejected};
 use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
 use clusterkit_core::event::{LeaveReason, PlanTrigger};
@@ -277,6 +278,19 @@ fn commands() -> Vec<Command> {
             authority: KeyId::from_bytes([6; 32]),
             at,
         },
+        Command::EnforceMinInSync { at },
+        Command::ExpireLinks {
+            until: LogIndex(40),
+            at,
+        },
+        Command::ReserveStop {
+            node,
+            ttl_ms: 60_000,
+            voters: vec![RaftId(1), node],
+            promotions: vec![(P, RaftId(9))],
+            at,
+            by: Some(Arc::from("alice")),
+        },
     ]
 }
 
@@ -371,6 +385,10 @@ fn refusals() -> Vec<Rejected> {
             name: Arc::from("autumn"),
         },
         Rejected::TooManyTokens { limit: 256 },
+        Rejected::StopNotReserved {
+            id: id.clone(),
+            answer: may_stop(&history().0, &[node_id(1)], &[RaftId(1)]).unwrap(),
+        },
         Rejected::MayNotStop {
             id,
             lost: vec![P],
@@ -395,6 +413,7 @@ fn history() -> (ClusterState, Vec<Applied>) {
     let config = ClusterConfig {
         partition_count: 4,
         replication_factor: 2,
+        min_in_sync: 2,
         ..ClusterConfig::default()
     };
     let cluster = ClusterId::from_bytes([5; 16]);
@@ -456,6 +475,7 @@ fn history() -> (ClusterState, Vec<Applied>) {
             by,
         }),
         Command::Pause { .. }
+        | Command::EnforceMinInSync { .. }
         | Command::AddAuthority { .. }
         | Command::ReplaceAuthority { .. }
         | Command::AddToken { .. }
@@ -496,6 +516,16 @@ fn history() -> (ClusterState, Vec<Applied>) {
         by: None,
     };
     apply(&mut state, drain);
+    let epoch = state.partition(PartitionId(2)).unwrap().epoch;
+    let unreached = Command::Lagging {
+        reporter: one,
+        incarnation: Incarnation::first(1),
+        copies: vec![(PartitionId(2), epoch, three)],
+        lost: false,
+        at,
+    };
+    apply(&mut state, unreached);
+    assert!(!state.broken_links().is_empty() && state.eligible_replicas(PartitionId(0)) == [two]);
     state.check_invariants().unwrap();
     (state, all)
 }

@@ -1,0 +1,115 @@
+//! Eligible replicas: members outside the in-sync replica set (ISR) that still have every acknowledged write.
+//!
+//! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits nothing while the ISR is
+//! smaller than that. So a member that leaves such an ISR stays complete until the ISR is large enough again. If the last
+//! in-sync replica loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls them
+//! eligible leader replicas (KIP-966).
+//!
+//! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are down.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::{ClusterState, Partitions};
+use crate::id::{Epoch, PartitionId, RaftId};
+use crate::partition::Partition;
+
+impl ClusterState {
+    /// Tells whether the application has declared that it commits no write below `min_in_sync`.
+    #[must_use]
+    pub const fn enforces_min_in_sync(&self) -> bool {
+        self.enforces_min_in_sync
+    }
+
+    /// Returns how many in-sync replicas a write to `partition` needs: `min_in_sync`, or all members if there are fewer.
+    #[must_use]
+    pub fn replicas_needed(&self, partition: &Partition) -> usize {
+        (self.config.min_in_sync as usize).min(partition.members().count())
+    }
+
+    /// Tells whether the ISR of `partition` is smaller than a write needs.
+    #[must_use]
+    pub fn is_below_min_in_sync(&self, partition: &Partition) -> bool {
+        partition.in_sync().count() < self.replicas_needed(partition)
+    }
+
+    /// Returns the members of `partition` that have every acknowledged write although they have left the ISR.
+    #[must_use]
+    pub fn eligible_replicas(&self, partition: PartitionId) -> &[RaftId] {
+        self.eligible.get(&partition).map_or(&[], Vec::as_slice)
+    }
+
+    /// Updates the eligible replicas after a command. `before` has the partitions as they were.
+    pub(super) fn revise_eligible(&mut self, before: &Partitions, is_reconfigured: bool) {
+        let changed = self.partitions.unshared(before).map(|(id, ..)| id);
+        let mut ids: Vec<PartitionId> = changed.collect();
+        if is_reconfigured {
+            ids.extend(self.eligible.keys());
+        }
+        for id in ids {
+            let (partition, old) = (&self.partitions[id.index()], &before[id.index()]);
+            let known = self.eligible_replicas(id);
+            let mut eligible = Vec::new();
+            if self.is_below_min_in_sync(partition) {
+                let stays = |node: &RaftId| match partition.is_behind(*node) {
+                    true => {
+                        is_intact(partition, *node)
+                            && (known.contains(node) || old.is_in_sync(*node))
+                    }
+                    false => partition.primary.is_none() && known.contains(node),
+                };
+                eligible.extend(partition.members().filter(stays));
+                eligible.sort_unstable();
+            }
+            if eligible != known {
+                let all = Arc::make_mut(&mut self.eligible);
+                match eligible.is_empty() {
+                    true => drop(all.remove(&id)),
+                    false => drop(all.insert(id, eligible)),
+                }
+            }
+        }
+    }
+
+    /// Returns an eligible replica to the ISR of `partition`, which is empty: a live one if possible. Returns `None` if there
+    /// is none.
+    pub(super) fn restore_eligible(
+        &self,
+        id: PartitionId,
+        partition: &mut Partition,
+    ) -> Option<RaftId> {
+        let eligible = self.eligible_replicas(id).iter().copied();
+        let intact = eligible.filter(|&node| is_intact(partition, node));
+        let successor =
+            intact.max_by_key(|&node| (self.is_live(node), self.may_be_primary(node)))?;
+        partition.behind.retain(|behind| behind.node != successor);
+        for behind in &mut partition.behind {
+            // The member was asked to catch up from the lost replica.
+            behind.stage = None;
+        }
+        Some(successor)
+    }
+
+    /// Returns `node`, which is up again, to the ISR if it is as good as the eligible replica for which `partition` waits.
+    pub(super) fn readmit_eligible(
+        &self,
+        id: PartitionId,
+        partition: &mut Partition,
+        node: RaftId,
+    ) {
+        let eligible = self.eligible_replicas(id);
+        let is_stand_in = |member: RaftId| eligible.contains(&member) && !self.is_live(member);
+        if partition.in_sync().all(is_stand_in)
+            && eligible.contains(&node)
+            && is_intact(partition, node)
+        {
+            partition.behind.retain(|behind| behind.node != node);
+        }
+    }
+}
+
+/// Tells whether `node` is behind, and its store was neither lost nor replaced by an old copy.
+fn is_intact(partition: &Partition, node: RaftId) -> bool {
+    let mut behind = partition.behind.iter();
+    behind.any(|behind| behind.node == node && behind.since > Epoch(0))
+}
