@@ -15,6 +15,7 @@ mod keep;
 mod members;
 mod report;
 mod request;
+mod rescue;
 mod seats;
 mod start;
 mod succession;
@@ -42,6 +43,7 @@ use crate::time::{Instant, UnixMillis};
 use deadlines::Deadlines;
 use decision::BATCH;
 use request::placement_node;
+use rescue::Rescue;
 use start::Agenda;
 use window::Windows;
 
@@ -90,6 +92,8 @@ pub struct Coordinator {
     protected: bool,
     /// In protected mode: when the number of down nodes fell to the limit or below.
     calm_since: Option<Instant>,
+    /// In protected mode: the earliest time for another plan.
+    next_rescue: Instant,
     /// Chooses the new primaries when nodes are marked down.
     strategy: Arc<dyn PlacementStrategy>,
     agenda: Agenda,
@@ -132,6 +136,7 @@ impl Coordinator {
             first_waited_at: None,
             protected: false,
             calm_since: None,
+            next_rescue: Instant::ZERO,
             strategy: Arc::new(MinimalMove::default()),
             agenda: Agenda::default(),
             windows: Windows::default(),
@@ -300,8 +305,8 @@ impl Coordinator {
         &mut self.leases
     }
 
-    /// Returns whether protected mode is on: too many nodes are down, so no copies start. `None`
-    /// unless this process leads.
+    /// Returns whether protected mode is on: too many nodes are down, so only partitions below `min_in_sync`
+    /// get new replicas. `None` unless this process leads.
     #[must_use]
     pub const fn protected(&self) -> Option<bool> {
         if self.detector.is_leading() {
@@ -360,17 +365,19 @@ impl Coordinator {
         revert(state, wall, &mut decision);
         self.deadlines.decide(state, now, wall, &mut decision);
         self.windows.observe(state, now);
+        let rescue = self.rescue(state, now, wall, &mut decision);
         let no_changes = decision.commands.is_empty();
         switch(state, wall, &mut decision);
         if no_changes {
             // Moves start only when no other change is pending: the change may lead to another
             // plan.
-            self.start(state, now, wall, &mut decision);
+            self.start(state, &rescue, now, wall, &mut decision);
         }
         if decision.commands.is_empty() {
             // The log accepts a plan only on an unchanged epoch, so the plan waits for the other
             // commands.
             self.plan(state, now, wall, &mut decision);
+            self.plan_rescue(&rescue, state, (now, wall), &mut decision);
         }
         decision.protected = self.protected;
         decision
@@ -421,20 +428,22 @@ impl Coordinator {
     fn start(
         &mut self,
         state: &ClusterState,
+        rescue: &Rescue,
         now: Instant,
         wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
         let Some(plan) = state.plan() else { return };
-        if state.plan_basis() != state.planned_basis() {
+        let is_current = state.plan_basis() == state.planned_basis();
+        if !is_current && rescue.is_empty() {
             return;
         }
         if let Some(at) = self.deadlines.next_retry(now) {
             decision.next = decision.next.min(at);
         }
         let deadlines = &self.deadlines;
-        let may_start = |id: PartitionId| deadlines.may_start(id, now);
-        let may_copy = !self.protected;
+        let may_start = |id| deadlines.may_start(id, now) && (is_current || rescue.covers(id));
+        let may_copy = |id| !self.protected || rescue.covers(id);
         let moves = self
             .agenda
             .due(state, plan, &self.windows, may_copy, may_start);

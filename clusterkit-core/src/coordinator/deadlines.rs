@@ -1,6 +1,6 @@
 //! Deadlines of moves: a copy that takes too long is cancelled and retried later, a cleanup that
 //! takes too long is closed without the answers of the former holders, and a primary whose work does
-//! not end loses its role all the same.
+//! not end loses its role all the same. A broken link that is not reported any more expires.
 //!
 //! The time of a copy counts from its last reported progress. A copy that keeps advancing is never
 //! cancelled, except by an operator.
@@ -19,7 +19,7 @@ use core::time::Duration;
 
 use super::decision::{BATCH, LeaderDecision};
 use crate::command::Command;
-use crate::id::{PartitionId, StageId};
+use crate::id::{LogIndex, PartitionId, StageId};
 use crate::partition::Stage;
 use crate::state::{CancelledMoves, ClusterState};
 use crate::time::{Instant, UnixMillis};
@@ -30,6 +30,9 @@ pub(crate) const RETRY_FIRST: Duration = Duration::from_secs(10);
 /// The longest wait before a cancelled move starts again.
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(600);
 
+/// How long a broken link stays in the state at least after its last report.
+const LINK_EXPIRY: Duration = Duration::from_millis(1_500);
+
 /// When this leader first saw each open stage, or last saw it advance.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
@@ -37,6 +40,8 @@ pub(super) struct Deadlines {
     /// When this leader first saw each handover. A primary that is asked again keeps its entry.
     handovers: BTreeMap<(PartitionId, UnixMillis), Instant>,
     cancelled_moves: BTreeMap<PartitionId, (CancelledMoves, Instant)>,
+    /// While there are broken links: a log index, and when the links expire that are not reported after it.
+    links: Option<(LogIndex, Instant)>,
 }
 
 /// Returns how long a move waits after it was cancelled `times` times in a row.
@@ -60,6 +65,7 @@ impl Deadlines {
         decision: &mut LeaderDecision,
     ) {
         self.watch(state, now);
+        self.expire_links(state, now, wall, decision);
         let config = state.config();
         let copy = Duration::from_millis(config.copy_deadline_ms);
         let cleanup = Duration::from_millis(config.cleanup_deadline_ms);
@@ -117,6 +123,27 @@ impl Deadlines {
                 at,
                 by: None,
             });
+        }
+    }
+
+    fn expire_links(
+        &mut self,
+        state: &ClusterState,
+        now: Instant,
+        at: UnixMillis,
+        decision: &mut LeaderDecision,
+    ) {
+        let reports = state.broken_links().iter().map(|link| link.reported_in);
+        let Some(oldest) = reports.min() else {
+            self.links = None;
+            return;
+        };
+        let known = self.links.filter(|(until, _)| oldest <= *until);
+        let (until, due) = known.unwrap_or_else(|| (state.applied(), now + LINK_EXPIRY));
+        self.links = Some((until, due));
+        match due <= now {
+            true => decision.commands.push(Command::ExpireLinks { until, at }),
+            false => decision.next = decision.next.min(due),
         }
     }
 

@@ -184,19 +184,10 @@ impl Coordinator {
             return;
         }
         let mut nodes = Vec::new();
-        for node in state.nodes() {
-            let Some(&(since, _)) = self.down_since.get(&node.raft_id) else {
+        for node in state.nodes().filter(|node| !node.evicted) {
+            let Some(due) = self.repair_due(state, node, wall) else {
                 continue;
             };
-            if node.evicted {
-                continue;
-            }
-            let expected = state.expected_until(node.raft_id);
-            if expected.is_some_and(|until| until > wall) {
-                // The restart was announced: the state changes when the announced time is over.
-                continue;
-            }
-            let due = since + state.repair_delay(node);
             // A node that stopped in good order gets the full delay, even if few copies remain.
             let scarce = !state.is_stopping(node.raft_id) && is_scarce(state, node.raft_id);
             if due <= now || scarce {
@@ -208,6 +199,20 @@ impl Coordinator {
         if !nodes.is_empty() {
             decision.commands.push(Command::Evict { nodes, at: wall });
         }
+    }
+
+    /// Returns when the repair delay of `node` ends. `None` if it is up, or if its restart was announced: the state
+    /// changes when the announced time is over.
+    pub(super) fn repair_due(
+        &self,
+        state: &ClusterState,
+        node: &Node,
+        wall: UnixMillis,
+    ) -> Option<Instant> {
+        let &(since, _) = self.down_since.get(&node.raft_id)?;
+        let expected = state.expected_until(node.raft_id);
+        let is_overdue = expected.is_none_or(|until| until <= wall);
+        is_overdue.then(|| since + state.repair_delay(node))
     }
 
     /// Removes nodes that are leaving and hold no copies. Requires another live node that sends
@@ -296,7 +301,7 @@ impl Coordinator {
     }
 }
 
-/// Returns whether a partition on the down node `node` has fewer live in-sync copies than
+/// Returns whether a partition on the down node `node` has fewer usable in-sync replicas than
 /// `min_in_sync`, but at least one.
 fn is_scarce(state: &ClusterState, node: RaftId) -> bool {
     let min = state.config().min_in_sync as usize;
@@ -304,11 +309,5 @@ fn is_scarce(state: &ClusterState, node: RaftId) -> bool {
         .partitions()
         .iter()
         .filter(|partition| partition.is_member(node))
-        .any(|partition| {
-            let copies = partition
-                .in_sync()
-                .filter(|&member| state.is_live(member))
-                .count();
-            copies > 0 && copies < min
-        })
+        .any(|partition| (1..min).contains(&state.usable_replicas(partition)))
 }

@@ -31,13 +31,13 @@ pub(super) struct Agenda {
 
 impl Agenda {
     /// Returns the moves of `plan` to start now. Skips partitions for which `may_start` returns
-    /// `false`, and moves that copy data unless `may_copy`.
+    /// `false`, and moves that copy data unless `may_copy` returns `true`.
     pub(super) fn due(
         &mut self,
         state: &ClusterState,
         plan: &ActivePlan,
         windows: &Windows,
-        may_copy: bool,
+        may_copy: impl Fn(PartitionId) -> bool,
         may_start: impl Fn(PartitionId) -> bool,
     ) -> Vec<MoveStart> {
         let current = Some((plan.id, nodes_digest(state)));
@@ -69,7 +69,7 @@ impl Agenda {
                 .copied()
                 .filter(|&node| !partition.is_member(node));
             let newcomers: Vec<RaftId> = newcomers.collect();
-            if !newcomers.is_empty() && !may_copy {
+            if !newcomers.is_empty() && !may_copy(id) {
                 continue;
             }
             let load = load.get_or_insert_with(|| Load::new(state, windows));

@@ -57,7 +57,7 @@ pub enum Blocker {
     },
     /// An operator has paused the work.
     Paused { work: Work, reason: String },
-    /// Protected mode: too many nodes are down, so no copies start.
+    /// Protected mode: too many nodes are down, so only partitions below `min_in_sync` get new replicas.
     Protected,
     /// The limits of concurrent moves are reached.
     MoveLimits {
@@ -168,7 +168,7 @@ impl fmt::Display for Blocker {
                 }
             }
             Self::Protected => {
-                f.write_str("Too many nodes are down, so no copies start (protected mode).")
+                f.write_str("Too many nodes are down, so only partitions below min_in_sync get new replicas (protected mode).")
             }
             Self::MoveLimits {
                 waiting,

@@ -35,6 +35,14 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
         .or_else(|| partitions(state, "are moving", moving))
         .or_else(|| partitions(state, "have too few copies", short))
         .or_else(|| partitions(state, "have a copy that is behind", stale))
+        .or_else(|| {
+            let waits = |it: &Partition| state.blocking_links(it).next().is_some();
+            partitions(
+                state,
+                "wait for a replica that their primary cannot reach",
+                waits,
+            )
+        })
         .or_else(|| handovers(state))
         .or_else(|| planned(state))
 }

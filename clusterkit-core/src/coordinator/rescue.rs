@@ -1,0 +1,123 @@
+//! The only repair in protected mode: new replicas for the partitions that are below `min_in_sync`.
+//!
+//! Such a partition takes no writes, and may be one failure away from its loss. Once the repair delay of its missing members
+//! has passed, a plan replaces them in these partitions alone. The nodes are not evicted, so all other partitions wait for them.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{Coordinator, LeaderDecision, PlanRequest, plan_request};
+use crate::event::PlanTrigger;
+use crate::id::{PartitionId, RaftId};
+use crate::partition::Partition;
+use crate::pause::Work;
+use crate::placement::Availability;
+use crate::state::ClusterState;
+use crate::time::{Instant, UnixMillis};
+
+/// The time between two plans. A plan may be lost, or find no node for a partition.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// The repair that is due in protected mode.
+#[derive(Debug, Default)]
+pub(super) struct Rescue {
+    /// The down nodes whose repair delay has passed.
+    overdue: Vec<RaftId>,
+    /// The partitions that get new replicas, in order.
+    partitions: Vec<PartitionId>,
+}
+
+impl Rescue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.partitions.is_empty()
+    }
+
+    pub(super) fn covers(&self, partition: PartitionId) -> bool {
+        self.partitions.binary_search(&partition).is_ok()
+    }
+
+    /// Tells whether the plan in force gives each of the partitions enough live members.
+    fn is_planned(&self, state: &ClusterState) -> bool {
+        self.partitions.iter().all(|id| {
+            let row = state.plan().and_then(|plan| plan.targets.get(id));
+            row.zip(state.partition(*id))
+                .is_some_and(|(row, partition)| {
+                    let is_new = |node: &&RaftId| !partition.is_member(**node);
+                    let mut newcomers = row.iter().filter(is_new).peekable();
+                    let live = row.iter().filter(|&&node| state.is_live(node));
+                    newcomers.peek().is_some()
+                        && newcomers.all(|&node| state.is_live(node))
+                        && live.count() >= row.len().min(state.config().min_in_sync as usize)
+                })
+        })
+    }
+
+    fn request(&self, state: &ClusterState, wall: UnixMillis) -> Option<PlanRequest> {
+        // The basis 0 makes the leader plan again when protected mode ends.
+        let mut request = plan_request(state, 0, wall)?;
+        for (node, id) in request.input.nodes.iter_mut().zip(&request.members) {
+            if self.overdue.contains(id) {
+                node.availability = Availability::Draining;
+            }
+        }
+        let all = state.partitions_by_id();
+        request.input.frozen = all.map(|(id, _)| !self.covers(id)).collect();
+        request.input.policy.keep_members = true;
+        (request.trigger, request.trigger_node) = (PlanTrigger::Repair, None);
+        Some(request)
+    }
+}
+
+impl Coordinator {
+    /// Returns the repair that is due although protected mode is on.
+    pub(super) fn rescue(
+        &self,
+        state: &ClusterState,
+        now: Instant,
+        wall: UnixMillis,
+        decision: &mut LeaderDecision,
+    ) -> Rescue {
+        if !self.protected || state.is_paused(Work::Repair) {
+            return Rescue::default();
+        }
+        let mut overdue = Vec::new();
+        for node in state.nodes() {
+            match self.repair_due(state, node, wall) {
+                Some(due) if due <= now || node.evicted => overdue.push(node.raft_id),
+                Some(due) => decision.next = decision.next.min(due),
+                None => {}
+            }
+        }
+        let is_due = |partition: &Partition| {
+            let mut takers = state.nodes().filter(|node| node.takes_data());
+            partition.primary.is_some()
+                && partition.members().any(|node| overdue.contains(&node))
+                && state.usable_replicas(partition) < state.replicas_needed(partition)
+                && takers.any(|it| it.status.is_live() && !partition.is_member(it.raft_id))
+        };
+        let due = state.partitions().unsettled().filter(|(_, it)| is_due(it));
+        let partitions = due.map(|(id, _)| id).collect();
+        Rescue {
+            overdue,
+            partitions,
+        }
+    }
+
+    /// Requests a plan for `rescue`, unless the plan in force does.
+    pub(super) fn plan_rescue(
+        &mut self,
+        rescue: &Rescue,
+        state: &ClusterState,
+        (now, wall): (Instant, UnixMillis),
+        decision: &mut LeaderDecision,
+    ) {
+        if rescue.is_planned(state) {
+            return;
+        }
+        if self.next_rescue <= now {
+            self.next_rescue = now + RETRY;
+            decision.plan = rescue.request(state, wall);
+        }
+        decision.next = decision.next.min(self.next_rescue);
+    }
+}
