@@ -89,7 +89,11 @@ fn describe(status: &StatusDocument) -> String {
         let _ = write!(text, "\n  {name:<11} {}", escaped(&value));
     };
     let partitions = status.partitions;
-    let served = partitions.total - partitions.unserved;
+    let served = partitions.total - partitions.unserved - partitions.read_only;
+    let read_only = match partitions.read_only {
+        0 => String::new(),
+        count => format!(", {count} read-only"),
+    };
     let short = match partitions.short {
         0 => String::from("all copies are complete"),
         short => format!("{short} lack complete copies"),
@@ -98,7 +102,10 @@ fn describe(status: &StatusDocument) -> String {
     let known = if status.quorum.ok { "" } else { "last known: " };
     line(
         "partitions",
-        format!("{known}{served} of {} served; {short}", partitions.total),
+        format!(
+            "{known}{served} of {} served{read_only}; {short}",
+            partitions.total
+        ),
     );
     let nodes = status.nodes;
     let zones = match nodes.zones {

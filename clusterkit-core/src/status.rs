@@ -2,11 +2,13 @@
 //!
 //! The endpoint `/v1/status` and the dashboard show it. So they never judge differently.
 
+mod outage;
+mod text;
+
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::time::Duration;
 
 use crate::event::PlanTrigger;
 use crate::id::RaftId;
@@ -17,6 +19,8 @@ use crate::pause::Work;
 use crate::state::ClusterState;
 use crate::text::counted;
 use crate::time::UnixMillis;
+use outage::Outage;
+use text::{are_down, names, repair};
 
 /// How a cluster is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,9 +30,9 @@ pub enum Verdict {
     Healthy,
     /// The same, and data moves as planned.
     Moving,
-    /// Every partition is served, but copies are missing.
+    /// Every partition takes reads and writes, but copies are missing or a node is unhealthy.
     Degraded,
-    /// Some data cannot be used, or the cluster has no majority.
+    /// Some partitions refuse reads or writes, or the cluster has no quorum.
     Unavailable,
 }
 
@@ -88,6 +92,8 @@ pub struct Status {
     pub short: usize,
     /// Number of partitions that no node serves.
     pub unserved: usize,
+    /// Number of partitions whose primary refuses writes, because fewer replicas are in sync than `min_in_sync`.
+    pub read_only: usize,
     /// How many nodes may fail, whichever they are, before some data cannot be used, or has fewer than `min_in_sync` copies.
     pub may_fail: usize,
     /// Whether the voters set this limit. Otherwise the copies do.
@@ -108,7 +114,11 @@ impl Status {
             copies.count()
         });
         let copies: Vec<usize> = copies.collect();
-        let unserved = all().filter(|it| !is_empty && it.primary.is_none()).count();
+        let outages = Outage::of_all(state);
+        let count = |counts: fn(Outage) -> bool| {
+            let found = outages.iter().filter(|(outage, _)| counts(*outage));
+            found.count()
+        };
         // A node that has been down for long gets no more data, but its copies are still missed.
         let missed = state.nodes().filter(|node| {
             node.evicted && all().any(|partition| partition.is_member(node.raft_id))
@@ -129,7 +139,8 @@ impl Status {
             partitions: state.partitions().len(),
             wanted,
             short,
-            unserved,
+            unserved: count(|outage| outage != Outage::BelowMinInSync),
+            read_only: count(|outage| outage == Outage::BelowMinInSync),
             may_fail: spare_votes.min(spare_copies),
             is_limited_by_voters: !votes.have_majority || spare_votes < spare_copies,
         };
@@ -139,6 +150,8 @@ impl Status {
         };
         let since = |nodes: &[&Arc<Node>]| nodes.iter().map(|node| node.status_since).min();
         let members = down(&|node| all().any(|it| it.is_member(node)));
+        let mut live = state.nodes().filter(|node| node.status.is_live());
+        let unhealthy = live.find_map(|node| Some((node, state.unhealthy_report(node.raft_id)?)));
         let last_change = state.events().next_back().map(|event| event.at);
         if !votes.have_majority {
             let voters = down(&|node| votes.voters.contains(&node));
@@ -147,14 +160,8 @@ impl Status {
                 true => "start the other voters again, or mend the network between them".into(),
                 false => format!("start {} again", names(&voters)),
             });
-        } else if unserved > 0 {
-            let last = down(&|node| all().any(|it| it.primary.is_none() && it.is_in_sync(node)));
-            status.since = since(&last);
-            status.text = format!("{} cannot be used", counted(unserved, "partition"));
-            status.next = (!last.is_empty()).then(|| {
-                let names = names(&last);
-                format!("start {names} again: no other node has their newest data")
-            });
+        } else if !outages.is_empty() {
+            (status.since, status.text, status.next) = outage::describe(state, &outages, now);
         } else if is_empty {
             status.verdict = Verdict::Moving;
             status.text = String::from("no partition is on a node yet");
@@ -163,9 +170,15 @@ impl Status {
         } else if !members.is_empty() {
             status.verdict = Verdict::Degraded;
             status.since = since(&members);
-            let verb = if members.len() == 1 { "is" } else { "are" };
-            status.text = format!("{} {verb} down{}", names(&members), scarce(state, &copies));
+            status.text = are_down(&members) + &scarce(state, &copies);
             status.next = Some(repair(state, &members, now));
+        } else if let Some((node, report)) = unhealthy {
+            status.verdict = Verdict::Degraded;
+            status.since = Some(report.since);
+            status.text = format!("{} is unhealthy: {}", node.id, report.reason);
+            let next =
+                "in-sync replicas on healthy nodes are primary in its place until it recovers";
+            status.next = Some(next.into());
         } else if short > 0 && !grows(state) {
             status.verdict = Verdict::Degraded;
             let behind = all().flat_map(|partition| &partition.behind);
@@ -245,53 +258,5 @@ fn grows(state: &ClusterState) -> bool {
                 .filter(|it| it.takes_data() && it.status.is_live());
             nodes.any(|node| !state.holds_anything(node.raft_id)) && planned(state).is_some()
         }
-    }
-}
-
-/// Says what happens to the copies of nodes that are down.
-fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis) -> String {
-    if state.is_paused(Work::Repair) {
-        return String::from("repair is paused, so their copies are not replaced");
-    }
-    let live = state.nodes().filter(|node| state.is_live(node.raft_id));
-    let live = live.filter(|node| node.takes_data()).count();
-    if live < state.config().replication_factor as usize {
-        return String::from(
-            "no other node is free for the missing copies: start it again, or add a node",
-        );
-    }
-    let waited_for = down.iter().filter(|node| !node.evicted);
-    let limit = state.config().max_down_permille as usize * state.nodes().len();
-    if waited_for.clone().count() * 1_000 > limit {
-        return String::from(
-            "no copies are replaced while so many nodes are down (max_down_permille): start them again, or remove them",
-        );
-    }
-    let left = waited_for.map(|node| {
-        let waited = now.saturating_since(node.status_since);
-        state.repair_delay(node).saturating_sub(waited)
-    });
-    match left.min() {
-        None | Some(Duration::ZERO) => String::from("other nodes replace the missing copies"),
-        Some(left) => format!(
-            "other nodes replace the missing copies in {}, unless the node returns",
-            rounded(left)
-        ),
-    }
-}
-
-fn rounded(left: Duration) -> String {
-    match left.as_secs() {
-        seconds @ ..120 => format!("{} s", seconds.max(1)),
-        seconds => format!("{} min", seconds.div_ceil(60)),
-    }
-}
-
-/// Returns the ids of up to three nodes, and how many more there are.
-fn names(nodes: &[&Arc<Node>]) -> String {
-    let first: Vec<&str> = nodes.iter().take(3).map(|node| node.id.as_str()).collect();
-    match nodes.len() {
-        0..=3 => first.join(", "),
-        all => format!("{} and {} more nodes", first.join(", "), all - 3),
     }
 }

@@ -15,6 +15,7 @@ mod handovers;
 mod hashing;
 mod intents;
 mod may_stop;
+mod min_in_sync;
 mod oracle;
 mod pauses;
 mod placement;

@@ -92,11 +92,12 @@ fn the_verdict_names_the_worst_and_what_follows() {
     );
     assert_eq!(lost.next.as_deref(), Some("start n3 again"));
     world.down(&[1, 2]);
-    let next = "start n1, n2 again: no other node has their newest data";
+    let next = "start n1, n2 again: no other node has their newest data. If a node is lost for good, \
+                `clusterkit remove NODE --force` goes on with older data";
     check(
         &world,
         Verdict::Unavailable,
-        "4 partitions cannot be used",
+        "4 partitions cannot be used: n1, n2 are down",
         Some(next),
         0,
     );
@@ -168,5 +169,6 @@ fn the_status_counts_the_copies_that_writes_need() {
     let status = Status::of(&world.state, &votes, AT);
     let text = "n2, n3 are down, which leaves 4 partitions with too few copies for writes (min_in_sync is 2)";
     assert_eq!(status.text, text);
-    assert!(status.next.unwrap().starts_with("no copies are replaced"));
+    let next = "other nodes get replicas of the partitions below min_in_sync in 5 min, unless the node returns";
+    assert_eq!(status.next.as_deref(), Some(next));
 }

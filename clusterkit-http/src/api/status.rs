@@ -82,6 +82,9 @@ pub struct PartitionTotals {
     pub short: usize,
     /// Those that no node serves.
     pub unserved: usize,
+    /// Those that refuse writes, because fewer replicas are in sync than `min_in_sync`.
+    #[serde(default)]
+    pub read_only: usize,
 }
 
 /// How many nodes may fail.
@@ -135,6 +138,7 @@ impl StatusDocument {
                 wanted: status.wanted,
                 short: status.short,
                 unserved: status.unserved,
+                read_only: status.read_only,
             },
             nodes: NodeTotals::from(&*view.state),
             may_fail: SpareDocument {

@@ -109,7 +109,8 @@ function paintVerdict() {
   show($("news"), state, () => [title]);
   show($("headline"), title);
   const began = since && `Since ${time(since)}, ${duration(Date.now() - Date.parse(since))}.`;
-  show($("story"), [began, state === "degraded" && "Every partition is still in use.", sentence(next)].filter(Boolean).join(" "));
+  show($("story"), [began, state === "degraded" && !text.includes("min_in_sync") && "Every partition is still in use.",
+    sentence(next)].filter(Boolean).join(" "));
   if ($("mark").dataset.state !== state) {
     $("mark").dataset.state = state;
     $("mark").firstElementChild.setAttribute("d", mark);

@@ -1,0 +1,147 @@
+//! [`Outage`]: why a partition refuses reads or writes, and the sentences that tell it.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::text::{are_down, names, repair};
+use crate::id::{PartitionId, RaftId};
+use crate::node::Node;
+use crate::partition::Partition;
+use crate::state::ClusterState;
+use crate::text::counted;
+use crate::time::UnixMillis;
+
+/// The reason why a partition refuses reads or writes, the worst first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outage {
+    NoPrimary,
+    /// The primary cannot work, and no replica can take over.
+    BlockedPrimary,
+    /// The primary does not reach a replica that it needs.
+    BrokenLink,
+    BelowMinInSync,
+}
+
+/// Since when something is wrong, what, and what happens next.
+type Description = (Option<UnixMillis>, String, Option<String>);
+
+impl Outage {
+    const ALL: [Self; 4] = [
+        Self::NoPrimary,
+        Self::BlockedPrimary,
+        Self::BrokenLink,
+        Self::BelowMinInSync,
+    ];
+
+    /// Returns the partitions that refuse reads or writes. Before the first placement there are none.
+    pub(super) fn of_all(state: &ClusterState) -> Vec<(Self, PartitionId)> {
+        let all = state.partitions_by_id();
+        let found = all.filter_map(|(id, partition)| Some((Self::of(state, partition)?, id)));
+        match state.is_placed() {
+            true => found.collect(),
+            false => Vec::new(),
+        }
+    }
+
+    fn of(state: &ClusterState, partition: &Partition) -> Option<Self> {
+        let Some(primary) = partition.primary else {
+            return Some(Self::NoPrimary);
+        };
+        if state
+            .unhealthy_report(primary)
+            .is_some_and(|it| it.is_blocked)
+        {
+            Some(Self::BlockedPrimary)
+        } else if state.blocking_links(partition).next().is_some() {
+            Some(Self::BrokenLink)
+        } else {
+            let refuses = state.enforces_min_in_sync() && state.is_below_min_in_sync(partition);
+            refuses.then_some(Self::BelowMinInSync)
+        }
+    }
+
+    /// Describes `partitions`, which have this outage. Returns `None` if there are none.
+    fn describe(
+        self,
+        state: &ClusterState,
+        partitions: &[(PartitionId, &Partition)],
+        now: UnixMillis,
+    ) -> Option<Description> {
+        let &(_, first) = partitions.first()?;
+        let count = counted(partitions.len(), "partition");
+        let down = |counts: &dyn Fn(PartitionId, &Partition, RaftId) -> bool| -> Vec<&Arc<Node>> {
+            let counts = |node| partitions.iter().any(|(id, it)| counts(*id, it, node));
+            let down = state.nodes().filter(|node| !node.status.is_live());
+            down.filter(|node| counts(node.raft_id)).collect()
+        };
+        let since = |nodes: &[&Arc<Node>]| nodes.iter().map(|node| node.status_since).min();
+        Some(match self {
+            Self::NoPrimary => {
+                let newest = down(&|id, partition, node| {
+                    let eligible = state.eligible_replicas(id);
+                    let stands_in = partition.in_sync().all(|it| eligible.contains(&it));
+                    partition.is_in_sync(node) || (stands_in && eligible.contains(&node))
+                });
+                let next = format!(
+                    "start {} again: no other node has their newest data. If a node is lost for good, \
+                     `clusterkit remove NODE --force` goes on with older data",
+                    names(&newest)
+                );
+                let text = format!("{count} cannot be used");
+                match newest.is_empty() {
+                    true => (None, text, None),
+                    false => {
+                        let text = format!("{text}: {}", are_down(&newest));
+                        (since(&newest), text, Some(next))
+                    }
+                }
+            }
+            Self::BlockedPrimary => {
+                let primary = first.primary?;
+                let (name, report) = (state.name_of(primary), state.unhealthy_report(primary)?);
+                let text = format!("{count} may refuse requests on {name}: {}", report.reason);
+                let next = format!("no in-sync replica can take over: repair {name}");
+                (Some(report.since), text, Some(next))
+            }
+            Self::BrokenLink => {
+                let link = state.blocking_links(first).next()?;
+                let [primary, replica] = [link.primary, link.replica].map(|it| state.name_of(it));
+                let text = format!("{count} cannot be used: {primary} cannot reach {replica}");
+                let next = format!("check the link between {primary} and {replica}");
+                (Some(link.since), text, Some(next))
+            }
+            Self::BelowMinInSync => {
+                let missing = down(&|_, partition, node| partition.is_member(node));
+                let min = state.config().min_in_sync;
+                let text = format!(
+                    "{count} cannot be written, with too few replicas in sync (min_in_sync is {min})"
+                );
+                if missing.is_empty() {
+                    return Some((None, text, Some("their replicas are catching up".into())));
+                }
+                let text = format!("{text}: {}", are_down(&missing));
+                let next = repair(state, &missing, now)
+                    + ". Until then, a partition whose primary failed during a write also refuses reads";
+                (since(&missing), text, Some(next))
+            }
+        })
+    }
+}
+
+/// Describes all `outages`, and what follows from the worst.
+pub(super) fn describe(
+    state: &ClusterState,
+    outages: &[(Outage, PartitionId)],
+    now: UnixMillis,
+) -> Description {
+    let described = Outage::ALL.into_iter().filter_map(|kind| {
+        let ids = outages.iter().filter(|(outage, _)| *outage == kind);
+        let partitions = ids.filter_map(|&(_, id)| Some((id, state.partition(id)?)));
+        kind.describe(state, &partitions.collect::<Vec<_>>(), now)
+    });
+    let joined = described
+        .reduce(|(since, text, next), (_, more, _)| (since, format!("{text}; {more}"), next));
+    joined.unwrap_or_default()
+}
