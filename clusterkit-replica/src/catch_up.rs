@@ -25,6 +25,7 @@ use crate::log::Entry;
 use crate::message::{PROTOCOL, Request, Response};
 use crate::outgoing::Sending;
 use crate::position::Position;
+use crate::relay;
 use crate::restore::fill;
 use crate::store::{PAGE_BYTES, Store, StoreError};
 
@@ -162,10 +163,14 @@ impl<S: Store> Engine<S> {
         if self.primary(partition) != Some(primary) {
             return Err(REPLACED.into());
         }
-        let data = self.fetch(primary, partition, Some(stage)).await?;
-        let position = data.position;
+        let mut data = self.fetch(primary, partition, Some(stage)).await?;
+        // A primary that cannot commit may have acknowledged more than it has applied. This replica keeps what it has of that.
+        let ends = |held: &mut Held<_>| held.copy.ends();
+        let (_, last) = self.peek(partition, ends).ok_or(NOT_NEEDED)?;
+        let entries = self.fetch_log(partition, data.position, (last, primary));
+        data.entries = entries.await?.unwrap_or_default();
         self.replace(partition, data, Copy::takes_part).await?;
-        Ok((position, position))
+        Ok(self.peek(partition, ends).ok_or(NOT_NEEDED)?)
     }
 
     /// Returns the data of `partition` on the member `from`: the primary, if this node copies under `stage`.
@@ -390,6 +395,8 @@ impl<S: Store> Engine<S> {
                 });
                 Response::Intact(asked)
             }
+            // A request is relayed only once.
+            Request::Relay { .. } | Request::Relayed { .. } => Response::Busy,
             Request::After(partition, position) => {
                 let entries = self.peek(partition, |held| held.copy.after(position, PAGE_BYTES));
                 Response::Entries(entries.flatten())
@@ -413,9 +420,16 @@ struct Answers<S: Store>(Weak<Engine<S>>);
 #[async_trait]
 impl<S: Store> Answerer for Answers<S> {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
-        let request = codec::decode(PROTOCOL, &message).map_err(|error| error.to_string())?;
+        let decode = |it: &[u8]| codec::decode(PROTOCOL, it).map_err(|error| error.to_string());
         let engine = self.0.upgrade().ok_or(STOPPED)?;
-        engine.node().await;
+        let node = engine.node().await;
+        let (from, request) = match decode(&message)? {
+            Request::Relay { to, request } => {
+                return relay::forward(node, (from, to), request).await;
+            }
+            Request::Relayed { from, request } => (from, decode(&request)?),
+            request => (from, request),
+        };
         let mut response = engine.answer_request(from, request);
         if matches!(response, Response::Appended(_)) && engine.flushed().await.is_err() {
             response = Response::Busy;

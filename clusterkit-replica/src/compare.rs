@@ -231,7 +231,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// Returns the entries of `node` from `after` up to `last` at least, or `None` if its log does not have them.
-    async fn fetch_log(
+    pub(crate) async fn fetch_log(
         &self,
         partition: PartitionId,
         mut after: Position,

@@ -17,21 +17,23 @@
 //! 7. A copy from a disk may be an old one, without any sign of it. It becomes primary only after it has followed a primary, or
 //!    after a comparison with the other members: then it has taken over the log with the highest last position.
 //!
-//! `quorum` has the rules for operations that the primary applies before they are committed.
+//! `quorum` has the rules for operations that the primary applies before they are committed, `minimum` those for too few
+//! in-sync replicas.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::planted::{Bug as Simulated, pick};
 use clusterkit_core::time::Instant;
-use serde::{Deserialize, Serialize};
 
 use crate::log::{Entry, Log};
 use crate::position::Position;
 
 #[cfg(test)]
 mod formats;
+mod messages;
+mod minimum;
 #[cfg(test)]
 mod model;
 mod planted;
@@ -40,6 +42,8 @@ mod record;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use messages::{Append, NotFollowed, Reply, Sent};
+pub(crate) use minimum::Checkpoint;
 use planted::{Bug, is_on};
 pub(crate) use record::{Quorum, Record};
 
@@ -51,69 +55,6 @@ const PINNED: Duration = Duration::from_secs(60);
 
 /// The longest log that the primary keeps for copies that may not be promoted, in bytes.
 const KEPT_BYTES: usize = 256 << 20;
-
-/// Operations for another copy.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Append {
-    pub(crate) partition: PartitionId,
-    pub(crate) epoch: Epoch,
-    /// The position before the entries.
-    after: Position,
-    entries: Vec<Entry>,
-    commit: u64,
-    /// The stage under which the primary has admitted the copy.
-    admitted: Option<StageId>,
-    /// Sent until the copy keeps it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    quorum: Option<Quorum>,
-    /// The stage under which the copy follows. Only the primary uses it.
-    #[serde(skip)]
-    follows: Option<StageId>,
-}
-
-/// What the primary remembers about an [`Append`] until the answer arrives.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Sent {
-    epoch: Epoch,
-    commit: u64,
-    tells_admission: bool,
-    quorum: Option<Quorum>,
-    follows: Option<StageId>,
-}
-
-impl Append {
-    pub(crate) const fn sent(&self) -> Sent {
-        Sent {
-            epoch: self.epoch,
-            commit: self.commit,
-            tells_admission: self.admitted.is_some(),
-            quorum: self.quorum,
-            follows: self.follows,
-        }
-    }
-
-    /// Returns the size of the operations.
-    pub(crate) fn size(&self) -> usize {
-        self.entries.iter().map(Entry::size).sum()
-    }
-}
-
-/// The answer to an [`Append`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Reply {
-    /// The copy has the log of the primary up to this number.
-    Held(u64),
-    /// As `Held`, and the copy keeps the [`Quorum`] that came with the operations.
-    Keeps(u64),
-    /// The logs differ. They may be the same up to this position.
-    Differs(Position),
-    /// The copy has applied operations that the primary does not have, or too few for its log.
-    Useless,
-    /// The copy has seen a later primary.
-    Refused,
-    /// The copy does not know yet that it belongs to the partition.
-    Later,
-}
 
 /// How far another copy is, as its primary knows.
 #[derive(Clone, Debug, Default)]
@@ -141,8 +82,12 @@ struct Progress {
 #[derive(Clone, Debug)]
 struct Primacy {
     epoch: Epoch,
-    /// The first entry of this primary.
+    /// The first entry of this primary, or its first one since the ISR has grown to the minimum.
     first: u64,
+    /// Once this entry is applied, so is everything that was acknowledged before this primary began.
+    acknowledged: u64,
+    /// The entries that are not committed yet, and that were acknowledged by this primary alone.
+    may_be_lost: BTreeSet<u64>,
     others: BTreeMap<RaftId, Progress>,
     /// The logs that nodes need which copy the data, and until when.
     pinned: BTreeMap<RaftId, (u64, Instant)>,
@@ -175,6 +120,8 @@ pub(crate) struct Copy {
     quorum: Option<Quorum>,
     /// Whether the copy may lack acknowledged operations: it comes from a disk, or its primary waits only for a majority.
     is_unproven: bool,
+    /// The last one in the WAL.
+    checkpoint: Option<Checkpoint>,
     /// How many copies this node has. They share the memory for old operations.
     pub(crate) on_node: usize,
 }
@@ -234,6 +181,7 @@ impl Copy {
     /// Lets [`Self::unsaved`] return all entries after `seq`.
     pub(crate) fn save_log_again(&mut self, seq: u64) {
         self.log.save_again(seq);
+        self.checkpoint = None;
     }
 
     /// Takes the news that the log up to `mark` is durable.
@@ -266,6 +214,8 @@ impl Copy {
             .primacy
             .as_ref()
             .is_none_or(|primacy| primacy.epoch != epoch);
+        let resumes = self.is_held_back() && !record.is_below_minimum;
+        let was_established = self.is_established();
         self.record = record;
         if !self.record.is_primary || self.obeyed > epoch || self.is_unproven {
             self.primacy = None;
@@ -273,13 +223,23 @@ impl Copy {
         }
         if is_new {
             let first = self.log.last().seq + 1;
+            // A primary that only gets a new epoch still knows what it has acknowledged.
+            let (acknowledged, may_be_lost) = match self.primacy.take() {
+                Some(earlier) if was_established => (self.applied.seq, earlier.may_be_lost),
+                _ => (self.acknowledged_until(), BTreeSet::new()),
+            };
             self.primacy = Some(Primacy {
                 epoch,
                 first,
+                acknowledged,
+                may_be_lost,
                 others: BTreeMap::new(),
                 pinned: BTreeMap::new(),
                 for_majority: None,
             });
+            self.push(None, wall);
+        } else if let Some(primacy) = self.primacy.as_mut().filter(|_| resumes) {
+            primacy.first = self.log.last().seq + 1;
             self.push(None, wall);
         }
         let Some(primacy) = &mut self.primacy else {
@@ -365,8 +325,12 @@ impl Copy {
 
     /// Returns whether this primary has everything that was ever acknowledged, so that it can answer reads.
     pub(crate) fn is_established(&self) -> bool {
+        let needed = |it: &Primacy| match self.is_below_minimum() {
+            true => it.acknowledged,
+            false => it.first,
+        };
         let primacy = self.primacy.as_ref();
-        primacy.is_some_and(|primacy| self.applied.seq >= primacy.first)
+        primacy.is_some_and(|primacy| self.applied.seq >= needed(primacy))
     }
 
     pub(crate) const fn applied(&self) -> Position {
@@ -393,9 +357,9 @@ impl Copy {
         self.log.size() <= max_bytes || self.log.size_after(self.finished()) <= max_bytes
     }
 
-    /// Returns the number of copies that may become primary, with this one.
+    /// Returns the number of members that are in sync.
     pub(crate) fn copies(&self) -> u32 {
-        u32::try_from(self.record.complete.len() + 1).unwrap_or(u32::MAX)
+        u32::try_from(self.record.in_sync).unwrap_or(u32::MAX)
     }
 
     /// Returns whether a primary of `epoch` has admitted this copy under `stage`.
@@ -410,7 +374,8 @@ impl Copy {
 
     /// Returns whether all required copies have everything that this primary has.
     pub(crate) fn is_even(&self) -> bool {
-        self.primacy.is_none() || self.commit >= self.log.last().seq
+        let last = self.log.last().seq;
+        self.primacy.iter().all(|it| self.replicated(it) >= last)
     }
 
     /// Adds an operation as the primary.
@@ -421,18 +386,29 @@ impl Copy {
         self.log.last()
     }
 
-    /// Commits what every required copy has.
-    fn advance(&mut self) {
-        let Some(primacy) = &self.primacy else { return };
+    /// Returns the last entry that every required copy has.
+    fn replicated(&self, primacy: &Primacy) -> u64 {
         let is_complete = |node| self.record.complete.contains(node);
         let others = primacy.others.iter();
         let required = others.filter(|(node, it)| it.is_admitted || is_complete(node));
         let required = required.filter(|(node, it)| !planted::forgets(it, is_complete(node)));
         let own = self.held();
         let held = required.map(|(_, it)| it.held).fold(own, u64::min);
-        let held = pick(Simulated::AckBeforeCopies, own, held);
+        pick(Simulated::AckBeforeCopies, own, held)
+    }
+
+    /// Commits what every required copy has.
+    fn advance(&mut self) {
+        let Some(primacy) = &self.primacy else { return };
+        let held = self.replicated(primacy);
         if held >= primacy.first || is_on(Bug::CommitEarlierEpochByCount) {
-            self.commit = self.commit.max(held);
+            let committable = pick(Simulated::CommitBelowMinimum, held, self.committable(held));
+            self.commit = self.commit.max(committable);
+        }
+        if let Some(primacy) = &mut self.primacy {
+            while primacy.may_be_lost.first() <= Some(&self.commit)
+                && primacy.may_be_lost.pop_first().is_some()
+            {}
         }
         self.revise_quorum();
     }
@@ -538,7 +514,8 @@ impl Copy {
         if let Some(stage) = append.admitted {
             self.admitted = Some((stage, append.epoch));
         }
-        let keeps = self.take_quorum(append.quorum);
+        // The number describes the replicas that have everything committed.
+        let keeps = self.take_quorum(append.quorum.filter(|_| seq >= append.commit));
         self.log.trim(self.finished(), self.on_node);
         self.is_unproven = self.may_lack() > 0;
         match keeps {
@@ -563,7 +540,8 @@ impl Copy {
         else {
             return true;
         };
-        let is_established = commit_now >= primacy.first;
+        // The replica may be what this primary needs to commit its first entry.
+        let complete_at = commit_now.max(applied).max(primacy.first);
         // A late answer about an earlier stage says nothing about this one: the copy may have begun anew.
         let progress = primacy.others.get_mut(&node);
         let Some(progress) = progress.filter(|it| it.follows == sent.follows) else {
@@ -582,10 +560,7 @@ impl Copy {
                     progress.held = seq;
                     progress.refuses_since = None;
                 }
-                if progress.follows.is_some()
-                    && is_established
-                    && progress.held >= commit_now.max(applied)
-                {
+                if progress.follows.is_some() && progress.held >= complete_at {
                     progress.is_admitted = true;
                 }
                 self.advance();
@@ -704,7 +679,11 @@ impl Copy {
         if self.record.copying.get(&node) != Some(&stage) {
             return Err(NotFollowed::UnknownStage);
         }
-        if !(primacy.first..=self.commit).contains(&self.applied.seq) {
+        // Only a new replica may end such a wait. It takes the log along that it needs to lose nothing.
+        let mut others = primacy.others.values();
+        let waits = self.record.is_below_minimum || others.any(|it| it.reported.is_some());
+        let first = if waits { 0 } else { primacy.first };
+        if !(first..=self.commit).contains(&self.applied.seq) {
             // The node asks again. Earlier builds know no better answer.
             return Err(NotFollowed::UnknownStage);
         }
@@ -729,20 +708,6 @@ impl Copy {
             (stored.cuts, stored.seq) = (stored.cuts + 1, applied.seq);
         }
         (self.applied, self.commit) = (applied, applied.seq);
-        (self.primacy, self.admitted) = (None, None);
+        (self.primacy, self.admitted, self.checkpoint) = (None, None, None);
     }
-}
-
-/// Why a node cannot follow a primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub(crate) enum NotFollowed {
-    /// This node is not the primary, or does not know it yet.
-    #[error("the node is not the primary")]
-    NotPrimary,
-    /// The primary does not know the stage, or a later one.
-    #[error("the primary does not know the stage yet")]
-    UnknownStage,
-    /// The log of the primary begins later, or the copy has other operations.
-    #[error("the copy needs all data")]
-    NeedsData,
 }

@@ -19,7 +19,7 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::copy::{Copy, Mark, Quorum};
+use crate::copy::{Checkpoint, Copy, Mark, Quorum};
 use crate::engine::Engine;
 use crate::journal::{FILE, Journal};
 use crate::log::Entry;
@@ -44,6 +44,8 @@ pub(crate) enum Change {
     Kept(PartitionId, Position, UnixMillis),
     /// What the copy has heard from its primary. It stays when the data is replaced.
     Quorum(PartitionId, Option<Quorum>),
+    /// The commit index. Written from feature level 5 on.
+    Checkpoint(PartitionId, Checkpoint),
 }
 
 /// Whose file it is. What stands before it belongs to the same cluster, or is void.
@@ -69,6 +71,7 @@ pub(crate) struct Stored {
     /// The last of the entries that the store has kept.
     pub(crate) applied: Option<Position>,
     pub(crate) quorum: Option<Quorum>,
+    pub(crate) checkpoint: Option<Checkpoint>,
 }
 
 pub(crate) struct Disk {
@@ -149,6 +152,11 @@ impl Content {
                     ..Stored::default()
                 };
                 self.copies.entry(partition).or_insert_with(deleted).quorum = quorum;
+            }
+            Change::Checkpoint(partition, checkpoint) => {
+                if let Some(copy) = self.copies.get_mut(&partition) {
+                    copy.checkpoint = Some(checkpoint);
+                }
             }
             Change::Owner(owner) => {
                 if owner.cluster != self.owner.cluster {

@@ -20,9 +20,10 @@ use crate::copy::{Copy, Record};
 use crate::disk::{Change, Disk, Stored};
 use crate::error::Error;
 use crate::log::Entry;
-use crate::message::{PROTOCOL, Request, Response};
+use crate::message::{Request, Response};
 use crate::outgoing::{Outbox, Sending};
 use crate::position::{Position, Write, Written};
+use crate::relay::Routes;
 use crate::store::{Store, StoreError};
 use crate::tasks::Tasks;
 
@@ -59,6 +60,9 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) watched: Outbox,
     /// The partitions whose primary this node is to be, after a comparison with the other members.
     pub(crate) unproven: Outbox,
+    /// The partitions whose commit index is ahead of their last checkpoint.
+    pub(crate) uncheckpointed: Outbox,
+    routes: Routes,
     /// When the log said last that copies do not follow.
     pub(crate) warned: Mutex<Option<Instant>>,
     pub(crate) tasks: Tasks,
@@ -108,6 +112,8 @@ pub(crate) struct Held<A> {
     pub(crate) is_partial: bool,
     /// Whether the partition is in [`Engine::watched`].
     pub(crate) is_watched: bool,
+    /// Whether the partition is in [`Engine::uncheckpointed`].
+    pub(crate) awaits_checkpoint: bool,
 }
 
 impl<S: Store> Engine<S> {
@@ -124,6 +130,8 @@ impl<S: Store> Engine<S> {
             turns: Semaphore::new(TURNS),
             watched: Outbox::default(),
             unproven: Outbox::default(),
+            uncheckpointed: Outbox::default(),
+            routes: Routes::default(),
             warned: Mutex::default(),
             tasks: Tasks::default(),
         }
@@ -148,6 +156,7 @@ impl<S: Store> Engine<S> {
                 copy.begins_at(stored.time);
                 copy.has_applied(stored.applied.unwrap_or(stored.position));
                 copy.set_quorum(stored.quorum);
+                copy.restore_checkpoint(stored.checkpoint);
                 copy
             }
             None => Copy::default(),
@@ -162,6 +171,7 @@ impl<S: Store> Engine<S> {
                 newest: None,
                 is_partial: false,
                 is_watched: false,
+                awaits_checkpoint: false,
             }),
             news: Notify::new(),
             queue: Semaphore::new(1),
@@ -241,6 +251,10 @@ impl<S: Store> Engine<S> {
             held.is_watched = true;
             self.watched.add([partition]);
         }
+        if !held.awaits_checkpoint && held.copy.needs_checkpoint() {
+            held.awaits_checkpoint = true;
+            self.uncheckpointed.add([partition]);
+        }
         let others: Vec<RaftId> = held.copy.lacking().collect();
         let must_compare = held.copy.must_compare();
         drop(held);
@@ -288,6 +302,15 @@ impl<S: Store> Engine<S> {
                 if is != was {
                     self.with(partition, |_| ());
                 }
+            }
+            let rule = |it: &View| {
+                (
+                    it.state.config().min_in_sync,
+                    it.state.enforces_min_in_sync(),
+                )
+            };
+            if rule(&next) != rule(&view) {
+                self.partitions().for_each(|it| _ = self.with(it, |_| ()));
             }
             view = next;
         }
@@ -370,7 +393,11 @@ impl<S: Store> Engine<S> {
                 let reason = NoToken::NotPrimary { partition };
                 return Err(Error::NotPrimary { partition, reason });
             }
-            let (have, need) = (held.copy.copies(), held.needs(ack));
+            let waits_as = match ack {
+                Ack::Primary if held.copy.is_held_back() => Ack::All,
+                ack => ack,
+            };
+            let (have, need) = (held.copy.copies(), held.needs(waits_as));
             if have < need {
                 return Err(Error::TooFewCopies {
                     partition,
@@ -382,8 +409,10 @@ impl<S: Store> Engine<S> {
             let room = room.or_else(|| free().ok()).filter(|_| held.has_room());
             let _room = room.ok_or(Error::Busy { partition })?;
             let position = held.copy.push(Some(op.clone()), wall);
-            if ack == Ack::Quorum {
-                held.copy.wait_for_majority();
+            match ack {
+                Ack::All => {}
+                Ack::Quorum => held.copy.wait_for_majority(),
+                Ack::Primary => held.copy.accept_loss(),
             }
             let writer = (ack != Ack::Primary).then_some(waiting);
             held.waiting
@@ -483,9 +512,10 @@ impl<S: Store> Engine<S> {
         let mut doubtful = None;
         let newest = self.wait_for(partition, WAIT_MAX, |held| {
             let copy = &held.copy;
-            let is_ready = copy.is_primary_in(epoch)
-                && copy.is_established()
-                && copy.applied().seq >= *doubtful.get_or_insert_with(|| held.doubtful());
+            let is_ready = copy.is_primary_in(epoch) && copy.is_established() && {
+                let present = held.doubtful();
+                copy.applied().seq >= present.min(*doubtful.get_or_insert(present))
+            };
             // Another node may have become the primary.
             (is_ready || copy.epoch() > epoch).then(|| is_ready.then(|| copy.applied()))
         });
@@ -513,13 +543,12 @@ impl<S: Store> Engine<S> {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, String> {
-        let message = codec::encode(PROTOCOL, request).map_err(|error| error.to_string())?;
-        let answer = self
-            .running()
-            .ask(to, PROTOCOL, message.into(), limit)
-            .await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        codec::decode(PROTOCOL, &answer).map_err(|error| error.to_string())
+        self.routes.send(self.running(), to, request, limit).await
+    }
+
+    /// Keeps the routes to the other members working.
+    pub(crate) async fn maintain_routes(self: Arc<Self>) {
+        self.routes.maintain(self.running()).await;
     }
 
     pub(crate) fn now(&self) -> Instant {
@@ -539,9 +568,11 @@ impl<A> Held<A> {
     }
 
     /// Returns the last operation under way whose writer has stopped waiting: after a timeout, after [`Ack::Primary`], or
-    /// because a job was dropped. A read without it would tell the writer that it was not written.
+    /// because a job was dropped. A read without it would tell the writer that it was not written. Below
+    /// `min_in_sync`, reads do not wait for the operations that are held back.
     fn doubtful(&self) -> u64 {
-        let mut waiting = self.waiting.iter().rev();
+        let ends = |it: &UnderWay<A>| it.ack == Ack::Primary || !self.copy.is_below_minimum();
+        let mut waiting = self.waiting.iter().rev().filter(|(_, it)| ends(it));
         let doubtful = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
         doubtful.map_or(0, |(seq, _)| *seq)
     }
@@ -565,8 +596,10 @@ impl<A> Held<A> {
         // Before its start is in the log, this process takes part in nothing.
         let me = me.filter(|me| me.incarnation == node.incarnation());
         let record = view.state.partition(partition).zip(me);
+        let is_below_minimum = record.is_some_and(|(it, _)| view.state.is_below_min_in_sync(it));
         let record = record.map(|(record, me)| Record::of(record, me.raft_id));
         let mut record = record.unwrap_or_default();
+        record.is_below_minimum = is_below_minimum && view.state.enforces_min_in_sync();
         self.members = u32::try_from(record.members).unwrap_or(u32::MAX);
         record.shrinks = self.members > view.state.config().replication_factor;
         self.min_in_sync = view.state.config().min_in_sync;

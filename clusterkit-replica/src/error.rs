@@ -51,7 +51,8 @@ pub enum Error {
         limit: usize,
     },
     /// It is not known whether the operation at `position` was written: this node lost the partition, too few copies
-    /// were left, or no answer came in time. A later read tells.
+    /// were left, or no answer came in time. A later read tells, unless the partition is below
+    /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync): the operation may then be committed when replicas return.
     #[error("partition {partition}: it is not known whether operation {position} was written")]
     Unknown {
         /// The partition.

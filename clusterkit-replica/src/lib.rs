@@ -9,6 +9,7 @@
 
 mod ack;
 mod catch_up;
+mod checkpoints;
 mod compare;
 mod copy;
 mod disk;
@@ -20,6 +21,7 @@ mod log;
 mod message;
 mod outgoing;
 mod position;
+mod relay;
 mod replica;
 mod restore;
 mod store;

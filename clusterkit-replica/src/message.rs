@@ -1,7 +1,7 @@
 //! The messages between the copies of a partition.
 
 use bytes::Bytes;
-use clusterkit::{Epoch, PartitionId, StageId, UnixMillis};
+use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::copy::{Append, NotFollowed, Reply};
@@ -38,6 +38,10 @@ pub(crate) enum Request {
     Newest(PartitionId),
     /// After a comparison, the primary asks which of these copies have lost nothing.
     Intact(Vec<PartitionId>),
+    /// An encoded request for a member that the sender does not reach.
+    Relay { to: RaftId, request: Bytes },
+    /// An encoded request that the sender relays.
+    Relayed { from: RaftId, request: Bytes },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

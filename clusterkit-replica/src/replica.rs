@@ -176,6 +176,8 @@ impl<S: Store> Replica<S> {
         engine.tasks.spawn(Arc::clone(&engine).watch_records());
         engine.tasks.spawn(Arc::clone(&engine).look_after());
         engine.tasks.spawn(Arc::clone(&engine).compare_copies());
+        engine.tasks.spawn(Arc::clone(&engine).keep_checkpoints());
+        engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
         Self(engine)
     }
 
@@ -497,6 +499,7 @@ impl<S: Store> Replica<S> {
     /// Dropping the future does not cancel the stop of the node.
     pub async fn shutdown(&self) {
         self.cluster().shutdown().await;
+        self.0.write_checkpoints();
         if let Err(error) = self.0.flushed().await {
             tracing::warn!(%error, "the last changes of the partitions are not on the disk");
         }

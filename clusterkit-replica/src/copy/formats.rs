@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clusterkit_raft::testing::check_golden;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::*;
@@ -70,6 +71,14 @@ fn requests_of_every_level_are_read() {
         Request::Newest(P),
         Request::Append(vec![with_quorum]),
         Request::Intact(vec![P]),
+        Request::Relay {
+            to: RaftId(7),
+            request: Bytes::from_static(b"request"),
+        },
+        Request::Relayed {
+            from: RaftId(9),
+            request: Bytes::from_static(b"request"),
+        },
     ];
     check("request", &requests);
 }
@@ -118,6 +127,13 @@ fn files_of_every_level_are_read() {
         }),
         Change::Kept(P, AT, UnixMillis(7)),
         Change::Quorum(P, Some(QUORUM)),
+        Change::Checkpoint(
+            P,
+            Checkpoint {
+                committed: AT,
+                held_back: Some(AT),
+            },
+        ),
     ];
     check("change", &changes);
 }

@@ -27,6 +27,7 @@ enum Change {
     Log(u64, Vec<Entry>),
     Data(Position, Vec<Entry>),
     Quorum(Option<Quorum>),
+    Checkpoint(Checkpoint),
 }
 
 #[derive(Clone, Default)]
@@ -35,6 +36,7 @@ struct Disk {
     data: Vec<Entry>,
     log: Vec<Entry>,
     quorum: Option<Quorum>,
+    checkpoint: Option<Checkpoint>,
 }
 
 #[derive(Default)]
@@ -53,8 +55,8 @@ struct Node {
     answers: Vec<Message>,
     /// The version of the record that the node has seen. `None`: the start of the process is not in the log yet.
     seen: Option<usize>,
-    /// Data that the node is copying, as of a position.
-    taken: Option<(Position, Vec<Entry>)>,
+    /// Data that the node is copying, as of a position, and the log after it.
+    taken: Option<(Position, Vec<Entry>, Vec<Entry>)>,
     /// The stage and the epoch in which the node follows a primary.
     follows: Option<(StageId, Epoch)>,
     /// The nodes that have not answered yet, and since when.
@@ -96,6 +98,8 @@ struct World {
     op_bytes: usize,
     /// How many of 100 writes wait only for a majority.
     for_majority: u32,
+    /// How many members must be in sync to commit an operation.
+    min_in_sync: usize,
     /// Whether the next node that starts while it is behind has lost its disk.
     loses_disk: bool,
     /// Whether a disk was replaced by an old copy of itself.
@@ -139,6 +143,7 @@ impl World {
             next_op: 0,
             op_bytes: [8, 20_000][rng.usize(0..2)],
             for_majority: [0, 90, 100][rng.usize(0..3)],
+            min_in_sync: [1, 2][usize::from(seed % 2 == 1)],
             loses_disk: false,
             is_restored: false,
             is_told: false,
@@ -173,7 +178,8 @@ impl World {
 
     /// Shows a node the record in this version.
     fn show(&mut self, node: usize, version: usize) {
-        let record = Record::of(&self.versions[version], id(node));
+        let mut record = Record::of(&self.versions[version], id(node));
+        record.is_below_minimum = record.in_sync < self.min_in_sync;
         self.tell(|| format!("node {node} sees version {version}"));
         let it = &mut self.nodes[node];
         it.seen = Some(version);
@@ -218,6 +224,17 @@ impl World {
             it.mark = Some(mark);
         }
         it.save_quorum();
+        if self.min_in_sync > 1 && self.rng.u32(0..4) == 0 {
+            let checkpoint = it.copy.take_checkpoint();
+            it.unsaved.extend(checkpoint.map(Change::Checkpoint));
+        }
+        let is_current = it.seen == Some(self.versions.len() - 1) && !self.is_restored;
+        if is_current && it.copy.is_established() && it.data.len() < self.order.len() {
+            let mut missing = self.order[it.data.len()..].iter();
+            if missing.any(|entry| entry.2.is_some()) {
+                return Err(format!("node {node} serves reads that lack an operation"));
+            }
+        }
         Ok(())
     }
 
@@ -314,8 +331,9 @@ impl World {
     fn catch_up(&mut self, node: usize) -> Broken {
         let is_lost = self.chance(10);
         let it = &mut self.nodes[node];
-        if let Some((position, data)) = it.taken.take() {
+        if let Some((position, data, log)) = it.taken.take() {
             it.restart_at(position, data);
+            it.copy.take_over(position, log);
             return Ok(());
         }
         let stage = it.copy.record.copying.get(&id(node)).copied();
@@ -347,10 +365,12 @@ impl World {
             Err(NotFollowed::NeedsData) => {
                 if let Ok(position) = from.copy.pin(id(node), stage, self.now) {
                     let data = from.data.clone();
+                    let log = from.copy.after(position, usize::MAX);
+                    let log = log.filter(|_| position < ends.1).unwrap_or_default();
                     self.tell(|| {
                         format!("node {node} copies the data of {primary} as of {position}")
                     });
-                    self.nodes[node].taken = Some((position, data));
+                    self.nodes[node].taken = Some((position, data, log));
                 }
             }
             Err(_) => {}
@@ -442,6 +462,7 @@ impl World {
         it.copy = Copy::on_disk(it.disk.position, it.disk.log.clone());
         it.quorum = it.disk.quorum;
         it.copy.set_quorum(it.quorum);
+        it.copy.restore_checkpoint(it.disk.checkpoint);
     }
 
     /// Stops all nodes in good order, and puts an old copy of its disk into one of them.
@@ -604,9 +625,11 @@ impl Disk {
                     data,
                     log: Vec::new(),
                     quorum: self.quorum,
+                    checkpoint: None,
                 };
             }
             Change::Quorum(quorum) => self.quorum = quorum,
+            Change::Checkpoint(checkpoint) => self.checkpoint = Some(checkpoint),
         }
     }
 }

@@ -9,7 +9,7 @@
 //! 3. The number changes only while everything that is applied is committed. It is 0 again when the primary needs all copies
 //!    in sync for a majority, and when a later primary has committed an entry.
 //! 4. Logs keep what is not committed, so every copy in sync can get the rest from a log. A node copies only data that is
-//!    committed and has every acknowledged operation. While it does, operations wait until they are committed.
+//!    committed, with the log up to its own last position. While it does, operations wait until they are committed.
 //!
 //! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets fewer
 //! members, operations wait until they are committed.
@@ -109,8 +109,8 @@ impl Copy {
             return false;
         };
         let next = primacy.for_majority.as_ref().and_then(|it| it.front());
-        if next != Some(&seq) || quorum.may_lack != self.wanted() || !self.record.copying.is_empty()
-        {
+        let is_next = next == Some(&seq) && self.commit >= primacy.first;
+        if !is_next || quorum.may_lack != self.wanted() || !self.record.copying.is_empty() {
             return false;
         }
         let mut lacking = primacy.others.values().filter(|it| it.held < seq);

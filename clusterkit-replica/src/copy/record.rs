@@ -20,6 +20,10 @@ pub(crate) struct Record {
     pub(super) copying: BTreeMap<RaftId, StageId>,
     /// The number of members, in sync or not.
     pub(crate) members: usize,
+    /// The number of members that are in sync.
+    pub(super) in_sync: usize,
+    /// Whether these are too few to commit an operation.
+    pub(crate) is_below_minimum: bool,
     /// Whether there are more members than the replication factor asks for.
     pub(crate) shrinks: bool,
     /// Whether this node is a member whose disk was neither lost nor replaced by an old copy.
@@ -45,6 +49,8 @@ impl Record {
             complete: complete.filter(|node| *node != me).collect(),
             copying,
             members: partition.members().count(),
+            in_sync: partition.in_sync().count(),
+            is_below_minimum: false,
             shrinks: false,
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }

@@ -16,6 +16,8 @@ fn record(epoch: u64, is_primary: bool, complete: &[u64], copying: &[(u64, u64)]
             .map(|&(node, stage)| (RaftId(node), StageId(stage)))
             .collect(),
         members: 3,
+        in_sync: complete.len() + 1,
+        is_below_minimum: false,
         shrinks: false,
         is_trusted: true,
     }
@@ -336,4 +338,96 @@ fn a_majority_is_not_enough_before_the_partition_gets_fewer_members() {
     fewer.shrinks = true;
     primary.take_record(fewer, WALL);
     assert!(write_without_third(&mut primary, b"c").is_empty());
+}
+
+/// Returns the record of a primary that is the only replica in sync, where two are needed.
+fn alone(epoch: u64, copying: &[(u64, u64)]) -> Record {
+    Record {
+        is_below_minimum: true,
+        ..record(epoch, true, &[], copying)
+    }
+}
+
+/// Returns the primary of a restarted process, whose WAL has what `copy` would have written to it.
+fn restarted(copy: &mut Copy, checkpoint: Option<Checkpoint>, record: Record) -> Copy {
+    let entries = copy.after(Position::default(), usize::MAX).unwrap();
+    let mut next = Copy::on_disk(Position::default(), entries);
+    next.restore_checkpoint(checkpoint);
+    next.take_record(record, WALL);
+    next.prove(WALL);
+    flush(&mut next);
+    next
+}
+
+fn flush(copy: &mut Copy) {
+    let (.., mark) = copy.unsaved().unwrap();
+    copy.handle_stored(mark);
+}
+
+/// Returns a primary that has committed "old", and has lost its replica while "new" was in flight.
+fn holding_back() -> (Copy, Copy) {
+    let mut primary = copy(record(1, true, &[2], &[]));
+    let mut other = copy(record(1, false, &[], &[]));
+    write(&mut primary, b"old");
+    assert!(send(&mut primary, &mut other, 2));
+    assert_eq!(apply(&mut primary), ["old"]);
+    write(&mut primary, b"new");
+    primary.take_record(alone(1, &[(2, 7)]), WALL);
+    (primary, other)
+}
+
+#[test]
+fn the_commit_index_waits_below_min_in_sync_and_committed_data_stays_readable() {
+    let (mut primary, mut other) = holding_back();
+    assert!(apply(&mut primary).is_empty() && primary.is_established());
+    assert!(primary.is_even(), "a handover does not wait for the ISR");
+    primary.follow(RaftId(2), StageId(7), other.ends()).unwrap();
+    assert!(send(&mut primary, &mut other, 2));
+    assert!(other.is_admitted(StageId(7), Epoch(1)));
+    assert!(apply(&mut primary).is_empty(), "not in the ISR yet");
+    primary.take_record(record(1, true, &[2], &[]), WALL);
+    assert!(send(&mut primary, &mut other, 2));
+    assert_eq!(apply(&mut primary), ["new"]);
+}
+
+#[test]
+fn an_operation_that_may_be_lost_is_committed_below_min_in_sync() {
+    let mut primary = copy(alone(1, &[]));
+    write(&mut primary, b"cached");
+    primary.accept_loss();
+    assert_eq!(apply(&mut primary), ["cached"]);
+    assert!(!primary.is_held_back());
+}
+
+#[test]
+fn the_last_replica_serves_reads_after_a_restart_only_if_it_knows_what_was_acknowledged() {
+    let (mut primary, _) = holding_back();
+    let mut unsure = restarted(&mut primary, None, alone(2, &[]));
+    assert!(apply(&mut unsure).is_empty() && !unsure.is_established());
+    let checkpoint = primary.take_checkpoint();
+    assert_eq!(primary.take_checkpoint(), None, "nothing is written twice");
+    let mut sure = restarted(&mut primary, checkpoint, alone(2, &[]));
+    assert_eq!(apply(&mut sure), ["old"]);
+    assert!(sure.is_established());
+    // Once the ISR has grown, "new" may be acknowledged, and the checkpoint must not say otherwise.
+    primary.take_record(record(1, true, &[2], &[]), WALL);
+    let mut outdated = restarted(&mut primary, checkpoint, alone(2, &[]));
+    assert_eq!(apply(&mut outdated), ["old"]);
+    assert!(!outdated.is_established());
+}
+
+#[test]
+fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
+    let (node, stage) = (RaftId(2), StageId(7));
+    let mut primary = copy(record(2, true, &[3], &[(2, 7)]));
+    let silent = BTreeMap::from([(RaftId(3), Instant::ZERO)]);
+    let now = Instant::ZERO + PATIENCE;
+    assert_eq!(primary.stuck(&silent, now), [(Epoch(2), RaftId(3))]);
+    let at = primary.pin(node, stage, now).unwrap();
+    let mut other = copy(record(2, false, &[], &[]));
+    primary.follow(node, stage, (at, at)).unwrap();
+    assert!(send(&mut primary, &mut other, 2));
+    assert!(other.is_admitted(stage, Epoch(2)));
+    primary.take_record(record(2, true, &[2], &[]), WALL);
+    assert!(apply(&mut primary).is_empty() && primary.is_established());
 }

@@ -1,0 +1,48 @@
+//! Appends the commit index of each replica to the WAL, a moment after it has advanced. `copy/minimum` says what for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::disk::Change;
+use crate::engine::Engine;
+use crate::store::Store;
+
+/// The time between two rounds of checkpoints. Each round is one WAL record.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause before the declaration is proposed again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+impl<S: Store> Engine<S> {
+    /// Tells the cluster that `min_in_sync` is enforced, and then keeps the checkpoints current.
+    pub(crate) async fn keep_checkpoints(self: Arc<Self>) {
+        while let Err(error) = self.running().enforce_min_in_sync().await {
+            tracing::debug!(%error, "could not declare yet that min_in_sync is enforced");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        loop {
+            self.uncheckpointed.filled().await;
+            tokio::time::sleep(INTERVAL).await;
+            self.write_checkpoints();
+        }
+    }
+
+    /// Gives the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
+    pub(crate) fn write_checkpoints(&self) {
+        let is_readable = self.running().log_view().state.enforces_min_in_sync();
+        let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
+            return;
+        };
+        for partition in self.uncheckpointed.take(usize::MAX) {
+            self.peek(partition, |held| {
+                held.awaits_checkpoint = false;
+                if let Some(checkpoint) = held.copy.take_checkpoint() {
+                    // The entries that the checkpoint names come first.
+                    disk.submit(partition, &mut held.copy, None);
+                    let change = Change::Checkpoint(partition, checkpoint);
+                    disk.submit(partition, &mut held.copy, Some(change));
+                }
+            });
+        }
+    }
+}
