@@ -369,9 +369,11 @@ impl Program for Service {
             let detail = format!("only {done} answers");
             return Err(Violation::new("writes-go-on", detail, client.true_time()));
         }
-        match linear::check(&seen.history, STEPS)? {
-            Linear::Holds | Linear::Undecided(_) => Ok(()),
+        if let Linear::Undecided(keys) = linear::check(&seen.history, STEPS)? {
+            let check = format_args!("linearizability of {keys:?}");
+            client.observer().undecided(check);
         }
+        Ok(())
     }
 }
 
@@ -398,6 +400,23 @@ fn writes_go_on_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
             ..Service::default()
         });
         let simulation = simulation.nodes(3).clients(0);
+        check(simulation.faults(faults.parse().unwrap()), 1);
+    }
+}
+
+/// Two replicas that cannot reach each other are all that is left of a partition, and only one of them may have the last write.
+#[test]
+fn writes_go_on_while_a_link_is_cut_and_the_third_replica_is_dead() {
+    for (only_quorum, dead) in [(false, 4), (true, 4), (true, 5)] {
+        let faults = format!(
+            "4s cut from=n2 to=n3 both=true lasts=9s\n4.1s crash node={dead} unsynced=lost operation=0 lasts=8.9s"
+        );
+        let simulation = Simulation::new(move |_| Service {
+            only_quorum,
+            patience: Some(Duration::from_secs(6)),
+            ..Service::default()
+        });
+        let simulation = simulation.nodes(5).clients(0);
         check(simulation.faults(faults.parse().unwrap()), 1);
     }
 }

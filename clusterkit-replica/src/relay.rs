@@ -1,0 +1,156 @@
+//! Sends requests to other members: directly, or through a third member while the link is broken.
+//!
+//! Two replicas that cannot reach each other may both be needed: for `min_in_sync`, or because only one of them has an
+//! operation that a majority acknowledged. Both are up as long as the Raft leader reaches them, so a path exists. A request
+//! that fails or is slow starts a search for one. The direct link is preferred, and probed until it works again.
+//!
+//! The target believes the relay about who the sender is. A member is trusted with the data anyway.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit::{ClusterKit, RaftId};
+use clusterkit_raft::codec;
+use futures_util::future::{join, join_all};
+use tokio::sync::watch;
+
+use crate::message::{PROTOCOL, Request, Response};
+
+/// How long a request may take before its route is probed.
+const DOUBT_AFTER: Duration = Duration::from_millis(400);
+
+/// How long a probe may take.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause between two rounds of probes.
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+/// How many members are tried as relays in one round.
+const CANDIDATES: usize = 3;
+
+/// How long a relay waits for the target.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The routes from this node to the other members.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    /// The relay for each member that is not reached directly.
+    relays: watch::Sender<BTreeMap<RaftId, RaftId>>,
+    /// The members whose routes are to be probed.
+    doubted: watch::Sender<BTreeSet<RaftId>>,
+}
+
+impl Routes {
+    /// Sends `request` to the member `to`. Fails as soon as a better route is found: the caller repeats it.
+    pub(crate) async fn send(
+        &self,
+        node: &ClusterKit,
+        to: RaftId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, String> {
+        let relay = self.relays.borrow().get(&to).copied();
+        let response = send(node, to, relay, encode(request)?, timeout);
+        let rerouted = async {
+            tokio::time::sleep(DOUBT_AFTER).await;
+            self.doubt(to);
+            let mut relays = self.relays.subscribe();
+            // The sender lives as long as `self`.
+            drop(relays.wait_for(|it| it.get(&to) != relay.as_ref()).await);
+        };
+        let response = tokio::select! {
+            biased;
+            response = response => response.inspect_err(|_| self.doubt(to))?,
+            () = rerouted => return Err("the route has changed".into()),
+        };
+        codec::decode(PROTOCOL, &response).map_err(|error| error.to_string())
+    }
+
+    fn doubt(&self, member: RaftId) {
+        self.doubted.send_if_modified(|it| it.insert(member));
+    }
+
+    /// Probes the routes that are in doubt, and those through relays.
+    pub(crate) async fn maintain(&self, node: &ClusterKit) {
+        for round in 0.. {
+            drop(self.doubted.subscribe().wait_for(|it| !it.is_empty()).await);
+            let doubted = self.doubted.send_replace(BTreeSet::new());
+            join_all(doubted.into_iter().map(|to| self.probe(node, to, round))).await;
+            tokio::time::sleep(PROBE_PAUSE).await;
+        }
+    }
+
+    async fn probe(&self, node: &ClusterKit, to: RaftId, round: usize) {
+        let view = node.log_view();
+        let known = self.relays.borrow().get(&to).copied();
+        let live = view.state.nodes().filter(|it| it.status.is_live());
+        let others = live.filter(|it| it.id != *node.node_id() && it.raft_id != to);
+        let mut candidates: Vec<RaftId> = others.map(|it| it.raft_id).collect();
+        let turn = round.checked_rem(candidates.len()).unwrap_or(0);
+        candidates.rotate_left(turn);
+        candidates.sort_by_key(|it| (Some(*it) != known, Some(*it) != view.leadership.leader));
+        candidates.truncate(CANDIDATES);
+        let works = async |relay| {
+            let Ok(probe) = encode(&Request::Intact(Vec::new())) else {
+                return false;
+            };
+            send(node, to, relay, probe, PROBE_TIMEOUT).await.is_ok()
+        };
+        let mut relay = None;
+        if view.state.is_live(to) {
+            let relayed = join_all(candidates.iter().map(|&it| works(Some(it))));
+            let (is_direct, relayed) = join(works(None), relayed).await;
+            let first = relayed.into_iter().position(|works| works && !is_direct);
+            relay = first.map(|at| candidates[at]);
+        }
+        if relay.is_some() {
+            self.doubt(to);
+        }
+        if relay == known {
+            return;
+        }
+        let peer = view.state.name_of(to);
+        match relay {
+            Some(relay) => {
+                let through = view.state.name_of(relay);
+                tracing::warn!(peer, through, "cannot reach a replica directly; relaying");
+                self.relays.send_modify(|it| _ = it.insert(to, relay));
+            }
+            None => {
+                tracing::info!(peer, "no longer relaying to a replica");
+                self.relays.send_modify(|it| _ = it.remove(&to));
+            }
+        }
+    }
+}
+
+/// Forwards the encoded `request` of the member `from` to `to`, and returns the encoded response.
+pub(crate) async fn forward(
+    node: &ClusterKit,
+    (from, to): (RaftId, RaftId),
+    request: Bytes,
+) -> Result<Bytes, String> {
+    let relayed = encode(&Request::Relayed { from, request })?;
+    send(node, to, None, relayed, RELAY_TIMEOUT).await
+}
+
+async fn send(
+    node: &ClusterKit,
+    to: RaftId,
+    relay: Option<RaftId>,
+    request: Bytes,
+    timeout: Duration,
+) -> Result<Bytes, String> {
+    let (next, request) = match relay {
+        Some(relay) => (relay, encode(&Request::Relay { to, request })?),
+        None => (to, request),
+    };
+    let response = node.ask(next, PROTOCOL, request, timeout).await;
+    response.map_err(|error| error.to_string())
+}
+
+fn encode(request: &Request) -> Result<Bytes, String> {
+    let encoded = codec::encode(PROTOCOL, request);
+    encoded.map(Bytes::from).map_err(|error| error.to_string())
+}
