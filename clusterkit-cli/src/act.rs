@@ -1,14 +1,16 @@
 //! The commands that change the cluster. Those that move much show the cost first, and ask.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use clusterkit_client::{Drain, NodeId};
 use clusterkit_http::Method;
-use clusterkit_http::api::counted;
 use clusterkit_http::api::v1::{
-    ChangedDocument, NodeChangeDocument, NodeDetailDocument, OperationDocument, OperationsDocument,
-    PauseRequest, PausesDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest,
+    ChangedDocument, LimitDocument, NodeChangeDocument, NodeDetailDocument, OperationDocument,
+    OperationsDocument, PauseRequest, PausesDocument, RebalanceDocument, RecoveryDocument,
+    RecoveryRequest,
 };
+use clusterkit_http::api::{ProblemCode, counted};
 use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 use serde::Serialize;
@@ -130,6 +132,18 @@ fn describe(plan: &RebalanceDocument) -> String {
     shown
 }
 
+/// Warns if `plan` deletes replicas that no other node can take.
+fn warn_if_under_replicated(plan: &RebalanceDocument) {
+    let is_short = |it: &&LimitDocument| it.is_under_replicated();
+    let deletes = plan.transfers.iter().any(|it| it.to.is_none());
+    if let Some(limit) = plan.limits.iter().find(is_short).filter(|_| deletes) {
+        let text = escaped(&limit.text);
+        tell(format!(
+            "warning: this leaves fewer replicas than the replication factor. {text}"
+        ));
+    }
+}
+
 /// Asks whether to go on, unless `is_sure`. Without a terminal, only `--yes` lets a command go on.
 fn confirm(question: &str, is_sure: bool) -> Result<bool, Failure> {
     if is_sure {
@@ -200,6 +214,7 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetArgs) -> Result<Answer, Fai
         cluster.show(&preview, describe);
         return Ok(Answer::Yes);
     }
+    warn_if_under_replicated(&preview.read);
     let cost = cost(&preview.read).unwrap_or_else(|| String::from("nothing moves"));
     let text = format!("{} is changed: {cost}", args.node);
     done(cluster, Method::Post, &path, Some(&change), &text).await
@@ -292,12 +307,13 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
         cluster.show(&preview, describe);
         return Ok(Answer::Yes);
     }
-    let cost = cost(&preview.read).unwrap_or_else(|| String::from("it has no data"));
+    let cost = cost(&preview.read).unwrap_or_else(|| String::from("nothing is copied"));
     let end = if args.remove {
         ". It then leaves the cluster"
     } else {
         ""
     };
+    warn_if_under_replicated(&preview.read);
     if !confirm(&format!("drain {node}: {cost}{end}."), args.yes)? {
         return Ok(Answer::No);
     }
@@ -368,6 +384,44 @@ pub(crate) async fn remove(cluster: &Cluster, args: &RemoveArgs) -> Result<Answe
         tell(
             "If its disk was stolen, the thief has keys of the cluster: clusterkit authority rotate --distrust",
         );
+    }
+    Ok(Answer::Yes)
+}
+
+/// Reserves the stop of a node for `time`.
+pub(crate) async fn reserve_stop(
+    cluster: &Cluster,
+    nodes: &[String],
+    time: Duration,
+    wait: bool,
+) -> Result<Answer, Failure> {
+    let [node] = nodes else {
+        let count = nodes.len();
+        return Err(Failure::Usage(format!(
+            "--reserve takes one node, not {count}"
+        )));
+    };
+    let (path, ms) = (path_of(node, "/restart-intent"), time.as_millis());
+    let target = format!("{path}?ttl_ms={ms}&reserve=true");
+    let text = format!("yes: the stop of {node} is reserved for {}", human(time));
+    let unsafe_because = format!("{}: ", ProblemCode::Unsafe);
+    let risks = async || match done(cluster, Method::Post, &target, NONE, &text).await {
+        Ok(_) => Ok(None),
+        Err(Failure::Refused(text)) => match text.strip_prefix(&unsafe_because) {
+            Some(risks) => Ok(Some(risks.to_owned())),
+            None => Err(Failure::Refused(text)),
+        },
+        // A reservation may be repeated.
+        Err(Failure::Unknown(text)) => Err(Failure::Unreachable(text)),
+        // A wait would take this for its end.
+        Err(Failure::Missing(text)) => Err(Failure::Refused(text)),
+        Err(failure) => Err(failure),
+    };
+    if wait {
+        cluster.wait_while(risks).await?;
+    } else if let Some(risks) = risks().await? {
+        tell(format!("no: {}", escaped(&risks)));
+        return Ok(Answer::No);
     }
     Ok(Answer::Yes)
 }

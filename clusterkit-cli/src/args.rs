@@ -67,6 +67,9 @@ pub(crate) enum Command {
         /// Wait until the answer is yes. `--timeout` limits the wait.
         #[arg(long)]
         wait: bool,
+        /// Reserve the stop of one node for this long, or until it has restarted. Other nodes get no yes that would conflict with it.
+        #[arg(long, value_name = "TIME", value_parser = duration)]
+        reserve: Option<Duration>,
     },
     /// Show what a rebalance or another change would move. Changes nothing.
     Plan(PlanArgs),

@@ -87,7 +87,14 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Events(args) => look::events(&cluster, &args).await,
         Command::Operations(args) => look::operations(&cluster, &args).await,
         Command::Pauses => look::pauses(&cluster).await,
-        Command::MayStop { nodes, wait } => look::may_stop(&cluster, &nodes, wait).await,
+        Command::MayStop {
+            nodes,
+            wait,
+            reserve,
+        } => match reserve {
+            Some(time) => act::reserve_stop(&cluster, &nodes, time, wait).await,
+            None => look::may_stop(&cluster, &nodes, wait).await,
+        },
         Command::Plan(args) => act::plan(&cluster, &args).await,
         Command::Apply { id, wait } => act::apply(&cluster, &id, wait).await,
         Command::Set(args) => act::set(&cluster, &args).await,

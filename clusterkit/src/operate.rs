@@ -217,7 +217,8 @@ impl Inner {
             // These roles move at once, and without a plan.
             Command::SetIntent {
                 intent: Some(_), ..
-            } => {
+            }
+            | Command::ReserveStop { .. } => {
                 let (_, record) = self.plan(&view.state).await?;
                 Arc::new(successions(&record, &view.state, &then))
             }
@@ -243,7 +244,13 @@ impl Inner {
         let mut command = adjustment
             .command(state, self.clock.wall())
             .ok_or_else(|| unknown(adjustment))?;
+        if let Command::ReserveStop { voters, .. } = &mut command {
+            *voters = self.member_control().stats().voters;
+        }
         if let Command::SetIntent {
+            node, promotions, ..
+        }
+        | Command::ReserveStop {
             node, promotions, ..
         } = &mut command
         {

@@ -81,24 +81,11 @@ impl Admin<'_> {
     ///
     /// As [`Self::handover`]. Also [`NodeError::Propose`] when `ttl` is out of bounds, and, unless
     /// forced, when partitions would have no live in-sync copy without `node`, or fewer than
-    /// `min_in_sync`; the error names them. The majority of the voters is not checked: ask
-    /// [`Self::may_stop`].
+    /// `min_in_sync`; the error names them. The majority of the voters is not checked:
+    /// [`Self::reserve_stop`] does that.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # use std::time::Duration;
-    /// # async fn restart(node: clusterkit::ClusterKit) -> Result<(), clusterkit::NodeError> {
-    /// let this = node.node_id().clone();
-    /// if node.admin().may_stop(&[this.clone()]).await?.is_yes() {
-    ///     node.admin().restart_intent(&this, Duration::from_secs(120), false).await?;
-    ///     node.shutdown().await;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn restart_intent(
         self,
         node: &NodeId,
@@ -108,6 +95,34 @@ impl Admin<'_> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         self.intend(node, Some(Intent::Restart { ttl_ms }), force)
             .await
+    }
+
+    /// Does what [`Self::restart_intent`] does if [`Self::may_stop`] finds no risk, in one step. While the reservation lasts,
+    /// `node` counts as stopped. So nodes that ask at the same time never take the quorum away together.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] with the risks if the cluster cannot spare `node` now: try again later. Otherwise as
+    /// [`Self::restart_intent`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn restart(node: clusterkit::ClusterKit) -> Result<(), clusterkit::NodeError> {
+    /// node.admin().reserve_stop(node.node_id(), Duration::from_secs(120)).await?;
+    /// node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn reserve_stop(self, node: &NodeId, ttl: Duration) -> Result<(), NodeError> {
+        let reservation = Adjustment::ReserveStop {
+            node: node.clone(),
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.switch(&reservation).await?;
+        self.handed_over(node).await
     }
 
     /// Cancels the intent for `node`: it may have roles again. Does nothing if there is no intent.

@@ -105,6 +105,14 @@ pub struct LimitDocument {
     pub text: String,
 }
 
+impl LimitDocument {
+    /// Tells whether fewer nodes take data than the replication factor.
+    #[must_use]
+    pub const fn is_under_replicated(&self) -> bool {
+        matches!(self.limit, Limit::UnderReplicated { .. })
+    }
+}
+
 impl From<Limit> for LimitDocument {
     fn from(limit: Limit) -> Self {
         let text = limit.to_string();

@@ -305,6 +305,7 @@ impl From<&Rejected> for ProblemCode {
             Rejected::HoldsPartitions { .. }
             | Rejected::LastNode { .. }
             | Rejected::NoSuccessor { .. }
+            | Rejected::StopNotReserved { .. }
             | Rejected::MayNotStop { .. } => Self::Unsafe,
             Rejected::StaleEpoch { .. } | Rejected::StaleRoles { .. } => Self::StaleEpoch,
             Rejected::DataMismatch { .. } => Self::PreconditionFailed,

@@ -108,6 +108,15 @@ impl ClusterApi {
                 return Err(Problem::invalid("ttl_ms", "", limit));
             }
             ttl_ms = params::number(request, "ttl_ms", least, &(least..=most))?;
+            if params::flag(request, "reserve")? {
+                if params::flag(request, "force")? {
+                    return Err(Problem::invalid("force", "true", "false with `reserve`"));
+                }
+                self.known(id)?;
+                let node = id.clone();
+                let reservation = Adjustment::ReserveStop { node, ttl_ms };
+                return self.adjust(request, &reservation).await;
+            }
         }
         self.intend(request, id, Intent::Restart { ttl_ms }).await
     }

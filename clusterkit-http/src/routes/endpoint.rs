@@ -252,7 +252,7 @@ impl Endpoint {
             Self::Drain(_) => &["dry_run"],
             Self::Remove(_) => &["force"],
             Self::Handover(_) => &["dry_run", "force"],
-            Self::RestartIntent(_) => &["dry_run", "force", "ttl_ms"],
+            Self::RestartIntent(_) => &["dry_run", "force", "reserve", "ttl_ms"],
             Self::Rebalance => &["apply", "dry_run"],
             Self::Explain => &["key", "node", "partition"],
             Self::Node(_) | Self::Config | Self::Pause(_) | Self::Recovery => &["dry_run"],

@@ -186,6 +186,10 @@ fn parameter(name: &str) -> Value {
         "offset" => ("integer", "The number of entries to leave out."),
         "partition" => ("integer", "The number of a partition."),
         "prefix" => ("string", "Only keys that begin with this."),
+        "reserve" => (
+            "boolean",
+            "Refuse unless the cluster can spare the node, also for its quorum.",
+        ),
         "ttl_ms" => ("integer", "How long the announcement counts."),
         "type" => ("string", "Only events of these kinds, separated by commas."),
         "wait_ms" => ("integer", "How long to wait for a change."),

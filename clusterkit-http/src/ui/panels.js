@@ -58,7 +58,8 @@ function cost(plan) {
     h("div", { class: "scroll" }, h("table", {}, h("tr", {}, ["Node", "Copies", "Primary of"].map(name => h("th", {}, name))),
       changed.map(it => h("tr", {}, h("td", {}, it.node), h("td", {}, step(it.replicas_before, it.replicas_after)),
         h("td", {}, step(it.primaries_before, it.primaries_after)))))),
-    plan.limits.map(limit => soft(limit.text))];
+    plan.limits.map(({ limit, text }) => limit === "under_replicated"
+      ? h("p", { class: "warn" }, `This leaves fewer replicas than the replication factor. ${text}`) : soft(text))];
 }
 
 // Each action returns its cost, the text of its button, the request that carries it out, and the same as a command.
