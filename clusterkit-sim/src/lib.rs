@@ -79,7 +79,7 @@ mod trace;
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::{Client, Outcome, Report};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
-pub use outcome::{Level, MalformedOutcome, SeedOutcome, Violation};
+pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome, Violation};
 pub use rng::Rng;
 pub use run::{RunOptions, SeedReport};
 pub use schedule::{

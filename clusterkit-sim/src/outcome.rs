@@ -83,6 +83,40 @@ impl fmt::Display for Violation {
     }
 }
 
+/// The checks of a run that gave no verdict.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OpenChecks {
+    /// Partitions whose lost writes are excused: faults destroyed every disk that held them, or an operator forced the loss.
+    pub excused: u64,
+    /// Checks that did not run, because the faults broke what they assume.
+    pub skipped: u64,
+    /// Checks that reached their limit of steps.
+    pub undecided: u64,
+}
+
+impl std::ops::AddAssign for OpenChecks {
+    fn add_assign(&mut self, other: Self) {
+        self.excused += other.excused;
+        self.skipped += other.skipped;
+        self.undecided += other.undecided;
+    }
+}
+
+impl fmt::Display for OpenChecks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            excused,
+            skipped,
+            undecided,
+        } = self;
+        write!(
+            f,
+            "{excused} excused, {skipped} skipped, {undecided} undecided"
+        )
+    }
+}
+
 /// The result of one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -97,6 +131,8 @@ pub struct SeedOutcome {
     pub virtual_time: Duration,
     /// [`crate::Trace::hash`] at the end.
     pub trace_hash: u64,
+    /// The checks that gave no verdict.
+    pub open_checks: OpenChecks,
 }
 
 impl SeedOutcome {
@@ -115,6 +151,11 @@ impl SeedOutcome {
             violation,
             virtual_time,
             trace_hash,
+            open_checks: OpenChecks {
+                excused: 0,
+                skipped: 0,
+                undecided: 0,
+            },
         }
     }
 }
@@ -124,6 +165,10 @@ impl fmt::Display for SeedOutcome {
         let (seed, level, hash) = (self.seed, self.level, self.trace_hash);
         let micros = self.virtual_time.as_micros();
         write!(f, "outcome {level} {seed} {micros} {hash:016x}")?;
+        let open = self.open_checks;
+        if open != OpenChecks::default() {
+            write!(f, "/{}/{}/{}", open.excused, open.skipped, open.undecided)?;
+        }
         if let Some(violation) = &self.violation {
             let at = violation.at.as_micros();
             write!(f, " {} {at} {}", violation.rule, violation.detail)?;
@@ -158,7 +203,15 @@ impl FromStr for SeedOutcome {
         let number = |text: &str| text.parse::<u64>().map_err(|_| malformed());
         let seed = number(word()?)?;
         let virtual_time = Duration::from_micros(number(word()?)?);
-        let trace_hash = u64::from_str_radix(word()?, 16).map_err(|_| malformed())?;
+        let mut parts = word()?.split('/');
+        let trace_hash = parts.next().unwrap_or_default();
+        let trace_hash = u64::from_str_radix(trace_hash, 16).map_err(|_| malformed())?;
+        let mut count = || parts.next().map_or(Ok(0), number);
+        let open_checks = OpenChecks {
+            excused: count()?,
+            skipped: count()?,
+            undecided: count()?,
+        };
         let violation = match words.next() {
             None => None,
             Some(rule) => {
@@ -166,7 +219,10 @@ impl FromStr for SeedOutcome {
                 Some(Violation::new(rule, words.next().unwrap_or_default(), at))
             }
         };
-        Ok(Self::new(seed, level, violation, virtual_time, trace_hash))
+        Ok(Self {
+            open_checks,
+            ..Self::new(seed, level, violation, virtual_time, trace_hash)
+        })
     }
 }
 
@@ -183,7 +239,9 @@ mod tests {
             "lost-write at 2.500000 s: p3: 12 of n1"
         );
         for violation in [None, Some(violation)] {
-            let outcome = SeedOutcome::new(7, Level::Core, violation, at * 3, 0xabc);
+            let mut outcome = SeedOutcome::new(7, Level::Core, violation, at * 3, 0xabc);
+            assert_eq!(outcome.to_string().parse(), Ok(outcome.clone()));
+            (outcome.open_checks.excused, outcome.open_checks.undecided) = (1, 2);
             assert_eq!(outcome.to_string().parse(), Ok(outcome));
         }
         for bad in [

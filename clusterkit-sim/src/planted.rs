@@ -276,6 +276,21 @@ const TABLE: &[Row] = &[
         100,
         "a node that is behind refuses a leader that joined meanwhile",
     ),
+    core(
+        "prefer-live-replica",
+        500,
+        "a stale replica overwrites one with acknowledged writes",
+    ),
+    full(
+        "prefer-live-replica",
+        500,
+        "a stale replica overwrites one with acknowledged writes",
+    ),
+    full(
+        "commit-below-minimum",
+        500,
+        "one lost disk undoes a write that was read",
+    ),
     full("certify-strangers", 50, "a stranger counts as a member"),
     core(
         "forget-token-uses",

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use clusterkit_sim::{FaultSchedule, Level, SeedOutcome, Violation};
+use clusterkit_sim::{FaultSchedule, Level, OpenChecks, SeedOutcome, Violation};
 use console::style;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -75,6 +75,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
 
 fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     let mut found = Vec::new();
+    let (mut open_checks, mut runs, mut excused_runs) = (OpenChecks::default(), 0_u32, 0_u32);
     let mut hashes: BTreeMap<u64, u64> = BTreeMap::new();
     // With another number of nodes or hours, the regression seeds would run other scenarios.
     let as_drawn = cli.nodes.is_none() && cli.hours.is_none();
@@ -93,6 +94,9 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
     pool.run(ranges, |mut outcome| {
         bar.inc(1);
         tally.seeds += 1;
+        open_checks += outcome.open_checks;
+        runs += 1;
+        excused_runs += u32::from(outcome.open_checks.excused > 0);
         tally.virtual_time += outcome.virtual_time;
         let (seed, hash) = (outcome.seed, outcome.trace_hash);
         let before = hashes.insert(seed, hash).filter(|before| *before != hash);
@@ -125,6 +129,10 @@ fn run_level(cli: &Cli, level: Level, tally: &mut Tally) -> Result<(), String> {
         let some: Vec<String> = seeds.iter().take(8).map(ToString::to_string).collect();
         println!("{rule}: {} seeds, {} ...", seeds.len(), some.join(" "));
     }
+    let share = 100.0 * f64::from(excused_runs) / f64::from(runs.max(1));
+    println!(
+        "{level}: checks: {open_checks}; {excused_runs} of {runs} runs ({share:.1}%) have an excused loss"
+    );
     tally.violations += found.len();
     Ok(())
 }

@@ -63,6 +63,7 @@ pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     let (seconds, hash) = (outcome.virtual_time.as_secs_f64(), outcome.trace_hash);
     let steps = report.trace.steps();
     println!("{seconds:.3} virtual seconds, {steps} steps, trace hash {hash:016x}");
+    println!("checks: {}", outcome.open_checks);
     match &outcome.violation {
         None => println!("every promise held"),
         Some(violation) => println!("violation: {violation}"),

@@ -281,6 +281,19 @@ impl History {
         }
     }
 
+    /// Lets the operations for which `is_excused` holds prove nothing: a write may have been lost, and a read may have
+    /// seen such a write.
+    pub(crate) fn excuse(&mut self, is_excused: impl Fn(&ClientOperation) -> bool) {
+        for operation in &mut self.operations {
+            if operation.done().is_some() && is_excused(operation) {
+                operation.outcome = match operation.effect() {
+                    Some(_) => Ending::Unknown,
+                    None => Ending::Failed,
+                };
+            }
+        }
+    }
+
     /// Returns the operations in the order of recording.
     #[must_use]
     pub fn operations(&self) -> &[ClientOperation] {

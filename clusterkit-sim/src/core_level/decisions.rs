@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::member::message::Report;
 use clusterkit_core::node::NodeStatus;
 use clusterkit_core::partition::{Joining, Stage};
@@ -61,10 +61,13 @@ impl World {
         self.check_named(slot, command)?;
         match command {
             Command::MarkDown { nodes, .. } => return self.check_marked_down(slot, nodes),
-            Command::Evict { .. } => self.check_protected(slot, "an eviction", true)?,
+            Command::Evict { .. } => {
+                let all = self.log.state.partitions_by_id().map(|(id, _)| id);
+                self.check_protected(slot, "an eviction", all)?;
+            }
             Command::StartMoves { moves, .. } => {
-                let copies = moves.iter().any(|start| !start.sources.is_empty());
-                self.check_protected(slot, "copying", copies)?;
+                let copying = moves.iter().filter(|start| !start.sources.is_empty());
+                self.check_protected(slot, "copying", copying.map(|it| it.partition))?;
             }
             Command::Revert { stages, .. } => {
                 self.process_mut(slot).judged.reverted.extend(stages);
@@ -151,12 +154,21 @@ impl World {
         })
     }
 
-    /// Checks that no data is copied while too many nodes are down.
-    pub(super) fn check_protected(&self, slot: Slot, what: &str, copies: bool) -> Check {
-        let Some(member) = self.process(slot).member.as_ref().filter(|_| copies) else {
+    /// Checks that, while too many nodes are down, the leader copies `partitions` only if they lack `min_in_sync`.
+    pub(super) fn check_protected(
+        &self,
+        slot: Slot,
+        what: &str,
+        partitions: impl Iterator<Item = PartitionId>,
+    ) -> Check {
+        let Some(member) = &self.process(slot).member else {
             return Ok(());
         };
         let view = member.decided_on();
+        let mut partitions = partitions.filter_map(|id| view.partition(id));
+        if partitions.all(|it| view.usable_replicas(it) < view.replicas_needed(it)) {
+            return Ok(());
+        }
         let down = view
             .nodes()
             .filter(|node| node.status == NodeStatus::Down && !node.evicted);

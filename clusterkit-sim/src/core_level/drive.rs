@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clusterkit_core::control::{Leadership, ProposeError};
 use clusterkit_core::coordinator::{Coordinator, PlanRequest};
-use clusterkit_core::id::RaftId;
+use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::lease::{LeadershipProof, LeaseTiming};
 use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, ReportReply, Wanted};
 use clusterkit_core::member::{
@@ -226,7 +226,9 @@ impl World {
                 self.propose_as_leader(slot, term, command, Purpose::Member(ticket));
             }
             Output::Place { ticket, request } => {
-                self.check_protected(slot, "a plan", true)?;
+                let planned = (0..request.input.partition_count).map(PartitionId);
+                let planned = planned.filter(|id| !request.input.is_frozen(id.index()));
+                self.check_protected(slot, "a plan", planned)?;
                 let placement = certified(&request)?;
                 let plan = Some(request.command(&placement));
                 let takes = self.rng.duration(PLACING);

@@ -35,6 +35,10 @@ pub(super) struct Judge {
     pub(super) stopped: BTreeMap<RaftId, Duration>,
     /// The epochs of all ownerships of each partition.
     pub(super) ownerships: BTreeMap<PartitionId, BTreeSet<Epoch>>,
+    /// The writes that were acknowledged when a member last fell behind.
+    pub(super) held_when_behind: BTreeMap<(RaftId, PartitionId), u128>,
+    /// The partitions that have lost acknowledged writes together with every disk that held them.
+    pub(super) excused: BTreeSet<PartitionId>,
     /// Number of commands so far.
     pub(super) steps: u64,
 }

@@ -16,7 +16,8 @@ use clusterkit_core::event::{
     ChangeStage, CopyState, CopyVerdict, EventKind, LeaveReason, NodeJoined, NodeLeft,
     NodeRejoined, PartitionChanged, PartitionLost, RebalanceCompleted, RebalanceStarted,
 };
-use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::id::{Epoch, PartitionId, RaftId};
+use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
@@ -132,6 +133,10 @@ impl World {
                 continue;
             }
             published |= is_published_change(old, new);
+            for node in old.in_sync().filter(|&node| new.is_behind(node)) {
+                let acknowledged = self.app.truth[id.index()].acknowledged;
+                self.judge.held_when_behind.insert((node, id), acknowledged);
+            }
             let ownerships = self.judge.ownerships.entry(id).or_default();
             ownerships.insert(new.epoch);
             if old.is_unplaced() && !new.is_unplaced() {
@@ -270,11 +275,45 @@ impl World {
             .or_else(|| after.and_then(|after| after.primary))
             .and_then(|successor| self.home_of(successor))
             .map_or(0, |home| self.app.holds(home, id));
+        self.check_newest_survives(id, rest, step)?;
         let truth = &mut self.app.truth[id.index()];
+        if truth.acknowledged & !rest != 0 {
+            self.judge.excused.insert(id);
+        }
         // If the new primary has lost its disk, too, a later event can name a copy with more data.
         truth.lost = (truth.lost | truth.acknowledged) & !rest;
         truth.acknowledged &= rest;
         truth.lost_at = after.map_or_else(|| step.after.epoch(), |after| after.epoch);
+        Ok(())
+    }
+
+    /// Checks that a partition which goes on with the writes `rest` drops none that a member with an intact disk had
+    /// acknowledged.
+    fn check_newest_survives(&self, id: PartitionId, rest: u128, step: &Step<'_>) -> Check {
+        let Some(after) = step.after.partition(id) else {
+            return Ok(());
+        };
+        // The cluster may not know yet that the member which it has chosen has lost its disk, too.
+        let is_intact = |node| self.data_of(node, step.before).is_some();
+        let is_choice_intact = after.in_sync().all(is_intact);
+        if step.before.feature_level() < ELIGIBLE_REPLICAS || !is_choice_intact {
+            return Ok(());
+        }
+        let dropped = self.app.truth[id.index()].acknowledged & !rest;
+        for behind in after.behind.iter().filter(|it| it.since > Epoch(0)) {
+            let node = behind.node;
+            let had = self.judge.held_when_behind.get(&(node, id));
+            let has = self.data_of(node, step.before);
+            let kept = had
+                .zip(has)
+                .map_or(0, |(had, home)| had & self.app.holds(home, id));
+            ensure(kept & dropped == 0, "newest-replica-survives", || {
+                format!(
+                    "{id} goes on without the writes {:b}, which {node} has: {after:?}",
+                    kept & dropped
+                )
+            })?;
+        }
         Ok(())
     }
 

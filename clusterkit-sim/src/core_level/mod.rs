@@ -53,7 +53,10 @@ pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     let mut world = setup::build(seed, options);
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
-    let outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
+    let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
+    outcome.open_checks.excused = world.judge.excused.len() as u64;
+    // The checks of leases assume clocks within their margin.
+    outcome.open_checks.skipped = u64::from(!world.trusts_clocks);
     let (faults, trace) = world.into_parts();
     SeedReport::new(outcome, faults, trace)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::hooks::HookOrder;
 use clusterkit_core::id::{DiskId, NodeId, PartitionId, RaftId};
+use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::member::{Asking, Member};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::state::ClusterState;
@@ -19,7 +20,7 @@ use crate::run::nanos;
 
 /// Feature levels of the two simulated builds.
 pub(super) const OLDER: u32 = 1;
-pub(super) const NEWER: u32 = 2;
+pub(super) const NEWER: u32 = FEATURE_LEVEL;
 
 /// Membership status of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

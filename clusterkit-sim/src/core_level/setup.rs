@@ -49,7 +49,13 @@ const FAULTS_AN_HOUR: u32 = 24;
 const VOUCHED_LEASES: u32 = 21;
 
 /// Faults that only the full level supports.
-const ELSEWHERE: &[FaultKind] = &[FaultKind::FullDisk];
+const ELSEWHERE: &[FaultKind] = &[
+    FaultKind::FullDisk,
+    FaultKind::HungDisk,
+    FaultKind::Suspend,
+    FaultKind::DnsOutage,
+    FaultKind::RestoreDirectory,
+];
 
 /// Builds the world of `seed`, in which all nodes start for the first time.
 pub(super) fn build(seed: u64, options: &RunOptions) -> World {
@@ -90,6 +96,7 @@ pub(super) fn build(seed: u64, options: &RunOptions) -> World {
         // So few that a single command emits more events than are kept.
         settings.config.events_kept = [1, 4, 16, 64][events.index(4)];
     }
+    settings.enforces = root.split("minimum").chance(500);
     settings.admits = root.split("admissions").chance(500);
     let lists = SeedLists::ALL;
     settings.seeds = lists[root.split("seed lists").index(lists.len())];
@@ -251,6 +258,7 @@ fn draw_settings(rng: &mut Rng, nodes: Slot) -> Settings {
         },
         seeds: SeedLists::Same,
         admits: false,
+        enforces: false,
         write_every: rng.duration(Duration::from_millis(5)..=Duration::from_millis(80)),
         copy_max: rng.duration(Duration::from_millis(20)..=Duration::from_secs(3)),
         hooks_fail_permille: [0, 50, 300][rng.index(3)],

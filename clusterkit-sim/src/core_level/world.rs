@@ -36,6 +36,8 @@ pub(super) struct Settings {
     /// Whether primaries admit copies and report nodes that they do not reach. Otherwise a write needs all live
     /// members and all joining nodes.
     pub(super) admits: bool,
+    /// Whether the program declares that it takes no writes below `min_in_sync`.
+    pub(super) enforces: bool,
     /// Average interval between two client writes.
     pub(super) write_every: Duration,
     /// Longest time for one copy.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId, StageId};
+use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 
@@ -45,6 +46,14 @@ impl World {
         let Some(partition) = view.partition(id) else {
             return Ok(());
         };
+        if view.enforces_min_in_sync() {
+            if view.is_below_min_in_sync(partition) {
+                return Ok(());
+            }
+        } else if self.settings.enforces && view.feature_level() >= ELIGIBLE_REPLICAS {
+            let at = self.process(slot).clock.wall(self.now);
+            self.propose(slot, Command::EnforceMinInSync { at }, Purpose::None);
+        }
         let (epoch, bit) = (partition.epoch, self.app.truth[id.index()].epochs.len());
         if bit == WRITES_MAX || self.app.seen(slot, id) > epoch {
             return Ok(());

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::control::View;
-use clusterkit_core::event::{Event, EventKind};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
 use clusterkit_core::operation::unsettled;
@@ -50,8 +49,11 @@ impl World {
                 return Err(Violation::new("call-hangs", detail, self.now));
             }
         }
-        if self.shared.clocks_are_kept {
-            owners::check_tokens(&self.tokens.claims())?;
+        match self.shared.clocks_are_kept {
+            true => owners::check_tokens(&self.tokens.claims())?,
+            false => self
+                .shared
+                .skip(format_args!("one owner: a clock drifts too far")),
         }
         self.recover(quiet + QUIET_MAX)?;
         if self.has_cancelled && !self.is_lost {
@@ -59,33 +61,21 @@ impl World {
             self.operate(&Fault::Rebalance {});
             self.recover(quiet + QUIET_MAX)?;
         }
-        if !self.is_lost {
-            self.check_hooks()?;
+        match self.is_lost {
+            true => self
+                .shared
+                .skip(format_args!("recovery and hooks: the quorum is lost")),
+            false => self.check_hooks()?,
         }
-        let told = |event: &Event| matches!(event.kind, EventKind::PartitionLost { .. });
-        if self.committed.iter().any(told) {
-            self.note(format_args!("a partition was lost"));
-            self.wiped(0);
-            self.excuse_losses();
-        } else if self.is_lost || self.wiped.len() > 1 {
-            self.excuse_losses();
+        let excuses = self.durability.excuses(self.judge.newest());
+        if excuses.partitions() > 0 {
+            self.note(format_args!("excused: {excuses}"));
         }
+        let mut verdicts = self.shared.verdicts();
+        verdicts.open_checks.excused = excuses.partitions();
+        (verdicts.excuses, verdicts.is_cluster_lost) = (excuses, self.is_lost);
+        drop(verdicts);
         self.verify()
-    }
-
-    /// Records that all data of node `number` is lost.
-    pub(super) fn wiped(&mut self, number: u32) {
-        self.wiped.insert(number);
-        self.shared
-            .disks_lost
-            .store(self.wiped.len(), Ordering::Relaxed);
-    }
-
-    /// Records that acknowledged writes may be lost. The simulator does not work out which ones.
-    pub(super) fn excuse_losses(&mut self) {
-        self.note(format_args!("acknowledged writes may be lost"));
-        let excused = &self.shared.may_have_lost_data;
-        excused.store(true, Ordering::Relaxed);
     }
 
     /// Lets the program verify its promises.

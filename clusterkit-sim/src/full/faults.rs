@@ -2,13 +2,17 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clusterkit::{ClusterKit, Health, NodeId};
-use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::LeaseTiming;
 
+use super::availability::LONG;
+use super::disks::Found;
 use super::fabric::Weather;
+use super::machine::TURN;
 use super::world::{Node, World};
 use crate::standing::{Standing, deadlines};
 use crate::{Fault, Side, Unsynced};
@@ -23,8 +27,8 @@ const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
 const STARVED_FOR: Duration = Duration::from_millis(60);
 const FED_FOR: Duration = Duration::from_millis(10);
 
-/// Longest time until the members of a partition have found each other after a start.
-const REGROUPED: Duration = Duration::from_secs(4);
+/// How often the time that a hung fsync still takes is updated.
+const HANG_STEP: Duration = Duration::from_millis(50);
 
 /// Time after which the operator checks whether a command has had its effect.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -44,6 +48,16 @@ pub(super) enum Change {
     Clear(Weather),
     /// A paused process continues.
     Resume(usize),
+    /// A suspended machine continues.
+    Wake(usize),
+    /// An fsync that begins now ends at this time.
+    Hang(usize, Duration),
+    /// A DNS outage ends.
+    Resolve,
+    /// The data directory of this node is copied. A later fault restores the copy.
+    BackUp(u32),
+    /// A long fault is about to end: the cluster may have had to serve in spite of it.
+    ExpectService,
     /// A clock runs at its normal speed again.
     Steady(usize),
     /// A disk has its normal speed again.
@@ -73,16 +87,6 @@ impl Change {
     }
 }
 
-/// The store that a process finds in place of its own.
-enum Found {
-    /// No store.
-    Nothing,
-    /// The copy that was made at this time.
-    Copy(Duration),
-    /// A copy of the store of this node.
-    Other(u32),
-}
-
 /// Returns the id of the node with this number.
 fn id(number: u32) -> Option<NodeId> {
     NodeId::new(format!("node-{number}")).ok()
@@ -100,6 +104,22 @@ async fn end(cluster: ClusterKit, standing: Standing) {
 }
 
 impl World {
+    /// Plans what `fault`, which begins at `at`, needs before and after that.
+    pub(super) fn prepare(&mut self, at: Duration, fault: &Fault) {
+        match *fault {
+            Fault::OldStore { node, age, .. } => {
+                self.plan(at.saturating_sub(age), Change::CopyStore(node));
+            }
+            Fault::RestoreDirectory { node, age, .. } => {
+                self.plan(at.saturating_sub(age), Change::BackUp(node));
+            }
+            _ => {}
+        }
+        if let Some(lasts) = fault.lasts().filter(|lasts| *lasts >= LONG) {
+            self.plan(at + lasts - 2 * TURN, Change::ExpectService);
+        }
+    }
+
     /// Carries out `change`.
     pub(super) fn change(&mut self, change: Change) {
         self.note(format_args!("change {change:?}"));
@@ -118,6 +138,21 @@ impl World {
                 weather.duplicate -= worse.duplicate.min(weather.duplicate);
             }),
             Change::Resume(index) => self.nodes[index].machine.resume(),
+            Change::Wake(index) => {
+                let node = &mut self.nodes[index];
+                let slept = u64::try_from(node.machine.wake().as_millis()).unwrap_or(0);
+                node.suspended.fetch_add(slept, Ordering::Relaxed);
+            }
+            Change::Hang(index, until) => {
+                let left = until.saturating_sub(self.now);
+                self.nodes[index].disk.slow(left..=left);
+                if !left.is_zero() {
+                    self.plan(self.now + left.min(HANG_STEP), Change::Hang(index, until));
+                }
+            }
+            Change::Resolve => drop(self.fabric.1.outages.fetch_sub(1, Ordering::Relaxed)),
+            Change::BackUp(node) => self.back_up(node),
+            Change::ExpectService => self.expect_service(),
             Change::Steady(index) => self.nodes[index].machine.drift(0),
             Change::Fast(index) => self.nodes[index].disk.slow(Duration::ZERO..=Duration::ZERO),
             Change::Room(index) => self.nodes[index].disk.full(None),
@@ -140,6 +175,7 @@ impl World {
 
     fn begin(&mut self, fault: &Fault) {
         let until = self.now + fault.lasts().unwrap_or_default();
+        self.note_first_voters();
         let fair = Weather {
             extra: Duration::ZERO,
             ..Weather::default()
@@ -227,6 +263,24 @@ impl World {
                 if let Some(index) = self.index(*node) {
                     self.nodes[index].disk.slow(*extra / 2..=*extra);
                     self.plan(until, Change::Fast(index));
+                }
+            }
+            Fault::HungDisk { node, .. } => {
+                if let Some(index) = self.index(*node) {
+                    self.change(Change::Hang(index, until));
+                }
+            }
+            Fault::RestoreDirectory { node, age, .. } => {
+                self.restore_directory(*node, self.now.saturating_sub(*age + TURN), until);
+            }
+            Fault::DnsOutage { .. } => {
+                self.fabric.1.outages.fetch_add(1, Ordering::Relaxed);
+                self.plan(until, Change::Resolve);
+            }
+            Fault::Suspend { node, .. } => {
+                if let Some(index) = self.running(*node) {
+                    self.nodes[index].machine.pause();
+                    self.plan(until, Change::Wake(index));
                 }
             }
             Fault::FullDisk { node, .. } => {
@@ -323,118 +377,6 @@ impl World {
         node.probe.stop();
     }
 
-    /// Ends the process of `node`, or all processes with `all`, and replaces the store of its
-    /// program. The processes start again at `until`.
-    fn spoil_store(&mut self, node: u32, all: bool, found: &Found, until: Duration) {
-        let (Some(index), Some(store)) = (self.running(node), self.store) else {
-            return;
-        };
-        let copies = self.nodes[index].copies.iter();
-        let is_found = |at: Duration| matches!(found, Found::Copy(made) if *made == at);
-        let copy = copies.rev().find(|(at, ..)| is_found(*at)).cloned();
-        let foreign = match found {
-            Found::Other(of) => self.index(*of).filter(|&of| of != index),
-            Found::Nothing | Found::Copy(_) => None,
-        };
-        let foreign = foreign.and_then(|of| self.nodes[of].disk.copy(store));
-        // The label does not show that a copy is old if it was made while the last process ran. The
-        // program must compare the records with those of the other members, so all of these must
-        // return soon.
-        let young = copy
-            .as_ref()
-            .is_some_and(|&(_, starts, _)| starts == self.nodes[index].starts);
-        let copy = copy.filter(|_| !young || !all || self.is_undisturbed(until));
-        if self.was_spoiled || !self.others_hold(index) {
-            self.wiped(node);
-            self.excuse_losses();
-        }
-        self.was_spoiled = true;
-        for other in 0..self.nodes.len() {
-            if other == index || all && self.nodes[other].machine.is_running() {
-                self.crash(other, Unsynced::Kept);
-                self.plan(until, Change::Start(other));
-            }
-        }
-        let what = match (&copy, &foreign) {
-            (Some(_), _) => "an old",
-            (None, Some(_)) => "a foreign",
-            (None, None) => "no",
-        };
-        self.note(format_args!("node-{node} has {what} store, young: {young}"));
-        let copy = copy.map(|(.., copy)| copy).or(foreign);
-        self.nodes[index].disk.put(store, copy.as_ref());
-    }
-
-    /// Starts a process on a copy of the data directory of `node`. With `down`, the process of the
-    /// node dies first and returns while the copy runs.
-    fn copy_directory(&mut self, node: u32, down: bool, lasts: Duration) {
-        let until = self.now + lasts;
-        // A process that reaches no member cannot detect that it runs on a copy.
-        let Some(index) = self.running(node).filter(|_| self.is_undisturbed(until)) else {
-            return;
-        };
-        if !self.has_other_members(index) {
-            return;
-        }
-        if down {
-            self.crash(index, Unsynced::Kept);
-            self.plan(self.now + lasts / 2, Change::Start(index));
-        }
-        let (host, zone) = (self.new_host(), self.nodes[index].zone);
-        let rng = self.rng.split_at("copy", self.nodes.len() as u64);
-        let disk = self.nodes[index]
-            .disk
-            .duplicate(format!("copy of node-{node}"), rng);
-        self.add_on(disk, node, zone, host);
-        let copy = self.nodes.len() - 1;
-        self.nodes[copy].is_copy = true;
-        self.start(copy);
-        self.plan(until, Change::Discard(copy));
-    }
-
-    /// Returns true if the log names a live member besides node `index`.
-    fn has_other_members(&self, index: usize) -> bool {
-        let me = self.nodes[index].member;
-        self.judge.newest().is_some_and(|state| {
-            let mut nodes = state.nodes();
-            nodes.any(|node| node.status.is_live() && Some(node.raft_id) != me)
-        })
-    }
-
-    /// Removes the machine with a copied data directory and everything that was written there.
-    fn discard(&mut self, index: usize) {
-        let original = self.index(self.nodes[index].number);
-        let original = original.map(|original| &self.nodes[original]);
-        let is_back = |it: &Node| it.probe.cluster().is_some();
-        if let Some(original) = original.filter(|it| !is_back(it)) {
-            // Other members may have met the copy already. Then it is the member, and the original is not.
-            self.nodes[index].member = self.nodes[index].member.or(original.member);
-        }
-        self.take_down(index, Unsynced::Lost, true);
-        self.nodes[index].retired = true;
-        if self.nodes[index].member.is_some() {
-            self.wiped(self.nodes[index].number);
-            self.lose_disk(index);
-        }
-    }
-
-    /// Returns true if no other fault of the schedule is in force until the members have found each
-    /// other after a start at `until`.
-    fn is_undisturbed(&self, until: Duration) -> bool {
-        self.faults.is_calm(self.now, until, REGROUPED)
-    }
-
-    /// Returns true if another live member has an in-sync copy of every partition that node `index`
-    /// has in sync.
-    fn others_hold(&self, index: usize) -> bool {
-        let (Some(me), Some(state)) = (self.nodes[index].member, self.judge.newest()) else {
-            return false;
-        };
-        let live = |node: &RaftId| *node != me && state.is_live(*node);
-        let mut held = state.partitions().iter().filter(|it| it.is_in_sync(me));
-        held.all(|partition| partition.in_sync().any(|node| live(&node)))
-    }
-
     /// Lets the program of node `index` report this health.
     fn say(&mut self, index: usize, health: Health) {
         if let Some(cluster) = self.nodes[index].probe.cluster() {
@@ -526,31 +468,6 @@ impl World {
         }
     }
 
-    /// Records that the disk of node `index` is lost, or that the node never starts again. The
-    /// cluster is lost when no majority of its voters is left, or no member: see [`Self::find_loss`].
-    pub(super) fn lose_disk(&mut self, index: usize) {
-        self.without_disk.extend(self.nodes[index].member.take());
-        // With a single node, its disk is the whole cluster.
-        self.is_lost |= self.nodes.len() == 1;
-        self.find_loss();
-    }
-
-    /// Records whether the cluster is lost, as far as the running processes know its voters.
-    pub(super) fn find_loss(&mut self) {
-        let is_gone = |id: &RaftId| self.without_disk.contains(id);
-        // Uses the list of voters of every node, because a change of voters may be in progress.
-        let accounts = self.nodes.iter().filter_map(|node| node.probe.cluster());
-        let accounts: Vec<Vec<RaftId>> = accounts.map(|node| node.metrics().log.voters).collect();
-        self.is_lost |= accounts.iter().any(|voters| {
-            let gone = voters.iter().filter(|id| is_gone(id));
-            gone.count() * 2 >= voters.len()
-        });
-        self.is_lost |= self.judge.newest().is_some_and(|state| {
-            let mut members = state.nodes().map(|node| node.raft_id);
-            members.len() > 0 && members.all(|id| is_gone(&id))
-        });
-    }
-
     /// Carries out the operator's command through any running node.
     pub(super) fn operate(&mut self, fault: &Fault) {
         let running: Vec<usize> = (0..self.nodes.len())
@@ -581,13 +498,20 @@ impl World {
                 return;
             }
             if matches!(fault, Fault::Remove { force: true, .. }) {
-                self.wiped(self.nodes[gone].number);
+                self.count_lost_disk(*node);
+                self.durability
+                    .give_up(*node, None, self.now + COMMAND_SETTLES);
             }
             self.nodes[gone].dismissed = true;
         }
         let Some(cluster) = self.nodes[index].probe.cluster() else {
             return;
         };
+        if let Fault::LoseCopy { node, partition } = *fault {
+            let lost = PartitionId(partition % cluster.topology().partition_count());
+            self.durability
+                .give_up(node, Some(lost), self.now + COMMAND_SETTLES);
+        }
         let fault = fault.clone();
         let under_way = Arc::clone(&self.commands);
         self.nodes[index].machine.also(async move {
@@ -637,7 +561,7 @@ impl World {
         self.nodes.iter().position(|node| node.number == number)
     }
 
-    fn running(&self, number: u32) -> Option<usize> {
+    pub(super) fn running(&self, number: u32) -> Option<usize> {
         self.index(number)
             .filter(|&index| self.nodes[index].machine.is_running())
     }

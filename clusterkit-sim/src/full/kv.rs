@@ -15,7 +15,8 @@ use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::api::v1::RebalanceDocument;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
-use super::program::{Cast, Process, Program, ProgramError, SimClient};
+use super::availability::check_served;
+use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
 use super::workload::{self, Workload};
 use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
@@ -110,14 +111,26 @@ impl Program for Kv {
         if let Some(exposed) = self.exposed.get() {
             return Err(exposed.clone());
         }
-        let (history, data) = self.workload.take();
+        let (mut history, data) = self.workload.take();
         check_order(&client, &data)?;
-        if client.may_have_lost_data() {
-            return Ok(());
+        let Verdicts {
+            is_cluster_lost,
+            excuses,
+            must_serve,
+            ..
+        } = client.verdicts().clone();
+        for window in &must_serve {
+            check_served(&history, window)?;
         }
+        history.excuse(|operation| excuses.cover(operation));
         let losses = Losses::new();
         records::check(&history, &losses)?;
         check_order(&client, &history)?;
+        if is_cluster_lost {
+            let check = format_args!("the final replicas: the quorum is lost");
+            client.observer().skipped(check);
+            return Ok(());
+        }
         let router = self.router(&client).await?;
         self.check_tags(&client, &router).await?;
         check_balanced(&client, &router).await?;
@@ -216,9 +229,10 @@ impl Kv {
 /// Checks that one order explains all answers in `history`.
 fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
     if let Linear::Undecided(keys) = linear::check(history, LINEAR_STEPS)? {
-        client.observer().note(format_args!(
-            "the linearizability check reached its limit for {keys:?}"
-        ));
+        for key in keys {
+            let check = format_args!("linearizability of `{key}`");
+            client.observer().undecided(check);
+        }
     }
     Ok(())
 }

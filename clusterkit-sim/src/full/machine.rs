@@ -149,6 +149,14 @@ impl Machine {
             .block_on(async { tokio::time::advance(jump).await });
     }
 
+    /// Continues the machine after a suspend, which its monotonic clock and its timers do not count. Returns how long
+    /// that was.
+    pub(crate) fn wake(&mut self) -> Duration {
+        let slept = std::mem::take(&mut self.owed);
+        self.paused = false;
+        slept
+    }
+
     pub(crate) fn drift(&mut self, ppm: i32) {
         self.ppm = ppm;
     }

@@ -23,7 +23,10 @@
 //! on its machines: `kv` for `cargo xtask sim`, whose clients (`workload`) record what they saw, or
 //! a user's program through [`Simulation`].
 
+mod availability;
 mod clock;
+mod disks;
+mod durability;
 mod ending;
 mod fabric;
 mod faults;
@@ -36,6 +39,7 @@ mod machine;
 mod net;
 mod owners;
 mod program;
+mod scenes;
 mod simulation;
 mod workload;
 mod world;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::ready;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
@@ -25,11 +26,15 @@ pub(crate) struct SimNetwork {
 
 /// The addresses behind each host name.
 #[derive(Debug, Default)]
-pub(crate) struct Names(Mutex<BTreeMap<String, Vec<IpAddr>>>);
+pub(crate) struct Names {
+    hosts: Mutex<BTreeMap<String, Vec<IpAddr>>>,
+    /// The number of DNS outages in force.
+    pub(crate) outages: AtomicU32,
+}
 
 impl Names {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<IpAddr>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lets `name` resolve to `hosts`.
@@ -49,6 +54,23 @@ impl Names {
 /// The name that resolves to all nodes of a cluster, like that of a headless service.
 pub(crate) const CLUSTER_NAME: &str = "cluster.sim";
 
+/// Returns the host name of node `number`.
+pub(super) fn name(number: u32) -> String {
+    format!("node-{number}.sim")
+}
+
+/// Returns the first address of node `number`.
+pub(super) fn host(number: u32) -> IpAddr {
+    let number = u8::try_from(number).unwrap_or(u8::MAX);
+    IpAddr::V4(Ipv4Addr::new(10, 0, 0, number))
+}
+
+/// Returns the address of client `number`.
+pub(super) fn client_host(number: u32) -> IpAddr {
+    let number = u8::try_from(number + 1).unwrap_or(u8::MAX);
+    IpAddr::V4(Ipv4Addr::new(10, 0, 1, number))
+}
+
 impl SimNetwork {
     /// Returns the network for the process with boot number `boot` on `host`.
     pub(crate) fn new(fabric: Arc<Fabric>, host: IpAddr, boot: u64) -> Self {
@@ -65,9 +87,19 @@ impl fmt::Debug for SimNetwork {
 }
 
 impl SimNetwork {
+    /// Returns the hosts of `name`. A DNS outage hits the nodes, and not the clients.
+    fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        let is_client = matches!(self.host, IpAddr::V4(ip) if ip.octets()[1..3] == [0, 1]);
+        let is_out = self.fabric.1.outages.load(Ordering::Relaxed) > 0;
+        if is_out && !is_client && name.parse::<IpAddr>().is_err() {
+            return Err(io::Error::other("temporary failure in name resolution"));
+        }
+        Ok(self.fabric.1.find(name))
+    }
+
     /// Returns the first host of `name`.
     fn find(&self, name: &str) -> io::Result<IpAddr> {
-        let hosts = self.fabric.1.find(name);
+        let hosts = self.look_up(name)?;
         let unknown = || io::Error::new(io::ErrorKind::NotFound, "no such host");
         hosts.first().copied().ok_or_else(unknown)
     }
@@ -106,7 +138,7 @@ impl Network for SimNetwork {
     }
 
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(self.fabric.1.find(host))
+        self.look_up(host)
     }
 
     fn is_own(&self, host: &str) -> bool {

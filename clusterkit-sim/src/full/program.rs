@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,13 +18,14 @@ use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
 
-use super::clock::SimClock;
+use super::clock::{SimClock, Suspended};
+use super::durability::Excuses;
 use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
 use super::keys::{self, ClientNetwork, Keys};
-use super::net::{CLUSTER_NAME, SimNetwork};
+use super::net::{CLUSTER_NAME, SimNetwork, name};
 use crate::seed_lists::SeedLists;
-use crate::{FaultKind, Rng, Violation};
+use crate::{FaultKind, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub(super) const HTTP_PORT: u16 = 8_080;
@@ -134,10 +136,23 @@ pub(super) struct Shared {
     pub(super) closing: AtomicBool,
     /// Number of disks that were lost for good.
     pub(super) disks_lost: AtomicUsize,
-    /// Whether the faults may have destroyed every copy of an acknowledged write.
-    pub(super) may_have_lost_data: AtomicBool,
+    /// What the faults excuse, and what they do not.
+    pub(super) verdicts: Mutex<Verdicts>,
+    /// Whether the nodes announce host names instead of addresses.
+    pub(super) uses_names: bool,
     /// Lines for the trace.
     pub(super) notes: Mutex<Vec<String>>,
+}
+
+/// What the world tells the program for its final checks, and what these tell the world.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Verdicts {
+    /// Whether the Raft quorum is lost for good.
+    pub(super) is_cluster_lost: bool,
+    pub(super) excuses: Excuses,
+    /// The times at which every partition had to take writes, although a fault was in force.
+    pub(super) must_serve: Vec<Range<Duration>>,
+    pub(super) open_checks: OpenChecks,
 }
 
 impl fmt::Debug for Shared {
@@ -149,6 +164,16 @@ impl fmt::Debug for Shared {
 }
 
 impl Shared {
+    pub(super) fn verdicts(&self) -> MutexGuard<'_, Verdicts> {
+        self.verdicts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a check that does not run.
+    pub(super) fn skip(&self, check: fmt::Arguments<'_>) {
+        self.note(format_args!("skipped: {check}"));
+        self.verdicts().open_checks.skipped += 1;
+    }
+
     fn note(&self, text: fmt::Arguments<'_>) {
         let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
         notes.push(text.to_string());
@@ -168,6 +193,7 @@ pub(super) struct Start {
     pub(super) boot: u64,
     pub(super) zone: String,
     pub(super) began: Duration,
+    pub(super) suspended: Suspended,
     /// Whether the node may form a cluster. Once there is one, a node with an empty disk must not.
     pub(super) may_form: bool,
     /// Whether it runs an older build with a lower feature level.
@@ -205,7 +231,7 @@ impl Process {
         let fabric = Arc::clone(&start.shared.fabric);
         let network = SimNetwork::new(fabric, start.host, start.boot);
         environment.network = Arc::new(network);
-        environment.clock = Arc::new(SimClock::new(start.began));
+        environment.clock = Arc::new(SimClock::new(start.began, start.suspended));
         environment.entropy = Arc::new(SimEntropy(Mutex::new(start.rng)));
         environment.execution = Execution::Inline;
         Self {
@@ -255,6 +281,9 @@ impl Process {
             .join_timeout(JOIN_TIMEOUT);
         if !self.may_form {
             options = options.bootstrap(false);
+        }
+        if self.shared.uses_names {
+            options = options.advertise(format!("{}:{HTTP_PORT}", name(self.number)));
         }
         if self.older {
             options = options.feature_level(FEATURE_LEVEL - 1);
@@ -364,6 +393,17 @@ impl Observer {
     pub fn note(&self, text: fmt::Arguments<'_>) {
         self.shared.note(format_args!("{}: {text}", self.who));
     }
+
+    /// Counts a check that the program does not run, as [`OpenChecks::skipped`].
+    pub fn skipped(&self, check: fmt::Arguments<'_>) {
+        self.shared.skip(check);
+    }
+
+    /// Counts a check that reached no verdict, as [`OpenChecks::undecided`].
+    pub fn undecided(&self, check: fmt::Arguments<'_>) {
+        self.note(format_args!("undecided: {check}"));
+        self.shared.verdicts().open_checks.undecided += 1;
+    }
 }
 
 /// One client of a [`Program`]. It has its own machine, which faults do not stop. Faults of the
@@ -468,11 +508,17 @@ impl SimClient {
         self.shared.disks_lost.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the faults may have destroyed every copy of an acknowledged write, or the cluster has reported such a
-    /// loss. Otherwise a program that replicates its data must still have all of it, also after the loss of one disk.
+    /// Returns true if the faults may have destroyed every replica of an acknowledged write, or the Raft quorum, or if an
+    /// operator has forced such a loss. Otherwise a program that replicates its data must still have all of it, whatever
+    /// events the cluster has emitted.
     #[must_use]
     pub fn may_have_lost_data(&self) -> bool {
-        self.shared.may_have_lost_data.load(Ordering::Relaxed)
+        let verdicts = self.shared.verdicts();
+        verdicts.is_cluster_lost || verdicts.excuses.partitions() > 0
+    }
+
+    pub(super) fn verdicts(&self) -> MutexGuard<'_, Verdicts> {
+        self.shared.verdicts()
     }
 }
 

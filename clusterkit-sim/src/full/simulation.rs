@@ -5,7 +5,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::program::{Cast, Program};
-use crate::{FaultKind, FaultSchedule, Level, Rng, RunOptions, SeedOutcome, SeedReport, Violation};
+use crate::{
+    FaultKind, FaultSchedule, Level, OpenChecks, Rng, RunOptions, SeedOutcome, SeedReport,
+    Violation,
+};
 
 /// Default number of clients.
 const CLIENTS: u32 = 2;
@@ -41,6 +44,8 @@ pub struct Totals {
     pub seeds: u64,
     /// Virtual time of all runs, in hours.
     pub virtual_hours: f64,
+    /// The checks that gave no verdict.
+    pub open_checks: OpenChecks,
 }
 
 /// The first seed that broke a promise.
@@ -150,9 +155,11 @@ impl Simulation {
             let SeedOutcome {
                 violation,
                 virtual_time,
+                open_checks,
                 ..
             } = report.outcome;
             totals.seeds += 1;
+            totals.open_checks += open_checks;
             totals.virtual_hours += virtual_time.as_secs_f64() / 3_600.0;
             if let Some(violation) = violation {
                 let faults = self.shrink(seed, &violation.rule, &report.faults);

@@ -13,26 +13,26 @@ use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeLeft};
 use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
+use super::clock::Suspended;
+use super::durability::Durability;
 use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
 use super::judge::Judge;
 use super::keys::Keys;
 use super::machine::{Machine, TURN};
-use super::net::CLUSTER_NAME;
+use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::owners::{Asked, Tokens};
 use super::program::{self, Cast, End, HTTP_PORT, Probe, Shared, SimClient, Start};
+use super::scenes::{FAULTS_BEGIN, draw_faults};
 use crate::disk::{FileCopy, SimDisk};
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
 use crate::{
-    Fault, FaultKind, FaultSchedule, Level, Rng, RunOptions, ScheduleConfig, ScheduledFault,
-    SeedOutcome, SeedReport, Trace, Unsynced, Violation,
+    Fault, FaultKind, FaultSchedule, Level, Rng, RunOptions, ScheduledFault, SeedOutcome,
+    SeedReport, Trace, Unsynced, Violation,
 };
 
-/// Time span of the faults, and begin of the first one.
-const FAULTS_LAST: Duration = Duration::from_secs(6);
-const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
 /// A process that shows no new view is asked for its tokens once in this number of turns.
 const TOKENS_EVERY: usize = 5;
 /// Pause before an ended program is started again.
@@ -45,7 +45,9 @@ const CLOSING: Duration = Duration::from_millis(300);
 const HINDERS: &[FaultKind] = &[
     FaultKind::SlowDisk,
     FaultKind::FullDisk,
+    FaultKind::HungDisk,
     FaultKind::Pause,
+    FaultKind::Suspend,
     FaultKind::Late,
     FaultKind::Depose,
     FaultKind::Drift,
@@ -81,6 +83,9 @@ pub(super) struct Node {
     pub(super) dies: Option<(Unsynced, Duration)>,
     /// Copies of the program's store, with the time and the number of the running process.
     pub(super) copies: Vec<(Duration, u64, FileCopy)>,
+    /// Copies of its data directory, with their times.
+    pub(super) backups: Vec<(Duration, SimDisk)>,
+    pub(super) suspended: Suspended,
     /// The operator stopped it. It starts again at this time or later.
     pub(super) returns: Option<Duration>,
     /// When its present process was told to stop.
@@ -137,6 +142,9 @@ pub(super) struct World {
     pub(super) has_cancelled: bool,
     /// Nodes whose data is lost, because of their disk or a forced removal.
     pub(super) wiped: BTreeSet<u32>,
+    pub(super) durability: Durability,
+    /// The Raft voters when the first fault began.
+    pub(super) first_voters: Option<Vec<RaftId>>,
     /// The file with the records of the program.
     pub(super) store: Option<&'static str>,
     /// Whether the store of a node was ever lost or replaced.
@@ -192,7 +200,8 @@ impl World {
             clocks_are_kept,
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
-            may_have_lost_data: AtomicBool::new(false),
+            verdicts: Mutex::default(),
+            uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });
         let mut world = Self {
@@ -215,6 +224,8 @@ impl World {
             changes: BTreeMap::new(),
             changes_made: 0,
             wiped: BTreeSet::new(),
+            durability: Durability::new(cast.store.is_some()),
+            first_voters: None,
             store: cast.store,
             was_spoiled: false,
             without_disk: BTreeSet::new(),
@@ -235,9 +246,7 @@ impl World {
         }
         let disturbed: Vec<ScheduledFault> = world.faults.faults().to_vec();
         for ScheduledFault { at, fault } in disturbed {
-            if let Fault::OldStore { node, age, .. } = fault {
-                world.plan(at.saturating_sub(age), Change::CopyStore(node));
-            }
+            world.prepare(at, &fault);
             world.plan(at, Change::Fault(fault));
         }
         world
@@ -271,6 +280,8 @@ impl World {
             older: false,
             dies: None,
             copies: Vec::new(),
+            backups: Vec::new(),
+            suspended: Suspended::default(),
             returns: None,
             told_to_stop: None,
             is_copy: false,
@@ -305,13 +316,14 @@ impl World {
         let (hash, figures) = (self.fabric.hash(), self.fabric.figures());
         self.trace
             .line(self.now, format_args!("network {hash:016x} {figures:?}"));
-        let outcome = SeedOutcome::new(
+        let mut outcome = SeedOutcome::new(
             self.seed,
             Level::Full,
             violation,
             self.now,
             self.trace.hash(),
         );
+        outcome.open_checks = self.shared.verdicts().open_checks;
         // Everything in a runtime must be dropped before another runtime ends and wakes it.
         for node in &mut self.nodes {
             node.probe.clear();
@@ -371,6 +383,7 @@ impl World {
             self.attend(index)?;
             self.look(index)?;
         }
+        self.watch_durability();
         for client in &mut self.clients {
             client.drive(self.now);
         }
@@ -645,7 +658,7 @@ impl World {
         node.seen = 0;
         node.applied = 0;
         node.told_to_stop = None;
-        node.probe = Arc::default();
+        (node.probe, node.suspended) = Default::default();
         let mut rng = self.rng.split_at(&format!("node-{number}"), node.starts);
         let recorder = Recorder::new(Arc::clone(&self.fabric), node.disk.clone());
         let found = node.disk.directory().read(CURSOR_FILE).ok().flatten();
@@ -664,6 +677,7 @@ impl World {
                 zone => format!("zone-{zone}"),
             },
             began: self.now,
+            suspended: Arc::clone(&node.suspended),
             may_form: !self.formed,
             older: node.older,
             seeds,
@@ -748,46 +762,4 @@ impl World {
     pub(super) fn note(&mut self, text: fmt::Arguments<'_>) {
         self.trace.line(self.now, text);
     }
-}
-
-/// Returns the first address of node `number`.
-pub(super) fn host(number: u32) -> IpAddr {
-    let number = u8::try_from(number).unwrap_or(u8::MAX);
-    IpAddr::V4(Ipv4Addr::new(10, 0, 0, number))
-}
-
-/// Returns the host name of node `number`.
-fn name(number: u32) -> String {
-    format!("node-{number}.sim")
-}
-
-fn client_host(number: u32) -> IpAddr {
-    let number = u8::try_from(number + 1).unwrap_or(u8::MAX);
-    IpAddr::V4(Ipv4Addr::new(10, 0, 1, number))
-}
-
-fn draw_faults(root: &Rng, nodes: u32, zones: u32, unwanted: &[FaultKind]) -> FaultSchedule {
-    let mut rng = root.split("faults");
-    let config = ScheduleConfig {
-        nodes,
-        zones,
-        joins_max: 2,
-        duration: FAULTS_LAST,
-        faults: u32::try_from(rng.within(1..=6)).unwrap_or(1),
-        drift_margin_ppm: LeaseTiming::FAST.tolerated_drift_ppm(),
-        ..ScheduleConfig::default()
-    };
-    let config = config.without(unwanted);
-    let drawn = FaultSchedule::generate(&mut rng, &config);
-    // In most runs the cluster forms before the first fault.
-    let shift = if rng.chance(850) {
-        FAULTS_BEGIN
-    } else {
-        Duration::ZERO
-    };
-    let shifted = drawn.faults().iter().map(|scheduled| ScheduledFault {
-        at: scheduled.at + shift,
-        fault: scheduled.fault.clone(),
-    });
-    FaultSchedule::new(shifted.collect())
 }

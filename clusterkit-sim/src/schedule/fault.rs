@@ -342,6 +342,34 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
+    /// Every sync of a disk hangs until the fault ends.
+    HungDisk = "hung-disk" {
+        /// The node.
+        node: u32,
+        /// Duration.
+        lasts: Duration,
+    }
+    /// A machine is suspended. Its wall clock counts that time, and its monotonic clock does not.
+    Suspend = "suspend" {
+        /// The node.
+        node: u32,
+        /// Duration.
+        lasts: Duration,
+    }
+    /// The nodes resolve no host name. In a run with this fault, they announce host names.
+    DnsOutage = "dns-outage" {
+        /// Duration.
+        lasts: Duration,
+    }
+    /// A process dies, and an old copy replaces its whole data directory, as from a volume snapshot.
+    RestoreDirectory = "restore-directory" {
+        /// The node.
+        node: u32,
+        /// Age of the copy.
+        age: Duration,
+        /// Time until the process starts again.
+        lasts: Duration,
+    }
     /// A disk is full.
     FullDisk = "full-disk" {
         /// The node.

@@ -66,6 +66,18 @@ const PLACES: &[FaultKind] = &[FaultKind::Readdress, FaultKind::CopyDirectory];
 const PLACES_PERMILLE: u32 = 150;
 const PLACES_ALONE_PERMILLE: u32 = 600;
 
+/// Faults of a machine's disk, clock and resolver, also with their own source of randomness.
+const MACHINES: &[FaultKind] = &[
+    FaultKind::HungDisk,
+    FaultKind::Suspend,
+    FaultKind::DnsOutage,
+];
+const MACHINES_PERMILLE: u32 = 200;
+
+/// A restored data directory, always alone: Raft is safe from it only while the other voters are sound.
+const RESTORES: &[FaultKind] = &[FaultKind::RestoreDirectory];
+const RESTORES_PERMILLE: u32 = 40;
+
 /// Shortest duration of a fault.
 const LASTS_MIN: Duration = Duration::from_millis(5);
 
@@ -140,6 +152,7 @@ impl FaultSchedule {
         let stores = rng.split("stores");
         let (stops, last) = (rng.split("orderly stops"), rng.split("last kinds"));
         let places = rng.split("places");
+        let (machines, restores) = (rng.split("machines"), rng.split("restores"));
         let groups = [
             (later, LATER, LATER_PERMILLE, LATER_MAX, 0),
             (stops, STOPS, STOPS_PERMILLE, STOPS_MAX, 0),
@@ -152,6 +165,8 @@ impl FaultSchedule {
             ),
             (last, LAST, LAST_PERMILLE, 1, 0),
             (places, PLACES, PLACES_PERMILLE, 1, PLACES_ALONE_PERMILLE),
+            (machines, MACHINES, MACHINES_PERMILLE, 2, 0),
+            (restores, RESTORES, RESTORES_PERMILLE, 1, 1_000),
         ];
         let mut first = config.clone();
         for (_, kinds, ..) in &groups {
@@ -406,6 +421,14 @@ impl Drawing<'_> {
                 partition: self.number(0, 31),
             },
             FaultKind::SlowDisk => Fault::SlowDisk { node, extra, lasts },
+            FaultKind::HungDisk => Fault::HungDisk { node, lasts },
+            FaultKind::Suspend => Fault::Suspend { node, lasts },
+            FaultKind::DnsOutage => Fault::DnsOutage { lasts },
+            FaultKind::RestoreDirectory => Fault::RestoreDirectory {
+                node,
+                age: self.rng.duration(LASTS_MIN..=at.max(LASTS_MIN)),
+                lasts,
+            },
             FaultKind::FullDisk => Fault::FullDisk { node, lasts },
             FaultKind::Pause => Fault::Pause { node, lasts },
             FaultKind::Drift => Fault::Drift {

@@ -82,6 +82,9 @@ impl FaultSchedule {
             | Fault::CopyDirectory { node: hit, .. }
             | Fault::SlowDisk { node: hit, .. }
             | Fault::FullDisk { node: hit, .. }
+            | Fault::HungDisk { node: hit, .. }
+            | Fault::Suspend { node: hit, .. }
+            | Fault::RestoreDirectory { node: hit, .. }
             | Fault::Pause { node: hit, .. }
             | Fault::UnhealthyReport { node: hit, .. }
             | Fault::Late { node: hit, .. }

@@ -1,7 +1,7 @@
 //! Runs whole clusters: with every seed they must recover, and a seed must repeat the same run.
 
 use clusterkit::FEATURE_LEVEL;
-use clusterkit_sim::{RunOptions, full};
+use clusterkit_sim::{OpenChecks, RunOptions, full};
 
 /// Runs `seed` and returns its trace hash.
 fn hash(seed: u64) -> u64 {
@@ -146,4 +146,39 @@ fn an_older_build_is_refused_and_comes_back_as_a_newer_one() {
     let (older, level) = (FEATURE_LEVEL - 1, FEATURE_LEVEL);
     let refused = format!("node `node-2` supports feature level {older}, the cluster uses {level}");
     assert!(lines.contains(&refused), "{lines}");
+}
+
+/// Runs `faults` on five nodes with each of `seeds`, and expects that no check is excused or skipped.
+fn survives_fully_checked(seeds: std::ops::RangeInclusive<u64>, faults: &str) {
+    for seed in seeds {
+        let options = RunOptions {
+            nodes: Some(5),
+            faults: Some(faults.parse().unwrap()),
+            ..RunOptions::default()
+        };
+        let outcome = full::run(seed, &options).outcome;
+        assert_eq!(outcome.violation, None, "seed {seed}: {faults}");
+        assert_eq!(outcome.open_checks, OpenChecks::default(), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_write_on_two_disks_survives_the_loss_of_one_while_the_other_is_down() {
+    let faults = "2s crash node=3 unsynced=lost operation=0 lasts=1.4s\n\
+                  2.5s crash node=2 unsynced=lost operation=0 lasts=4s\n\
+                  3.2s wipe node=4 lasts=0.4s";
+    survives_fully_checked(1..=1, faults);
+}
+
+#[test]
+fn a_write_that_was_read_survives_the_loss_of_the_last_replica() {
+    let faults = "2s crash-many nodes=2,3 lasts=1.5s\n3.2s wipe node=4 lasts=0.4s";
+    survives_fully_checked(1..=1, faults);
+}
+
+#[test]
+fn partitions_take_writes_again_while_two_of_five_nodes_stay_down() {
+    let faults = "2s crash node=2 unsynced=lost operation=0 lasts=13s\n\
+                  2s crash node=3 unsynced=lost operation=0 lasts=13s";
+    survives_fully_checked(1..=1, faults);
 }

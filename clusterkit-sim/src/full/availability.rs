@@ -1,0 +1,99 @@
+//! Checks that the cluster takes writes while faults last that it promises to work around: a hung or slow disk, a DNS
+//! outage, a broken link, and fewer crashed nodes than the replication factor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use super::durability::number;
+use super::world::World;
+use crate::check::{ClientCall, Ending, History};
+use crate::{Fault, Side, Violation};
+
+/// The duration of a long fault. The cluster has all of it but [`WINDOW`] to recover.
+pub(super) const LONG: Duration = Duration::from_secs(13);
+
+/// The end of a long fault, in which writes must succeed.
+const WINDOW: Duration = Duration::from_secs(3);
+
+/// How many writes to one key may fail in the window, if none succeeds.
+const FAILURES_MAX: usize = 1;
+
+impl World {
+    /// Remembers the voters before the first fault.
+    pub(super) fn note_first_voters(&mut self) {
+        let leader = self.nodes.iter().find(|node| node.led.is_some());
+        let leader = leader.and_then(|node| node.probe.cluster());
+        let voters = || leader.map(|it| it.metrics().log.voters).unwrap_or_default();
+        self.first_voters.get_or_insert_with(voters);
+    }
+
+    /// Records that the cluster had to take writes in the last [`WINDOW`], if its faults are within its tolerance.
+    pub(super) fn expect_service(&mut self) {
+        match self.is_tolerated() {
+            Some(true) => {
+                let window = self.now - WINDOW..self.now;
+                self.shared.verdicts().must_serve.push(window);
+            }
+            _ => self
+                .shared
+                .skip(format_args!("availability: too many faults")),
+        }
+    }
+
+    /// Tells whether the faults leave a quorum, and a replica of each partition. `None` for other kinds of faults.
+    fn is_tolerated(&self) -> Option<bool> {
+        let mut impaired = BTreeSet::new();
+        for scheduled in self.faults.faults() {
+            if scheduled.at + LONG > self.now + Duration::from_secs(1) {
+                return None;
+            }
+            impaired.extend(match scheduled.fault {
+                Fault::Crash { node, .. }
+                | Fault::HungDisk { node, .. }
+                | Fault::SlowDisk { node, .. }
+                | Fault::Pause { node, .. } => Some(node),
+                // One end of the link is enough for a quorum and for the data.
+                Fault::Cut {
+                    from: Side::Node(node),
+                    to: Side::Node(_),
+                    ..
+                } => Some(node),
+                Fault::DnsOutage { .. } => None,
+                _ => return None,
+            });
+        }
+        let (state, voters) = (self.judge.newest()?, self.first_voters.as_ref()?);
+        let numbers = voters.iter().filter_map(|&it| number(&state.name_of(it)));
+        let sound = numbers.filter(|it| !impaired.contains(it)).count();
+        let config = state.config();
+        Some(
+            sound * 2 > voters.len()
+                && impaired.len() < config.replication_factor as usize
+                && self.nodes.len() - impaired.len() >= config.min_in_sync as usize,
+        )
+    }
+}
+
+/// Checks that the writes in `window` succeeded, except for single ones.
+pub(super) fn check_served(history: &History, window: &Range<Duration>) -> Result<(), Violation> {
+    let mut keys: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
+    for operation in history.operations() {
+        let is_write = !matches!(operation.call, ClientCall::Read { .. });
+        if is_write && operation.returned_at.is_some_and(|at| window.contains(&at)) {
+            let (tried, is_served) = keys.entry(&operation.key).or_default();
+            *tried += 1;
+            *is_served |= matches!(operation.outcome, Ending::Done(_));
+        }
+    }
+    let mut keys = keys.into_iter();
+    let Some((key, (tried, _))) =
+        keys.find(|&(_, (tried, is_served))| tried > FAILURES_MAX && !is_served)
+    else {
+        return Ok(());
+    };
+    let detail = format!(
+        "none of {tried} writes to `{key}` succeeded in {window:?}, long after the faults began"
+    );
+    Err(Violation::new("stays-unavailable", detail, window.end))
+}

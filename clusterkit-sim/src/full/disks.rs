@@ -1,0 +1,206 @@
+//! Injects the faults that destroy, replace or copy the data of a node.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use clusterkit_core::id::RaftId;
+
+use super::faults::Change;
+use super::world::{Node, World};
+use crate::Unsynced;
+
+/// Longest time until the members of a partition have found each other after a start.
+const REGROUPED: Duration = Duration::from_secs(4);
+
+/// The store that a process finds in place of its own.
+pub(super) enum Found {
+    /// No store.
+    Nothing,
+    /// The copy that was made at this time.
+    Copy(Duration),
+    /// A copy of the store of this node.
+    Other(u32),
+}
+
+impl World {
+    /// Records that all data of node `number` is lost.
+    pub(super) fn wiped(&mut self, number: u32) {
+        self.durability.destroy(number);
+        self.count_lost_disk(number);
+    }
+
+    pub(super) fn count_lost_disk(&mut self, number: u32) {
+        self.wiped.insert(number);
+        let disks_lost = &self.shared.disks_lost;
+        disks_lost.store(self.wiped.len(), Ordering::Relaxed);
+    }
+
+    /// Copies the data directory of `node`, for [`Self::restore_directory`].
+    pub(super) fn back_up(&mut self, node: u32) {
+        if let Some(index) = self.running(node) {
+            let (rng, node) = (self.rng.split("backup"), &mut self.nodes[index]);
+            if node.probe.cluster().is_some() {
+                let backup = node.disk.duplicate(format!("node-{}", node.number), rng);
+                node.backups.push((self.now, backup));
+            }
+        }
+    }
+
+    /// Ends the process of `node`, and restores the copy of its data directory that was made at `made`.
+    pub(super) fn restore_directory(&mut self, node: u32, made: Duration, until: Duration) {
+        // A voter that forgets what it has acknowledged is safe only while the other voters have it.
+        let is_safe = self.is_undisturbed(until) && self.nodes.len() >= 3;
+        let Some(index) = self.running(node).filter(|_| is_safe) else {
+            return;
+        };
+        let backups = &mut self.nodes[index].backups;
+        let Some(at) = backups.iter().position(|(at, _)| *at >= made) else {
+            return;
+        };
+        let (_, backup) = backups.remove(at);
+        self.wiped(node);
+        self.lose_disk(index);
+        self.take_down(index, Unsynced::Lost, true);
+        self.nodes[index].disk = backup;
+        self.plan(until, Change::Start(index));
+    }
+
+    /// Ends the process of `node`, or all processes with `all`, and replaces the store of its
+    /// program. The processes start again at `until`.
+    pub(super) fn spoil_store(&mut self, node: u32, all: bool, found: &Found, until: Duration) {
+        let (Some(index), Some(store)) = (self.running(node), self.store) else {
+            return;
+        };
+        let copies = self.nodes[index].copies.iter();
+        let is_found = |at: Duration| matches!(found, Found::Copy(made) if *made == at);
+        let copy = copies.rev().find(|(at, ..)| is_found(*at)).cloned();
+        let foreign = match found {
+            Found::Other(of) => self.index(*of).filter(|&of| of != index),
+            Found::Nothing | Found::Copy(_) => None,
+        };
+        let foreign = foreign.and_then(|of| self.nodes[of].disk.copy(store));
+        // The label does not show that a copy is old if it was made while the last process ran. The
+        // program must compare the records with those of the other members, so all of these must
+        // return soon.
+        let young = copy
+            .as_ref()
+            .is_some_and(|&(_, starts, _)| starts == self.nodes[index].starts);
+        let is_last = self.was_spoiled || !self.others_hold(index);
+        let is_compared = !is_last && (!all || self.is_undisturbed(until));
+        let copy = copy.filter(|_| !young || is_compared);
+        self.durability.destroy(node);
+        if is_last {
+            self.count_lost_disk(node);
+        }
+        self.was_spoiled = true;
+        for other in 0..self.nodes.len() {
+            if other == index || all && self.nodes[other].machine.is_running() {
+                self.crash(other, Unsynced::Kept);
+                self.plan(until, Change::Start(other));
+            }
+        }
+        let what = match (&copy, &foreign) {
+            (Some(_), _) => "an old",
+            (None, Some(_)) => "a foreign",
+            (None, None) => "no",
+        };
+        self.note(format_args!("node-{node} has {what} store, young: {young}"));
+        let copy = copy.map(|(.., copy)| copy).or(foreign);
+        self.nodes[index].disk.put(store, copy.as_ref());
+    }
+
+    /// Starts a process on a copy of the data directory of `node`. With `down`, the process of the
+    /// node dies first and returns while the copy runs.
+    pub(super) fn copy_directory(&mut self, node: u32, down: bool, lasts: Duration) {
+        let until = self.now + lasts;
+        // A process that reaches no member cannot detect that it runs on a copy.
+        let Some(index) = self.running(node).filter(|_| self.is_undisturbed(until)) else {
+            return;
+        };
+        if !self.has_other_members(index) {
+            return;
+        }
+        if down {
+            self.crash(index, Unsynced::Kept);
+            self.plan(self.now + lasts / 2, Change::Start(index));
+        }
+        let (host, zone) = (self.new_host(), self.nodes[index].zone);
+        let rng = self.rng.split_at("copy", self.nodes.len() as u64);
+        let disk = self.nodes[index]
+            .disk
+            .duplicate(format!("copy of node-{node}"), rng);
+        self.add_on(disk, node, zone, host);
+        let copy = self.nodes.len() - 1;
+        self.nodes[copy].is_copy = true;
+        self.start(copy);
+        self.plan(until, Change::Discard(copy));
+    }
+
+    /// Returns true if the log names a live member besides node `index`.
+    fn has_other_members(&self, index: usize) -> bool {
+        let me = self.nodes[index].member;
+        self.judge.newest().is_some_and(|state| {
+            let mut nodes = state.nodes();
+            nodes.any(|node| node.status.is_live() && Some(node.raft_id) != me)
+        })
+    }
+
+    /// Removes the machine with a copied data directory and everything that was written there.
+    pub(super) fn discard(&mut self, index: usize) {
+        let original = self.index(self.nodes[index].number);
+        let original = original.map(|original| &self.nodes[original]);
+        let is_back = |it: &Node| it.probe.cluster().is_some();
+        if let Some(original) = original.filter(|it| !is_back(it)) {
+            // Other members may have met the copy already. Then it is the member, and the original is not.
+            self.nodes[index].member = self.nodes[index].member.or(original.member);
+        }
+        self.take_down(index, Unsynced::Lost, true);
+        self.nodes[index].retired = true;
+        if self.nodes[index].member.is_some() {
+            self.wiped(self.nodes[index].number);
+            self.lose_disk(index);
+        }
+    }
+
+    /// Returns true if no other fault of the schedule is in force until the members have found each
+    /// other after a start at `until`.
+    fn is_undisturbed(&self, until: Duration) -> bool {
+        self.faults.is_calm(self.now, until, REGROUPED)
+    }
+
+    /// Returns true if another live member has an in-sync copy of every partition that node `index`
+    /// has in sync.
+    fn others_hold(&self, index: usize) -> bool {
+        let (Some(me), Some(state)) = (self.nodes[index].member, self.judge.newest()) else {
+            return false;
+        };
+        let live = |node: &RaftId| *node != me && state.is_live(*node);
+        let mut held = state.partitions().iter().filter(|it| it.is_in_sync(me));
+        held.all(|partition| partition.in_sync().any(|node| live(&node)))
+    }
+
+    /// Records that the disk of node `index` is lost, or that the node never starts again. The
+    /// cluster is lost when no majority of its voters is left, or no member: see [`Self::find_loss`].
+    pub(super) fn lose_disk(&mut self, index: usize) {
+        self.without_disk.extend(self.nodes[index].member.take());
+        // With a single node, its disk is the whole cluster.
+        self.is_lost |= self.nodes.len() == 1;
+        self.find_loss();
+    }
+
+    /// Records whether the cluster is lost, as far as the running processes know its voters.
+    pub(super) fn find_loss(&mut self) {
+        let is_gone = |id: &RaftId| self.without_disk.contains(id);
+        // Uses the list of voters of every node, because a change of voters may be in progress.
+        let accounts = self.nodes.iter().filter_map(|node| node.probe.cluster());
+        let accounts: Vec<Vec<RaftId>> = accounts.map(|node| node.metrics().log.voters).collect();
+        self.is_lost |= accounts.iter().any(|voters| {
+            let gone = voters.iter().filter(|id| is_gone(id));
+            gone.count() * 2 >= voters.len()
+        });
+        self.is_lost |= self.judge.newest().is_some_and(|state| {
+            let mut members = state.nodes().map(|node| node.raft_id);
+            members.len() > 0 && members.all(|id| is_gone(&id))
+        });
+    }
+}

@@ -1,0 +1,219 @@
+//! Works out which acknowledged writes may be lost. Only the injected faults excuse a loss, never the events of the cluster.
+//!
+//! An in-sync member holds every write of its partition, and one that has fallen behind holds those up to that moment. Writes
+//! are acknowledged while the partition has a primary and `min_in_sync`. A write is excused if faults have destroyed the data
+//! of every member that held it, or if an operator has given these members up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
+
+use clusterkit_core::id::{PartitionId, RaftId, StoreId};
+use clusterkit_core::level::ELIGIBLE_REPLICAS;
+use clusterkit_core::state::ClusterState;
+use clusterkit_core::topology::Topology;
+
+use super::world::World;
+use crate::check::ClientOperation;
+
+/// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
+const LAST_LEASE: Duration = Duration::from_secs(1);
+
+/// Which nodes hold the writes of each partition.
+#[derive(Debug, Default)]
+pub(super) struct Durability {
+    /// Whether the program is known to keep its data on the disk, and to enforce `min_in_sync`.
+    is_known: bool,
+    partitions: Vec<Holders>,
+    /// The nodes that have lost their data, until the cluster has heard of their next process.
+    destroyed: BTreeSet<u32>,
+    /// The nodes that an operator gives up, for one partition or for all, and until when the command may take effect.
+    given_up: Vec<(u32, Option<PartitionId>, Duration)>,
+    /// The store that each node has announced last.
+    stores: BTreeMap<u32, StoreId>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Holders {
+    /// For each member with data: it holds the writes up to this time.
+    until: BTreeMap<u32, Duration>,
+    /// The last time at which a write could be acknowledged.
+    written: Duration,
+    /// The times whose writes no member holds.
+    lost: Vec<Range<Duration>>,
+}
+
+/// The times whose writes may be lost.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Excuses {
+    topology: Option<Topology>,
+    lost: BTreeMap<PartitionId, Vec<Range<Duration>>>,
+}
+
+impl Durability {
+    pub(super) fn new(is_known: bool) -> Self {
+        Self {
+            is_known,
+            ..Self::default()
+        }
+    }
+
+    /// Records that a fault has destroyed the data of `node`.
+    pub(super) fn destroy(&mut self, node: u32) {
+        self.destroyed.insert(node);
+    }
+
+    /// Records that an operator gives up the data of `node`, by a command that takes effect before `until`.
+    pub(super) fn give_up(&mut self, node: u32, partition: Option<PartitionId>, until: Duration) {
+        self.given_up.push((node, partition, until));
+    }
+
+    /// Follows the members of the partitions in `state`.
+    fn observe(&mut self, state: &ClusterState, now: Duration) {
+        let numbers = state
+            .nodes()
+            .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
+        let numbers: BTreeMap<RaftId, u32> = numbers.collect();
+        // A program of which nothing is known may keep its data in memory. It then announces a new store.
+        let mut emptied = Vec::new();
+        for node in state.nodes().filter(|_| !self.is_known) {
+            if let Some((store, &number)) = node.store.zip(numbers.get(&node.raft_id))
+                && self
+                    .stores
+                    .insert(number, store.id)
+                    .is_some_and(|it| it != store.id)
+            {
+                emptied.push(number);
+            }
+        }
+        let awaits_newest = state.feature_level() >= ELIGIBLE_REPLICAS;
+        let enforces = awaits_newest && (self.is_known || state.enforces_min_in_sync());
+        self.given_up.retain(|&(.., until)| now <= until);
+        self.partitions
+            .resize(state.partitions().len(), Holders::default());
+        for ((id, partition), holders) in state.partitions_by_id().zip(&mut self.partitions) {
+            let intact = |member: RaftId| {
+                let node = *numbers.get(&member)?;
+                let mut given_up = self.given_up.iter();
+                let is_given_up = given_up.any(|it| it.0 == node && it.1.is_none_or(|it| it == id));
+                (!is_given_up && !self.destroyed.contains(&node)).then_some(node)
+            };
+            let counted = || {
+                partition
+                    .members()
+                    .filter(|&it| awaits_newest || partition.is_in_sync(it))
+            };
+            let holds = |node: u32| counted().any(|member| intact(member) == Some(node));
+            let is_dropped = |node: &u32| !emptied.contains(node) && !holds(*node);
+            if !emptied.is_empty() {
+                holders.until.retain(|node, _| !emptied.contains(node));
+                holders.note_loss(now);
+            }
+            holders.until.retain(|node, _| !is_dropped(node));
+            holders.until.extend(
+                partition
+                    .in_sync()
+                    .filter_map(intact)
+                    .map(|node| (node, now)),
+            );
+            if partition.primary.is_some() && !(enforces && state.is_below_min_in_sync(partition)) {
+                holders.written = now;
+            }
+            holders.note_loss(now);
+        }
+    }
+
+    /// Returns the excuses so far. `state` says to which partitions the keys belong.
+    pub(super) fn excuses(&self, state: Option<&ClusterState>) -> Excuses {
+        let all = self.partitions.iter().enumerate();
+        let lost = all.filter(|(_, it)| !it.lost.is_empty());
+        let lost = lost.map(|(at, it)| (PartitionId::from_index(at), it.lost.clone()));
+        Excuses {
+            topology: state.map(|state| state.topology(RaftId::BOOTSTRAP)),
+            lost: lost.collect(),
+        }
+    }
+}
+
+impl Holders {
+    fn note_loss(&mut self, now: Duration) {
+        let kept = self.until.values().max().copied().unwrap_or_default();
+        if kept < self.written {
+            self.lost.pop_if(|last| last.start == kept);
+            self.lost.push(kept..now + LAST_LEASE);
+        }
+    }
+}
+
+impl Excuses {
+    /// Returns the number of partitions that may have lost writes.
+    pub(super) fn partitions(&self) -> u64 {
+        self.lost.len() as u64
+    }
+
+    /// Tells whether `operation` may have made or seen a write that may be lost.
+    pub(super) fn cover(&self, operation: &ClientOperation) -> bool {
+        let topology = self.topology.as_ref();
+        let partition = topology.map(|it| it.partition(operation.key.as_bytes()));
+        let mut times = partition
+            .and_then(|it| self.lost.get(&it))
+            .into_iter()
+            .flatten();
+        let returned_at = operation.returned_at.unwrap_or(Duration::MAX);
+        times.any(|lost| operation.invoked_at <= lost.end && lost.start <= returned_at)
+    }
+}
+
+impl fmt::Display for Excuses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.lost)
+    }
+}
+
+/// Returns the number of the node `id`.
+pub(super) fn number(id: &str) -> Option<u32> {
+    id.strip_prefix("node-")?.parse().ok()
+}
+
+impl World {
+    /// Shows the newest state to [`Durability`].
+    pub(super) fn watch_durability(&mut self) {
+        let Some(state) = self.judge.newest() else {
+            return;
+        };
+        self.durability.observe(state, self.now);
+        let is_announced = |number: u32| {
+            let mut nodes = self.nodes.iter().filter(|node| node.number == number);
+            nodes.any(|node| {
+                node.probe.cluster().is_some_and(|cluster| {
+                    let known = state.node_by_id(cluster.node_id().as_str());
+                    known.is_some_and(|it| it.incarnation == cluster.incarnation())
+                })
+            })
+        };
+        self.durability.destroyed.retain(|&it| !is_announced(it));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_writes_that_no_member_holds_are_excused() {
+        let at = Duration::from_secs;
+        let mut holders = Holders {
+            until: BTreeMap::from([(2, at(5)), (3, at(3))]),
+            written: at(5),
+            lost: Vec::new(),
+        };
+        holders.note_loss(at(7));
+        assert_eq!(holders.lost, [], "node 2 holds every write");
+        holders.until.remove(&2);
+        holders.note_loss(at(8));
+        holders.note_loss(at(9));
+        assert_eq!(holders.lost.pop(), Some(at(3)..at(9) + LAST_LEASE));
+        assert_eq!(holders.lost, []);
+    }
+}

@@ -1,0 +1,151 @@
+//! Draws the faults of a run: mostly independent ones, sometimes a scene.
+//!
+//! A scene is a sequence that independent draws would hardly ever make: replicas that fail one after the other before a disk
+//! is lost, or faults that last until the cluster must serve in spite of them. Its nodes and times come from the seed.
+
+use std::time::Duration;
+
+use clusterkit_core::lease::LeaseTiming;
+
+use super::availability::LONG;
+use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side, Unsynced};
+
+/// Time span of independent faults, and begin of the first one.
+const FAULTS_LAST: Duration = Duration::from_secs(6);
+pub(super) const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
+
+/// Number of runs in a thousand with a cascade of failures, of those with enough nodes for one.
+const CASCADE_PERMILLE: u32 = 250;
+
+/// Number of runs in a thousand with long faults.
+const LONG_PERMILLE: u32 = 100;
+
+/// Draws the faults of a run with `nodes` nodes in `zones` zones.
+pub(super) fn draw_faults(
+    root: &Rng,
+    nodes: u32,
+    zones: u32,
+    unwanted: &[FaultKind],
+) -> FaultSchedule {
+    let is_wanted = |scene: &FaultSchedule| !unwanted.iter().any(|&kind| scene.has(kind));
+    if let Some(scene) = draw_scene(&mut root.split("scene"), nodes).filter(is_wanted) {
+        return scene;
+    }
+    let mut rng = root.split("faults");
+    let config = ScheduleConfig {
+        nodes,
+        zones,
+        joins_max: 2,
+        duration: FAULTS_LAST,
+        faults: u32::try_from(rng.within(1..=6)).unwrap_or(1),
+        drift_margin_ppm: LeaseTiming::FAST.tolerated_drift_ppm(),
+        ..ScheduleConfig::default()
+    };
+    let config = config.without(unwanted);
+    let drawn = FaultSchedule::generate(&mut rng, &config);
+    // In most runs the cluster forms before the first fault.
+    let shift = if rng.chance(850) {
+        FAULTS_BEGIN
+    } else {
+        Duration::ZERO
+    };
+    let shifted = drawn.faults().iter().map(|scheduled| ScheduledFault {
+        at: scheduled.at + shift,
+        fault: scheduled.fault.clone(),
+    });
+    FaultSchedule::new(shifted.collect())
+}
+
+fn draw_scene(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
+    let mut victims: Vec<u32> = (1..=nodes).collect();
+    rng.shuffle(&mut victims);
+    let victims = *victims.first_chunk()?;
+    let faults = if nodes >= 5 && rng.chance(CASCADE_PERMILLE) {
+        cascade(rng, victims)
+    } else if rng.chance(LONG_PERMILLE) {
+        long_faults(rng, victims, nodes)
+    } else {
+        return None;
+    };
+    let begin = FAULTS_BEGIN + millis(rng, 500, 1_500);
+    let scheduled = faults.into_iter().map(|(at, fault)| ScheduledFault {
+        at: begin + at,
+        fault,
+    });
+    Some(FaultSchedule::new(scheduled.collect()))
+}
+
+fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
+    Duration::from_millis(rng.within(least..=most))
+}
+
+const fn crash(node: u32, lasts: Duration) -> Fault {
+    Fault::Crash {
+        node,
+        unsynced: Unsynced::Lost,
+        operation: 0,
+        lasts,
+    }
+}
+
+/// Two nodes crash, together or one after the other, and a third one loses its data. The first one returns first.
+fn cascade(rng: &mut Rng, [first, second, node]: [u32; 3]) -> Vec<(Duration, Fault)> {
+    let gap = millis(rng, 300, 900) * u32::from(rng.chance(500));
+    let lost_at = gap + millis(rng, 400, 1_500);
+    let (back, lasts) = (millis(rng, 50, 500), millis(rng, 50, 800));
+    let loss = match rng.chance(500) {
+        true => Fault::Wipe { node, lasts },
+        false => Fault::LoseStore {
+            node,
+            all: false,
+            lasts,
+        },
+    };
+    let later = millis(rng, 1_000, 5_000);
+    vec![
+        (Duration::ZERO, crash(first, lost_at + back)),
+        (gap, crash(second, lost_at - gap + later)),
+        (lost_at, loss),
+    ]
+}
+
+/// Faults that the cluster must work around while they last.
+fn long_faults(rng: &mut Rng, [a, b, c]: [u32; 3], nodes: u32) -> Vec<(Duration, Fault)> {
+    let (lasts, gap) = (LONG, millis(rng, 0, 600));
+    let cut = |both, lasts| Fault::Cut {
+        from: Side::Node(b),
+        to: Side::Node(c),
+        both,
+        lasts,
+    };
+    let (first, second) = match rng.below(if nodes >= 5 { 7 } else { 4 }) {
+        0 => (Fault::HungDisk { node: a, lasts }, None),
+        1 => {
+            let extra = millis(rng, 50, 300);
+            (
+                Fault::SlowDisk {
+                    node: a,
+                    extra,
+                    lasts,
+                },
+                None,
+            )
+        }
+        // The pause ends the connections.
+        2 => {
+            let pause = Fault::Pause {
+                node: a,
+                lasts: millis(rng, 300, 1_500),
+            };
+            (Fault::DnsOutage { lasts }, Some(pause))
+        }
+        3 => (cut(rng.chance(700), lasts), None),
+        4 => (crash(a, lasts + gap), Some(crash(b, lasts))),
+        _ => (cut(rng.chance(700), lasts + gap), Some(crash(a, lasts))),
+    };
+    let second = second.map(|fault| (gap, fault));
+    [(Duration::ZERO, first)]
+        .into_iter()
+        .chain(second)
+        .collect()
+}
