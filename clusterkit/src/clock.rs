@@ -14,33 +14,29 @@ pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(60);
 ///
 /// Implement it to run nodes in simulated time. Both functions must be cheap.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the monotonic time. It never goes backwards.
+    /// Returns the monotonic time. It never goes backwards, and should go on while the machine is suspended.
     fn now(&self) -> Instant;
 
-    /// Returns the wall-clock time. It may jump in both directions.
+    /// Returns the wall-clock time. It may jump in both directions. The lease of a node also expires when this clock has
+    /// passed its end.
     fn wall(&self) -> UnixMillis;
 }
 
 /// The clocks of the operating system.
 ///
 /// The monotonic time begins when this value is created. It does not stop when a test pauses the
-/// clock of the async runtime, because a lease must be as old for the node as for the program.
+/// clock of the async runtime, because a lease must be as old for the node as for the program. It
+/// includes the time for which the machine was suspended: on Linux, it is `CLOCK_BOOTTIME`.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemClock {
-    start: std::time::Instant,
+    start: Duration,
 }
 
 impl SystemClock {
     /// Starts a clock at [`Instant::ZERO`].
     #[must_use]
-    #[allow(
-        clippy::disallowed_methods,
-        reason = "this is the file that reads clocks"
-    )]
     pub fn new() -> Self {
-        Self {
-            start: std::time::Instant::now(),
-        }
+        Self { start: uptime() }
     }
 }
 
@@ -52,7 +48,7 @@ impl Default for SystemClock {
 
 impl Clock for SystemClock {
     fn now(&self) -> Instant {
-        Instant::ZERO + self.start.elapsed()
+        Instant::ZERO + uptime().saturating_sub(self.start)
     }
 
     #[allow(
@@ -63,6 +59,54 @@ impl Clock for SystemClock {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         let millis = since.map_or(0, |since| since.as_millis());
         UnixMillis(u64::try_from(millis).unwrap_or(u64::MAX))
+    }
+}
+
+/// Returns the time since a fixed moment, suspends included. The clock of the standard library leaves them out.
+#[cfg(unix)]
+fn uptime() -> Duration {
+    use nix::time::ClockId;
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let clock = ClockId::CLOCK_BOOTTIME;
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    let clock = ClockId::CLOCK_MONOTONIC;
+    let now = clock.now();
+    now.expect("invariant: the system has this clock").into()
+}
+
+#[cfg(not(unix))]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this is the file that reads clocks"
+)]
+fn uptime() -> Duration {
+    static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+    START.get_or_init(std::time::Instant::now).elapsed()
+}
+
+/// Detects suspends, during which a [`Clock`] goes on and the clock of the async runtime stands still. An age that was
+/// measured by the runtime is too low if it spans a suspend.
+#[derive(Debug, Default)]
+pub(crate) struct SuspendDetector {
+    /// Both clocks at the last call.
+    last: Option<(Instant, tokio::time::Instant)>,
+    resumed_at: Instant,
+}
+
+impl SuspendDetector {
+    /// Returns a time after the last suspend that was longer than `tolerance`.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this is the file that reads clocks"
+    )]
+    pub(crate) fn resumed_at(&mut self, now: Instant, tolerance: Duration) -> Instant {
+        let runtime = tokio::time::Instant::now();
+        if let Some((last, last_runtime)) = self.last.replace((now, runtime))
+            && now.saturating_since(last) > runtime - last_runtime + tolerance
+        {
+            self.resumed_at = now;
+        }
+        self.resumed_at
     }
 }
 
@@ -78,5 +122,17 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3_600)).await;
         assert!(clock.now() < Instant::ZERO + Duration::from_secs(3_600));
         assert!(clock.wall() > UnixMillis(1_600_000_000_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_time_that_the_runtime_has_missed_is_a_suspend() {
+        let mut detector = SuspendDetector::default();
+        let mut resumed_at =
+            |ms| detector.resumed_at(Instant::from_millis(ms), Duration::from_millis(5));
+        assert_eq!(resumed_at(100), Instant::ZERO);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(resumed_at(1_105), Instant::ZERO);
+        assert_eq!(resumed_at(1_200), Instant::from_millis(1_200));
+        assert_eq!(resumed_at(1_201), Instant::from_millis(1_200));
     }
 }

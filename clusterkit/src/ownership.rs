@@ -56,9 +56,14 @@ impl Inner {
 
     /// Returns whether the lease of this node is live.
     pub(crate) fn has_lease(&self) -> bool {
-        let now = self.clock.now();
         let member = self.member.load();
-        member.as_ref().is_some_and(|it| it.lease.is_live(now))
+        let lease = member.as_ref().map(|it| &it.lease);
+        lease.is_some_and(|lease| lease.is_live(self.lease_clock(lease)))
+    }
+
+    /// Returns the time against which to check `lease`.
+    fn lease_clock(&self, lease: &LeaseView) -> Instant {
+        lease.clock(self.clock.now(), self.clock.wall())
     }
 
     /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
@@ -90,7 +95,7 @@ impl Inner {
             let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
             // The clock last: the lease must be live after everything was read.
             let earlier = is_on(Bug::CheckTokenBeforeRead).then(|| self.heard_at());
-            let now = earlier.unwrap_or_else(|| self.clock.now());
+            let now = earlier.unwrap_or_else(|| self.lease_clock(&member.lease));
             return proof(&member.lease, &view.state, now);
         }
     }

@@ -11,7 +11,7 @@ use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::partition::Partition;
 use crate::planted::{self, Bug};
 use crate::state::ClusterState;
-use crate::time::Instant;
+use crate::time::{Instant, UnixMillis};
 
 /// How many requests are remembered. A grant for an older one changes nothing.
 const ASKED_KEPT: usize = 64;
@@ -24,7 +24,7 @@ pub type Ownership = (PartitionId, Epoch);
 pub struct Lease {
     lease: Duration,
     /// When the requests not yet answered were sent, oldest first.
-    asked: VecDeque<(u64, Instant)>,
+    asked: VecDeque<(u64, Instant, Option<UnixMillis>)>,
     next: u64,
     /// The last state that this process has applied.
     state: Arc<ClusterState>,
@@ -42,6 +42,8 @@ pub struct LeaseView {
     me: RaftId,
     incarnation: Incarnation,
     until: Option<Instant>,
+    /// When the last granted request was sent, by both clocks.
+    sent: Option<(Instant, UnixMillis)>,
     /// How many times the lease has begun anew after it had run out.
     begun: u64,
     /// Whether the process has ended the lease itself.
@@ -158,6 +160,7 @@ impl Lease {
                 me,
                 incarnation,
                 until: None,
+                sent: None,
                 begun: 0,
                 ended: false,
                 fence: Epoch(0),
@@ -212,6 +215,16 @@ impl Lease {
 
     /// Returns a lease request. Send it at `now` or later, and at most once.
     pub fn request(&mut self, now: Instant) -> LeaseRequest {
+        self.next_request(now, None)
+    }
+
+    /// Returns a request as [`Self::request`] does, for a lease that also expires by the wall clock: see
+    /// [`LeaseView::clock`].
+    pub fn request_at(&mut self, now: Instant, wall: UnixMillis) -> LeaseRequest {
+        self.next_request(now, Some(wall))
+    }
+
+    fn next_request(&mut self, now: Instant, wall: Option<UnixMillis>) -> LeaseRequest {
         if !self.is_live(now) {
             // Work ends with its token, and never continues after that.
             self.unended.clear();
@@ -220,7 +233,7 @@ impl Lease {
         if self.asked.len() == ASKED_KEPT {
             self.asked.pop_front();
         }
-        self.asked.push_back((self.next, now));
+        self.asked.push_back((self.next, now, wall));
         LeaseRequest {
             node: self.view.me,
             incarnation: self.view.incarnation,
@@ -240,15 +253,18 @@ impl Lease {
         let asked = self
             .asked
             .iter()
-            .find(|(number, _)| *number == grant.number);
-        let Some(&(_, sent)) = asked else { return };
-        self.asked.retain(|(number, _)| *number > grant.number);
+            .find(|(number, ..)| *number == grant.number);
+        let Some(&(_, sent, wall)) = asked else {
+            return;
+        };
+        self.asked.retain(|(number, ..)| *number > grant.number);
         let from = planted::pick(Bug::RenewAfterExpiry, now, sent);
         if view.until.is_none_or(|until| until <= now) {
             view.begun += 1;
         }
         let until = from + self.lease;
         view.until = Some(view.until.map_or(until, |known| known.max(until)));
+        view.sent = wall.map(|wall| (from, wall));
     }
 
     /// Ends the lease for good: later grants do not renew it, no token is made, and existing tokens
@@ -304,6 +320,15 @@ impl Lease {
 }
 
 impl LeaseView {
+    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has advanced further
+    /// since the lease was requested. The monotonic clock may have stood still while the machine was suspended.
+    #[must_use]
+    pub fn clock(&self, now: Instant, wall: UnixMillis) -> Instant {
+        self.sent.map_or(now, |(sent, sent_wall)| {
+            now.max(sent + wall.saturating_since(sent_wall))
+        })
+    }
+
     /// Returns whether the lease is live.
     #[must_use]
     pub fn is_live(&self, now: Instant) -> bool {

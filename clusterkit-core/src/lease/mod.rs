@@ -12,6 +12,11 @@
 //! [`LeaseTiming::tolerated_drift_ppm`]. Messages may be late, lost or out of order, and a process
 //! may be paused for any time, as long as its clock runs on.
 //!
+//! If the monotonic clock stands still while a machine is suspended, the wall clock takes its place:
+//! a holder measures the age of its lease by both, and the greater age counts ([`LeaseView::clock`]).
+//! So a step of the wall clock can only shorten a lease, and only one that was requested before the
+//! step. The leader never uses the wall clock, because a step would shorten its wait.
+//!
 //! # A lease ends before the leader acts on its end
 //! A node counts its lease `L` from the moment it *sent* the request that a grant answers. In true
 //! time the lease is over at most `L / (1 - r)` after that. The leader counts from the moment it

@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::planted::{self, Bug};
-use crate::time::Instant;
+use crate::time::{Instant, UnixMillis};
 use model::{AT, Log, World};
 
 #[test]
@@ -111,6 +111,32 @@ fn proof(term: u64, ms: u64) -> LeadershipProof {
         term,
         begun_at: at(ms),
     }
+}
+
+#[test]
+fn a_wall_clock_step_can_only_shorten_the_lease_that_was_requested_before_it() {
+    let (log, mut book, mut lease) = led();
+    let mut renew = |lease: &mut Lease, ms, wall| {
+        let request = lease.request_at(at(ms), UnixMillis(wall));
+        book.handle_request(&request, log.last(), at(ms)).unwrap();
+        book.handle_proof(proof(1, ms));
+        let grant = book.grant(request.node, request.incarnation, at(ms));
+        lease.handle_grant(grant.unwrap(), at(ms));
+    };
+    let is_live =
+        |lease: &Lease, ms, wall| lease.is_live(lease.view().clock(at(ms), UnixMillis(wall)));
+    renew(&mut lease, 2_000, 50_000);
+    assert!(is_live(&lease, 2_001, 50_999));
+    assert!(!is_live(&lease, 2_001, 51_000), "suspended for a lease");
+    assert!(is_live(&lease, 2_999, 0));
+    assert!(!is_live(&lease, 3_000, 0), "a step back extends nothing");
+    renew(&mut lease, 2_100, 90_000);
+    assert!(is_live(&lease, 3_099, 90_999));
+    renew(&mut lease, 2_200, 10_000);
+    assert!(
+        !is_live(&lease, 2_201, 11_000),
+        "suspended after a step back"
+    );
 }
 
 #[test]

@@ -1,0 +1,39 @@
+//! [`SteppedClock`]: the clocks of the system, with a wall clock that a test can step.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use clusterkit::{Clock, Environment, Instant, SystemClock, UnixMillis};
+
+#[derive(Debug, Default)]
+pub(crate) struct SteppedClock {
+    system: SystemClock,
+    offset_ms: AtomicI64,
+}
+
+impl SteppedClock {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::default()
+    }
+
+    pub(crate) fn step(&self, ms: i64) {
+        self.offset_ms.fetch_add(ms, Ordering::SeqCst);
+    }
+
+    pub(crate) fn environment(self: &Arc<Self>) -> Environment {
+        let mut environment = Environment::default();
+        environment.clock = Arc::<Self>::clone(self);
+        environment
+    }
+}
+
+impl Clock for SteppedClock {
+    fn now(&self) -> Instant {
+        self.system.now()
+    }
+
+    fn wall(&self) -> UnixMillis {
+        let offset = self.offset_ms.load(Ordering::SeqCst);
+        UnixMillis(self.system.wall().0.saturating_add_signed(offset))
+    }
+}
