@@ -30,7 +30,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{Instrument as _, Span};
 
-use crate::clock::SLEEP_MAX;
+use crate::clock::{SLEEP_MAX, SuspendDetector};
 use crate::error::NodeError;
 use crate::inner::{Inner, Message, Phase};
 use crate::measured::Signs;
@@ -91,6 +91,8 @@ impl<'a> Driver<'a> {
         let control = Arc::clone(self.inner.member_control());
         let mut health = self.inner.health.subscribe();
         health.mark_changed();
+        let mut suspends = SuspendDetector::default();
+        let tolerance = self.inner.settings.timing.leases.drift_margin / 2;
         loop {
             let left = self.wakes_at.saturating_since(self.inner.clock.now());
             let (mut message, mut done, mut report) = (None, None, None);
@@ -103,7 +105,10 @@ impl<'a> Driver<'a> {
             }
             // The clock first, then the proof: it must not seem younger than it is.
             let time = self.inner.time();
-            if let Some(proof) = self.inner.proof(time.now) {
+            let resumed_at = suspends.resumed_at(time.now, tolerance);
+            if let Some(proof) = self.inner.proof(time.now)
+                && proof.begun_at >= resumed_at
+            {
                 self.member.handle(Input::Proof(proof), time);
             }
             self.take_view(&control.view(), time);

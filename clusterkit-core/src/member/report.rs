@@ -36,7 +36,7 @@ impl Member {
         } else if let Some(leader) = self.leadership.leader
             && self.reporting.unanswered < UNANSWERED_MAX
         {
-            let (report, copies_upto) = self.next_report(time.now);
+            let (report, copies_upto) = self.next_report(time);
             self.reporting.unanswered += 1;
             let limit = self.settings.timing.heartbeat * ANSWER_INTERVALS;
             let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(leader));
@@ -67,7 +67,7 @@ impl Member {
     }
 
     /// Returns the report to send now, and how much of the own copies the leader knows with it.
-    fn next_report(&mut self, now: Instant) -> (Report, u64) {
+    fn next_report(&mut self, Time { now, wall }: Time) -> (Report, u64) {
         let term = self.leadership.term;
         let reporting = &mut self.reporting;
         if reporting.told.term != term {
@@ -79,7 +79,7 @@ impl Member {
             node: self.settings.me,
             incarnation: self.settings.spec.incarnation,
             applied: self.state.applied(),
-            lease: self.lease.request(now),
+            lease: self.lease.request_at(now, wall),
             health: self.health.clone(),
             late: core::mem::take(&mut reporting.late),
             copies,
@@ -91,9 +91,9 @@ impl Member {
 
     /// Handles the report of this node itself, which is the leader.
     fn report_to_oneself(&mut self, time: Time) {
-        let (report, copies_upto) = self.next_report(time.now);
+        let (report, copies_upto) = self.next_report(time);
         let reply = self.hear(&report, time);
-        self.take_report_reply(copies_upto, reply, time.now);
+        self.take_report_reply(copies_upto, reply, time);
         if self.health.health == Health::Down {
             // A leader is never marked down, so another node has to lead first.
             self.hand_over(Vec::new());
@@ -109,17 +109,19 @@ impl Member {
     ) {
         self.reporting.unanswered -= 1;
         if let Ok(PeerReply::Report(reply)) = reply {
-            self.take_report_reply(copies_upto, reply, time.now);
+            self.take_report_reply(copies_upto, reply, time);
         }
     }
 
-    fn take_report_reply(&mut self, copies_upto: u64, reply: ReportReply, now: Instant) {
+    fn take_report_reply(&mut self, copies_upto: u64, reply: ReportReply, time: Time) {
         match reply {
             ReportReply::Removed => self.end(Participation::Left),
             ReportReply::Superseded => self.end(Participation::Superseded),
             ReportReply::Counted { grant, copies } => {
                 if let Some(grant) = grant {
+                    let now = self.lease.view().clock(time.now, time.wall);
                     self.lease.handle_grant(grant, now);
+                    let now = self.lease.view().clock(time.now, time.wall);
                     let owns_all =
                         self.state.is_placed() && self.lease.is_live(now) && !self.awaits_token();
                     self.has_owned |= owns_all;
