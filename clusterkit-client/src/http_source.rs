@@ -10,7 +10,7 @@ use clusterkit_core::text::describe;
 use clusterkit_core::topology::Topology;
 use clusterkit_http::api::TopologyDocument;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvents};
-use clusterkit_http::net::{Network, TcpNetwork};
+use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_tls::{Secured, Token};
 
 use crate::{SourceError, TopologyFeed, TopologySource};
@@ -61,7 +61,8 @@ pub fn secured_http(token: &str) -> Result<HttpClient, ConfigError> {
         ConfigError::new("token", "ck1_...", format_args!("complete: {error}"))
     };
     let token: Token = token.parse().map_err(|error| refused(&error))?;
-    let network = Secured::with_token(TcpNetwork::shared(), &token);
+    let network = Arc::new(DnsCache::over(TcpNetwork::shared()));
+    let network = Secured::with_token(network, &token);
     let network = network.map_err(|error| refused(&error))?;
     Ok(HttpClient::over(Arc::new(network), ClientLimits::default()))
 }

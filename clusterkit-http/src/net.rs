@@ -6,12 +6,14 @@
 //!
 //! Each end of a connection gets a [`Proof`] of the other end's identity. TCP proves nothing.
 
+mod dns;
+mod merged;
 mod peeked;
 
 use std::fmt::{self, Debug};
 use std::future::ready;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -20,13 +22,18 @@ pub use clusterkit_core::security::Proof;
 use futures_util::future::BoxFuture;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+pub use dns::DnsCache;
+pub(crate) use merged::Merged;
 pub use peeked::Peeked;
 
 /// How many new connections may wait for the server, if the system allows as many. A further one is tried again only after a
 /// second. The default of 128 is too little for clients that open a connection for each request.
-const BACKLOG: i32 = 4_096;
+const BACKLOG: u16 = 4_096;
+
+/// How many ports that the system chooses for IPv4 are tried, until one is free for IPv6 too.
+const PORT_ATTEMPTS: u32 = 8;
 
 /// One connection: bytes in both directions, in order.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -142,7 +149,7 @@ pub trait Network: Debug + Send + Sync + 'static {
     async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>>;
 
     /// Returns all current addresses of the name `host`. An address is returned unchanged. The default
-    /// implementation cannot resolve names.
+    /// implementation cannot resolve names. A node connects to these addresses in place of the name: see [`DnsCache`].
     ///
     /// # Errors
     /// The name is unknown, or the name service does not answer.
@@ -166,6 +173,19 @@ pub trait Network: Debug + Send + Sync + 'static {
 
     /// Returns the local address from which this machine reaches `host`, `None` if it cannot reach it.
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr>;
+
+    /// Returns how many files and connections the process may have open, `None` without a limit. By default, this is the
+    /// soft `RLIMIT_NOFILE`.
+    fn open_file_limit(&self) -> Option<usize> {
+        #[cfg(unix)]
+        {
+            use nix::sys::resource::{Resource, getrlimit};
+            let (soft, _hard) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+            usize::try_from(soft).ok()
+        }
+        #[cfg(not(unix))]
+        None
+    }
 }
 
 /// Accepts connections on one address. Dropping it releases the address.
@@ -211,12 +231,10 @@ impl Network for TcpNetwork {
     }
 
     async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
-        let listener = match host {
-            "" => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
-            host => TcpListener::bind((host, port)).await,
-        }?;
-        SockRef::from(&listener).listen(BACKLOG)?;
-        Ok(Box::new(listener))
+        match host {
+            "" => listen_dual_stack(port).await,
+            host => Ok(Box::new(listen(host, port).await?)),
+        }
     }
 
     async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
@@ -233,12 +251,54 @@ impl Network for TcpNetwork {
     }
 
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
-        // Connecting a datagram socket sends nothing, it only chooses the route.
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-        socket.connect((host, port)).ok()?;
-        let ip = socket.local_addr().ok()?.ip();
-        (!ip.is_unspecified()).then_some(ip)
+        let mut targets: Vec<_> = (host, port).to_socket_addrs().ok()?.collect();
+        targets.sort_by_key(SocketAddr::is_ipv6);
+        targets.into_iter().find_map(|target| {
+            let any: IpAddr = match target {
+                SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+                SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+            };
+            // Connecting a datagram socket sends nothing, it only chooses the route.
+            let socket = UdpSocket::bind((any, 0)).ok()?;
+            socket.connect(target).ok()?;
+            let ip = socket.local_addr().ok()?.ip();
+            (!ip.is_unspecified()).then_some(ip)
+        })
     }
+}
+
+async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind((host, port)).await?;
+    SockRef::from(&listener).listen(BACKLOG.into())?;
+    Ok(listener)
+}
+
+/// Listens on every interface, with a socket for each address family. IPv6 is left out if the machine lacks it.
+async fn listen_dual_stack(port: u16) -> io::Result<Box<dyn Listener>> {
+    let mut attempts = if port == 0 { PORT_ATTEMPTS } else { 1 };
+    loop {
+        attempts -= 1;
+        let ipv4 = Box::new(listen("0.0.0.0", port).await?);
+        let port = ipv4.local_addr()?.port();
+        match listen_ipv6_only(port) {
+            Ok(ipv6) => return Ok(Box::new(Merged(ipv4, Box::new(ipv6)))),
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                tracing::debug!(port, %error, "IPv6 is not available; listening on IPv4 only");
+            }
+            Err(_) if attempts > 0 => continue,
+            Err(_) => tracing::warn!(port, "the IPv6 port is in use; listening on IPv4 only"),
+        }
+        return Ok(ipv4);
+    }
+}
+
+fn listen_ipv6_only(port: u16) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v6()?;
+    SockRef::from(&socket).set_only_v6(true)?;
+    // As `TcpListener::bind` does it: on Windows, the option would let other processes take the port.
+    socket.set_reuseaddr(cfg!(unix))?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    socket.listen(BACKLOG.into())
 }
 
 #[async_trait]

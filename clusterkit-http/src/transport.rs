@@ -5,6 +5,7 @@
 
 mod linked;
 
+use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -115,6 +116,10 @@ impl HttpTransport {
         if kind == RpcKind::FollowSnapshot {
             request = request.response_limit_bytes(SNAPSHOT_MAX_BYTES);
         }
+        if kind == RpcKind::Identify && to.address.parse::<SocketAddr>().is_err() {
+            // The caller wants to know where the name leads now, not where it led when a connection was opened.
+            request = request.header("connection", "close");
+        }
         if let Some(cluster) = identity.cluster {
             request = request.header(headers::CLUSTER, cluster.to_string());
         }
@@ -127,17 +132,21 @@ impl HttpTransport {
         request
     }
 
+    const fn client(&self, kind: RpcKind) -> &HttpClient {
+        match kind {
+            RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
+            RpcKind::Program => &self.program,
+            _ => &self.consensus,
+        }
+    }
+
     async fn exchange(
         &self,
         to: &PeerAddress,
         kind: RpcKind,
         body: Bytes,
     ) -> Result<HttpResponse, HttpError> {
-        let client = match kind {
-            RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
-            RpcKind::Program => &self.program,
-            _ => &self.consensus,
-        };
+        let client = self.client(kind);
         if kind == RpcKind::Program {
             let head = || self.request(to, kind, Bytes::new());
             let sent = timeout(DEADLINE, self.links.send(client, to, head, &body)).await;
@@ -163,7 +172,14 @@ impl Transport for HttpTransport {
     ) -> Result<Bytes, TransportError> {
         match self.exchange(to, kind, body).await {
             Ok(answer) if answer.is_success() => Ok(answer.into_body()),
-            Ok(answer) => Err(refusal(to.clone(), &answer)),
+            Ok(answer) => {
+                let error = refusal(to.clone(), &answer);
+                if matches!(error, TransportError::Refused { .. }) {
+                    // A stale address may have led to another node. Retries must not keep that connection alive.
+                    self.client(kind).forget(&to.address);
+                }
+                Err(error)
+            }
             Err(error) => Err(failure(to.clone(), error)),
         }
     }

@@ -309,6 +309,10 @@ impl Network for Secured {
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
         self.network.address_toward(host, port)
     }
+
+    fn open_file_limit(&self) -> Option<usize> {
+        self.network.open_file_limit()
+    }
 }
 
 #[derive(Debug)]

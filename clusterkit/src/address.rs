@@ -95,23 +95,23 @@ impl HostPort {
 /// Returns the address that a node announces when it is bound to `listen`.
 ///
 /// If `listen` means every interface, this is the loopback address when all seeds are on it, and
-/// otherwise the address of the interface that leads to the first seed. Without seeds, it is the
-/// address of the interface of the default route.
+/// otherwise the address of the interface that leads to the first seed. Without seeds, or while that
+/// one does not resolve, it is the address of the interface of the default route.
 pub(crate) fn advertised(listen: &HostPort, seeds: &[HostPort], network: &dyn Network) -> HostPort {
     if !listen.is_wildcard() {
         return listen.clone();
     }
     let local = !seeds.is_empty() && seeds.iter().all(HostPort::is_loopback);
-    // Without a seed, the target is an address reserved for documentation (RFC 5737), which only
-    // the default route leads to.
-    let (host, port) = seeds
-        .first()
-        .map_or(("192.0.2.1", 9), |seed| (seed.host.as_str(), seed.port));
-    let routed = if local {
-        None
-    } else {
-        network.address_toward(host, port)
-    };
+    let seed = seeds.first().map(|seed| (seed.host.as_str(), seed.port));
+    // Only a default route leads to the addresses reserved for documentation (RFC 5737, RFC 3849).
+    let targets = seed
+        .into_iter()
+        .chain([("192.0.2.1", 9), ("2001:db8::1", 9)]);
+    let is_ipv4_only = listen.host.parse::<Ipv4Addr>().is_ok();
+    let routed = targets
+        .filter(|_| !local)
+        .filter_map(|(host, port)| network.address_toward(host, port))
+        .find(|ip| ip.is_ipv4() || !is_ipv4_only);
     let ip = routed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
     HostPort {
         host: ip.to_string(),

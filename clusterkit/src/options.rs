@@ -15,7 +15,7 @@ use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_core::text::clean;
-use clusterkit_http::net::Network;
+use clusterkit_http::net::{DnsCache, Network};
 use clusterkit_raft::disk::{Directory, OsDirectory};
 use clusterkit_raft::storage::Storage;
 use clusterkit_raft::{Execution, STANDBYS_MAX};
@@ -521,7 +521,8 @@ impl Options {
     }
 
     /// Sets how long the node tries to join before its start fails. Default 30 s. With
-    /// [`expect`](Self::expect) above 1, the node tries without a limit.
+    /// [`expect`](Self::expect) above 1, the node tries without a limit. The node waits as long for
+    /// the name on which it listens, if that does not resolve yet.
     pub fn join_timeout(mut self, limit: Duration) -> Self {
         self.join_timeout = limit;
         self
@@ -687,6 +688,9 @@ impl Options {
         let directory = self.directory.clone();
         let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
         let (protection, is_secured) = self.effective_protection(&directory)?;
+        let mut environment = self.environment.clone();
+        let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
+        environment.network = Arc::new(cached);
         Ok(Settings {
             name: self
                 .name
@@ -726,9 +730,9 @@ impl Options {
             store: self.store.clone(),
             answerers: self.answerers.clone(),
             program: self.program.clone(),
-            environment: self.environment.clone(),
             #[cfg(feature = "tower")]
-            open_network: Arc::clone(&self.environment.network),
+            open_network: Arc::clone(&environment.network),
+            environment,
             protection,
             is_secured,
             reception: self.reception.clone(),

@@ -18,6 +18,7 @@ use clusterkit_core::member::joining::{Greeting, KNOWN_MAX, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
 use clusterkit_core::node::Node;
 use clusterkit_core::text::describe;
+use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::future::join_all;
 
@@ -28,10 +29,20 @@ use crate::messages::{decode, encode};
 /// The minimum pause between two updates of the list of members.
 const REST: Duration = Duration::from_millis(200);
 
+/// How often the name of each member is resolved, if the cluster is small enough for [`NAMES_PER_TICK`].
+const REFRESH_NAMES_EVERY: Duration = Duration::from_secs(30);
+
+/// The pause between two rounds of lookups.
+const NAMES_TICK: Duration = Duration::from_secs(1);
+
+/// The most lookups in one round.
+const NAMES_PER_TICK: usize = 4;
+
 /// Keeps in touch with the other members until the node stops.
 pub(crate) async fn run(inner: Arc<Inner>) {
     tokio::select! {
         () = inner.keep_in_touch() => {}
+        () = inner.refresh_names() => {}
         () = inner.stop.cancelled() => {}
     }
 }
@@ -240,6 +251,38 @@ impl Inner {
                     .await;
                 greets_at = self.clock.now() + GREET_EVERY;
             }
+        }
+    }
+
+    /// Resolves the names of all members in turn. So the DNS cache of the network also has the addresses of members to
+    /// which this node first connects during a DNS outage, such as the next leader.
+    async fn refresh_names(&self) {
+        let network = &self.settings.environment.network;
+        let mut due: BTreeMap<String, Instant> = BTreeMap::new();
+        loop {
+            let (view, now) = (self.view(), self.clock.now());
+            let addresses = view
+                .state
+                .nodes()
+                .flat_map(|node| [&*node.address, node.peer_address()]);
+            due = addresses
+                .filter_map(|address| HostPort::parse("address", address).ok())
+                .filter(|address| address.host.parse::<IpAddr>().is_err())
+                .map(|address| {
+                    let at = due.get(&address.host).copied();
+                    (address.host, at.unwrap_or_default())
+                })
+                .collect();
+            drop(view);
+            let mut names: Vec<_> = due.iter_mut().filter(|(_, at)| **at <= now).collect();
+            names.sort_by_key(|(_, at)| **at);
+            for (name, at) in names.into_iter().take(NAMES_PER_TICK) {
+                *at = match tokio::time::timeout(NAMES_TICK, network.resolve(name)).await {
+                    Ok(Ok(_)) => now + REFRESH_NAMES_EVERY,
+                    _ => now + NAMES_TICK,
+                };
+            }
+            tokio::time::sleep(NAMES_TICK).await;
         }
     }
 

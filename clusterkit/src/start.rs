@@ -5,8 +5,10 @@
 //! `clusterkit_core::member::joining` decides whether a node forms a cluster, joins one, or must
 //! not run. `seeds.rs` asks the other nodes.
 
+mod reminder;
+
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::Rejected;
@@ -42,6 +44,7 @@ use crate::runtime::Runtimes;
 use crate::steps::Steps;
 use crate::tasks::Task;
 use crate::{certificate, driver, label};
+use reminder::Reminder;
 
 /// How long a restarted node tries to announce itself during its start. After that, it tries in the
 /// background.
@@ -52,9 +55,6 @@ const ADMISSION_LIMIT: Duration = Duration::from_secs(8);
 
 /// How long other nodes have at least for their answers, also when the time to join is nearly over.
 const LEAST_ROUND: Duration = Duration::from_millis(300);
-
-/// How often a waiting node logs what it waits for.
-const REMIND_EVERY: Duration = Duration::from_secs(10);
 
 /// A node that has started: its state, its server, and the task that drives its part in the cluster.
 type Started = (Arc<Inner>, RunningServer, Task<()>);
@@ -434,7 +434,7 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
     let begun = inner.clock.now();
     let mut reminder = Reminder::default();
     let mut pause = ROUND_PAUSE.0;
-    let mut admission = None;
+    let (mut admission, mut unverified) = (None, None::<String>);
     loop {
         // A node that expects others waits for them without a limit.
         let left = match settings.expect {
@@ -483,10 +483,14 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
                         }
                         Err(reason) => reason,
                     },
-                    Err(JoinError::Timeout { attempts, .. }) => {
+                    Err(JoinError::Timeout { mut attempts, .. }) => {
+                        attempts.extend(unverified.take());
                         let why = attempts.join("; ");
                         admission = Some(attempts);
                         why
+                    }
+                    Err(JoinError::Unverified { reason }) if is_transient(&reason) => {
+                        unverified.insert(reason).clone()
                     }
                     Err(error) => return Err(StartError::Join(error).into()),
                 }
@@ -497,6 +501,9 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
         reminder.waits(inner, &why);
         tokio::time::sleep(pause.min(left)).await;
         if left <= pause {
+            if let Some(reason) = unverified {
+                return Err(StartError::Join(JoinError::Unverified { reason }).into());
+            }
             let silent = silent.into_iter();
             let attempts = silent.map(|(address, reason)| format!("{address}: {reason}"));
             let attempts = admission.unwrap_or_else(|| attempts.chain([why]).collect());
@@ -507,6 +514,12 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
         }
         pause = (pause * 2).min(ROUND_PAUSE.1);
     }
+}
+
+/// Returns whether the leader may verify the announced address at a later attempt: a name may resolve late, or still lead
+/// to another node. Leaders of all releases refuse a copied data directory with the same code, so only the text differs.
+fn is_transient(unverified: &str) -> bool {
+    !unverified.contains("a copy of the data directory")
 }
 
 /// Starts the task that drives the part of this node in its cluster. `has_formed`: whether this
@@ -592,6 +605,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
                 };
                 match refusal {
                     None | Some(JoinError::Refused { .. }) => {}
+                    Some(JoinError::Unverified { reason }) if is_transient(&reason) => {}
                     Some(error) => return Err(StartError::Join(error)),
                 }
             }
@@ -601,7 +615,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
     };
     let announced = tokio::time::timeout(ANNOUNCE_AT_START, announcing).await;
     announced.unwrap_or_else(|_| {
-        tracing::info!("no leader answered: this start will be announced later");
+        tracing::info!("no leader has accepted this start yet: it will be announced later");
         Ok(())
     })
 }
@@ -659,28 +673,6 @@ fn abandon(inner: &Inner) -> Ended {
         "other nodes have formed another cluster: joining that one"
     );
     Ended::Anew(Forget::Cluster(others))
-}
-
-/// Logs what a starting node waits for: when the reason changes, and every [`REMIND_EVERY`].
-#[derive(Default)]
-struct Reminder {
-    said: Option<(String, clusterkit_core::time::Instant)>,
-}
-
-impl Reminder {
-    fn waits(&mut self, inner: &Inner, why: &str) {
-        let now = inner.clock.now();
-        let is_old =
-            |(said, at): &(String, _)| said != why || now.saturating_since(*at) >= REMIND_EVERY;
-        if !self.said.as_ref().is_none_or(is_old) {
-            return;
-        }
-        tracing::info!(%why, "waiting for other nodes");
-        self.said = Some((why.to_owned(), now));
-        let waits_for = inner.waits_for.lock();
-        *waits_for.unwrap_or_else(PoisonError::into_inner) =
-            format!("this node has not joined a cluster yet: {why}");
-    }
 }
 
 /// Waits until this node has applied its own admission. The log index of the admission is its

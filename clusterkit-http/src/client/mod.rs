@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
-use crate::net::{Expect, Network, TcpNetwork};
+use crate::net::{DnsCache, Expect, Network, TcpNetwork};
 use connection::{Connection, SendFailure};
 pub use error::HttpError;
 pub use events::{ServerEvent, ServerEvents};
@@ -110,10 +110,10 @@ impl Default for HttpClient {
 }
 
 impl HttpClient {
-    /// Creates a client with an empty pool.
+    /// Creates a client with an empty pool and its own [`DnsCache`].
     #[must_use]
     pub fn new(limits: ClientLimits) -> Self {
-        Self::over(TcpNetwork::shared(), limits)
+        Self::over(Arc::new(DnsCache::over(TcpNetwork::shared())), limits)
     }
 
     /// Creates a client with an empty pool that connects over `network`.

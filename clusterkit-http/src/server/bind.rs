@@ -3,9 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use async_trait::async_trait;
-
-use crate::net::{Arrival, Listener, Network};
+use crate::net::{Listener, Network};
 
 /// Why the server cannot listen on an address. Nothing was bound.
 #[derive(Debug, thiserror::Error)]
@@ -89,22 +87,4 @@ pub(super) async fn listen(
         network.bind(host, port).await
     };
     bound.map_err(|source| BindError::failed(address, source))
-}
-
-/// Two listeners as one, with the address of the first.
-#[derive(Debug)]
-pub(super) struct Merged(pub(super) Box<dyn Listener>, pub(super) Box<dyn Listener>);
-
-#[async_trait]
-impl Listener for Merged {
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
-    }
-
-    async fn accept(&self) -> io::Result<Arrival> {
-        tokio::select! {
-            arrival = self.0.accept() => arrival,
-            arrival = self.1.accept() => arrival,
-        }
-    }
 }

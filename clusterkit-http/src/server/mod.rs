@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::net::{Listener, Network, TcpNetwork};
+use crate::net::{Listener, Merged, Network, TcpNetwork};
 use crate::tasks::{self, OwnedTask};
 pub use bind::BindError;
 pub(crate) use budget::FREE_BYTES;
@@ -88,7 +88,7 @@ impl Server {
     /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
-        let listener = Box::new(bind::Merged(self.listener, other.listener));
+        let listener = Box::new(Merged(self.listener, other.listener));
         Self {
             listener,
             local: self.local,

@@ -143,3 +143,25 @@ async fn a_connection_serves_only_requests_that_expect_the_same_member() {
     let expected = [Expect::Any, Expect::Member(RaftId(1))];
     assert_eq!(*recorder.expected.lock().unwrap(), expected);
 }
+
+#[tokio::test]
+async fn a_bare_port_accepts_both_address_families() {
+    let server = Server::bind(":0").await.unwrap();
+    let server = server.serve(Arc::new(WhoAmI), ServerLimits::default());
+    let port = server.local_addr().port();
+    // Without IPv6 on this machine, the server must still listen on IPv4.
+    let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+    for (host, caller) in [("127.0.0.1", "127.0.0.1"), ("[::1]", "::1")] {
+        let address = format!("{host}:{port}");
+        let response = HttpClient::default()
+            .send(&address, HttpRequest::get("/"))
+            .await;
+        let local = TcpNetwork::default().address_toward(caller, port);
+        if caller == "::1" && !has_ipv6 {
+            assert!(response.is_err());
+        } else {
+            assert_eq!(response.unwrap().body(), caller);
+            assert_eq!(local, caller.parse().ok());
+        }
+    }
+}
