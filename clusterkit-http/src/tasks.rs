@@ -3,25 +3,20 @@
 //! The loop owns the connections and the server owns the loop, so each task ends with its owner.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::net::{Listener, site};
-use crate::server::{Service, Usage};
+use crate::server::{Service, Slot, Slots};
 
 /// Pause after a connection could not be accepted, for example because no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a new connection waits for the place of an unused one.
-const CLOSE_LIMIT: Duration = Duration::from_millis(20);
-
-/// One of so many places is kept for callers who need it only for a moment, like members and health probes.
-const BRIEF_SHARE: usize = 16;
+/// `ENFILE` and `EMFILE`, which have no `ErrorKind`.
+const OUT_OF_FILES: [i32; 2] = [23, 24];
 
 /// A task that ends with its owner.
 pub(crate) struct OwnedTask(AbortOnDropHandle<()>);
@@ -51,10 +46,8 @@ pub(crate) fn accept(listener: Box<dyn Listener>, service: Service) -> OwnedTask
 }
 
 async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
-    let most = service.limits().connections;
-    let room = Arc::new(Semaphore::new(most));
+    let mut slots = Slots::new(service.clone());
     let mut connections = JoinSet::new();
-    let mut usages: Vec<Usage> = Vec::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -65,31 +58,26 @@ async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
             Ok(arrival) => arrival,
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
+                if error
+                    .raw_os_error()
+                    .is_some_and(|code| OUT_OF_FILES.contains(&code))
+                {
+                    slots.shed();
+                }
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        let (free, site) = (room.available_permits(), site(arrival.address.ip()));
-        let here = || usages.iter().filter(|usage| usage.is_from(site));
-        if free < most / 2 && here().count() >= most / 2 {
-            if !Usage::close_one(here()) {
-                Service::turn_away(arrival);
-                continue;
-            }
-        } else if free == 0 {
-            Usage::close_one(usages.iter());
-        }
-        let place = timeout(CLOSE_LIMIT, Arc::clone(&room).acquire_owned());
-        let Ok(Ok(permit)) = place.await else {
+        let Some(Slot {
+            usage,
+            stay,
+            permit,
+        }) = slots.acquire(site(arrival.address.ip())).await
+        else {
             Service::turn_away(arrival);
             continue;
         };
-        if usages.len() == usages.capacity() {
-            usages.retain(Usage::is_open);
-        }
-        let (service, usage) = (service.clone(), service.usage(site));
-        usages.push(usage.clone());
-        let stay = (free <= most / BRIEF_SHARE).then_some(service.limits().brief_timeout);
+        let service = service.clone();
         connections.spawn(async move {
             let mut served = pin!(service.connection(arrival, usage.clone()));
             if let Some(stay) = stay

@@ -54,6 +54,7 @@ mod operations;
 mod options;
 mod ownership;
 mod peer;
+mod port;
 mod profile;
 mod propose;
 mod ready;

@@ -1,4 +1,4 @@
-//! Binds the ports of a node. `start.rs` serves them.
+//! Binds the ports of a node. `port.rs` serves them.
 
 use bytes::Bytes;
 use clusterkit_core::id::DiskId;

@@ -22,8 +22,7 @@ use clusterkit_core::member::{
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::text::clean;
 use clusterkit_http::client::ClientLimits;
-use clusterkit_http::routes::{ApiLimits, ClusterApi};
-use clusterkit_http::server::{RunningServer, ServerLimits};
+use clusterkit_http::server::RunningServer;
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_raft::transport::Transport;
@@ -31,7 +30,6 @@ use clusterkit_raft::{RaftControlPlane, RaftOptions, is_recovery_ordered, recove
 use tokio::sync::mpsc;
 
 use crate::address::{self, HostPort};
-use crate::backend::NodeBackend;
 use crate::credentials::Credentials;
 use crate::environment::{Environment, WallOf};
 use crate::error::{JoinError, StartError};
@@ -43,7 +41,7 @@ use crate::routes::Routes;
 use crate::runtime::Runtimes;
 use crate::steps::Steps;
 use crate::tasks::Task;
-use crate::{certificate, driver, label};
+use crate::{certificate, driver, label, port};
 use reminder::Reminder;
 
 /// How long a restarted node tries to announce itself during its start. After that, it tries in the
@@ -228,11 +226,7 @@ async fn open(
         identity.clone(),
         joining,
     ));
-    let backend = Arc::new(NodeBackend::new(Arc::clone(&inner)));
-    let server = server.serve(
-        Arc::new(ClusterApi::new(backend, ApiLimits::default())),
-        ServerLimits::default(),
-    );
+    let server = port::serve(server, &inner);
     let mut steps = Steps::begin(&inner.clock);
     let became = match (identity.cluster, identity.raft_id) {
         (Some(cluster), Some(raft_id)) => come_back(&inner, cluster, raft_id, &mut steps).await,

@@ -262,6 +262,10 @@ impl OwnerLayer {
 fn client(network: &Arc<dyn Network>) -> HttpClient {
     let mut limits = ClientLimits::default();
     limits.response_bytes = BODY_MAX_BYTES;
+    if let Some(files) = network.open_file_limit() {
+        // The servers of the process may take more than half, and each other node has a pool.
+        limits.connections_per_address = limits.connections_per_address.min(files / 16);
+    }
     HttpClient::over(Arc::clone(network), limits)
 }
 

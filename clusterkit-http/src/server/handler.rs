@@ -19,8 +19,12 @@ pub(super) const HEAD_BYTES: usize = 64 << 10;
 pub struct ServerLimits {
     /// Most open connections, including those of watchers and peers. A further one takes the place of the connection
     /// that has been unused for longest. If all are used, it gets the answer 503 and is closed. One address gets about
-    /// half of them. Default 8,192.
+    /// half of them. Default 8,192. The server lowers it to a quarter of the
+    /// [open-file limit](crate::net::Network::open_file_limit), because other servers, outgoing connections and files need the rest.
     pub connections: usize,
+    /// Further slots for connections that get none of the others. They serve only requests whose [`RequestClass`] is not
+    /// `Client`; other requests get 503. At most a quarter of `connections`. Default 0.
+    pub reserved_connections: usize,
     /// How long a connection may take that has got one of the last places: one of 16 is kept for callers who need it only for
     /// a moment, like members and health probes. A request in progress may take three times as long. Default 5 s.
     pub brief_timeout: Duration,
@@ -39,12 +43,35 @@ impl Default for ServerLimits {
     fn default() -> Self {
         Self {
             connections: 8_192,
+            reserved_connections: 0,
             brief_timeout: Duration::from_secs(5),
             greeting_timeout: Duration::from_secs(5),
             header_read_timeout: Duration::from_secs(30),
             write_stall_timeout: Duration::from_secs(30),
         }
     }
+}
+
+impl ServerLimits {
+    /// Returns the limits for a process that may have `open_files` open.
+    pub(super) fn within(mut self, open_files: Option<usize>) -> Self {
+        let share = open_files.map_or(usize::MAX, |files| (files / 4).max(1));
+        self.connections = self.connections.min(share);
+        self.reserved_connections = self.reserved_connections.min(self.connections / 4);
+        self
+    }
+}
+
+/// The priority of a request while the server is out of connection slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RequestClass {
+    /// No priority.
+    Client,
+    /// A health check or a scrape. It may use the [reserved slots](ServerLimits::reserved_connections).
+    Probe,
+    /// A request of another node. It may use the reserved slots, and its connection is evicted last.
+    Peer,
 }
 
 /// Answers requests.
@@ -66,6 +93,12 @@ pub trait Handler: Send + Sync + 'static {
     fn body_limit_bytes(&self, method: Method, path: &str) -> usize {
         let _ = (method, path);
         DEFAULT_BODY_BYTES
+    }
+
+    /// Returns the priority of the request `head`. Default: [`RequestClass::Client`].
+    fn classify(&self, head: &Request) -> RequestClass {
+        let _ = head;
+        RequestClass::Client
     }
 
     /// Answers `request`. For `HEAD`, the server does not send the body of the answer.

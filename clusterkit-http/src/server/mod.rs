@@ -14,14 +14,15 @@ mod http2;
 mod message;
 mod places;
 mod service;
+mod slots;
 mod stall;
 
 #[cfg(feature = "tower")]
 pub(crate) use message::Content;
-pub(crate) use places::Usage;
 pub(crate) use service::Service;
 #[cfg(feature = "tower")]
 pub(crate) use service::finish;
+pub(crate) use slots::{Slot, Slots};
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -34,7 +35,7 @@ use crate::net::{Listener, Merged, Network, TcpNetwork};
 use crate::tasks::{self, OwnedTask};
 pub use bind::BindError;
 pub(crate) use budget::FREE_BYTES;
-pub use handler::{Handler, ServerLimits};
+pub use handler::{Handler, RequestClass, ServerLimits};
 pub use message::{Closing, Request, Response};
 
 /// A server that is bound to its address but does not answer yet.
@@ -56,6 +57,7 @@ pub use message::{Closing, Request, Response};
 pub struct Server {
     listener: Box<dyn Listener>,
     local: SocketAddr,
+    open_file_limit: Option<usize>,
 }
 
 impl Server {
@@ -82,17 +84,18 @@ impl Server {
         let local = listener
             .local_addr()
             .map_err(|source| BindError::failed(address, source))?;
-        Ok(Self { listener, local })
+        Ok(Self {
+            listener,
+            local,
+            open_file_limit: network.open_file_limit(),
+        })
     }
 
     /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         let listener = Box::new(Merged(self.listener, other.listener));
-        Self {
-            listener,
-            local: self.local,
-        }
+        Self { listener, ..self }
     }
 
     /// Returns the bound address, with the real port if port 0 was requested.
@@ -106,6 +109,7 @@ impl Server {
     #[must_use]
     pub fn serve(self, handler: Arc<dyn Handler>, limits: ServerLimits) -> RunningServer {
         let closing = CancellationToken::new();
+        let limits = limits.within(self.open_file_limit);
         let service = Service::new(handler, limits, closing.clone());
         let accepting = tasks::accept(self.listener, service);
         RunningServer {

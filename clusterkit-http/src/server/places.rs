@@ -1,11 +1,9 @@
-//! Closes the connection that has been unused for longest when the server has no place for a new one.
-//!
-//! So connections that only stay open cannot keep other callers out.
+//! Tracks the use of each connection. `slots.rs` evicts connections by it.
 
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -13,6 +11,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
 
 use super::body::AnswerBody;
+use super::handler::RequestClass;
 
 /// What the server knows of the use of one connection.
 #[derive(Clone, Debug)]
@@ -30,6 +29,10 @@ struct Inner {
     ending: CancellationToken,
     /// Where the connection comes from.
     site: IpAddr,
+    /// Whether it has one of the reserved slots.
+    is_reserved: bool,
+    /// Whether another node has sent a request on it.
+    is_peer: AtomicBool,
 }
 
 /// A request, up to the end of its answer.
@@ -43,13 +46,20 @@ pub(super) struct Running {
 
 impl Usage {
     /// Returns the usage of a new connection, which ends with `ending`. `clock` counts the requests of the server.
-    pub(super) fn begin(clock: &AtomicU64, ending: CancellationToken, site: IpAddr) -> Self {
+    pub(super) fn begin(
+        clock: &AtomicU64,
+        ending: CancellationToken,
+        site: IpAddr,
+        is_reserved: bool,
+    ) -> Self {
         Self(Arc::new(Inner {
             open: AtomicU32::new(0),
             running: AtomicU32::new(0),
             last: AtomicU64::new(clock.fetch_add(1, Ordering::Relaxed)),
             ending,
             site,
+            is_reserved,
+            is_peer: AtomicBool::new(false),
         }))
     }
 
@@ -92,11 +102,15 @@ impl Usage {
         self.0.site == site && self.is_open()
     }
 
-    /// Closes the one of `all` that has been unused for longest. Returns whether there is one.
-    pub(crate) fn close_one<'a>(all: impl Iterator<Item = &'a Self>) -> bool {
+    pub(super) fn is_peer(&self) -> bool {
+        self.0.is_peer.load(Ordering::Relaxed)
+    }
+
+    /// Closes the one of `all` that has been unused for longest, those of peers last. Returns whether there is one.
+    pub(super) fn close_one<'a>(all: impl Iterator<Item = &'a Self>) -> bool {
         let open = all.filter(|usage| usage.is_open() && !usage.0.ending.is_cancelled());
         let unused = open.filter_map(|usage| Some((usage.unused_since()?, usage)));
-        let oldest = unused.min_by_key(|(since, _)| *since);
+        let oldest = unused.min_by_key(|(since, usage)| (usage.is_peer(), *since));
         oldest.inspect(|(_, usage)| usage.end()).is_some()
     }
 
@@ -107,6 +121,14 @@ impl Usage {
 }
 
 impl Running {
+    /// Records the class of an accepted request. Returns whether the slot of its connection may serve it.
+    pub(super) fn admit(&self, class: RequestClass) -> bool {
+        if class == RequestClass::Peer {
+            self.usage.0.is_peer.store(true, Ordering::Relaxed);
+        }
+        class != RequestClass::Client || !self.usage.0.is_reserved
+    }
+
     /// Records that the request has arrived.
     pub(super) fn begin(&mut self) {
         if !self.has_begun {

@@ -32,6 +32,7 @@ use super::message::{Closing, Content, Request, Response};
 use super::places::{Running, Served, Usage};
 use super::stall::StallGuard;
 use crate::Method;
+use crate::headers::UNSEEN;
 use crate::link;
 use crate::net::{Arrival, Caller};
 use linked::Agreed;
@@ -109,8 +110,13 @@ impl Service {
     }
 
     /// Returns the usage of a new connection from `site`.
-    pub(crate) fn usage(&self, site: IpAddr) -> Usage {
-        Usage::begin(&self.shared.clock, self.shared.closing.child_token(), site)
+    pub(super) fn usage(&self, site: IpAddr, is_reserved: bool) -> Usage {
+        Usage::begin(
+            &self.shared.clock,
+            self.shared.closing.child_token(),
+            site,
+            is_reserved,
+        )
     }
 
     /// Answers 503 on a connection above the limit and closes it, without waiting. If the greeting needs time,
@@ -264,7 +270,11 @@ impl Shared {
         let closing = Closing(self.closing.clone());
         let mut request = Request::begin(method, head, visit.caller.clone(), closing);
         let mut share = self.budget.share(address);
-        let limit = match self.handler.accept(&request) {
+        let accepted = self.handler.accept(&request).and_then(|limit| {
+            let is_admitted = running.admit(self.handler.classify(&request));
+            is_admitted.then_some(limit).ok_or_else(overloaded)
+        });
+        let limit = match accepted {
             Ok(limit) => limit,
             Err(refusal) if incoming.is_end_stream() => return *refusal,
             Err(refusal) => {
@@ -306,6 +316,17 @@ impl Shared {
         };
         self.handler.refuse(status, &message).closing()
     }
+}
+
+/// Returns the response to a client whose connection has a reserved slot.
+fn overloaded() -> Box<Response> {
+    let response = Response::text(503, "this node is at its connection limit\n");
+    Box::new(
+        response
+            .header("retry-after", "1")
+            .header(UNSEEN, "1")
+            .closing(),
+    )
 }
 
 /// Returns `response` in the form of hyper. News end when the server begins to stop.

@@ -22,6 +22,7 @@ mod metrics;
 mod observers;
 mod openapi;
 mod operations;
+mod overload;
 mod ownership;
 mod quorum_lost;
 mod ready;

@@ -1,0 +1,55 @@
+//! Serves the port of the node, which `listen.rs` binds. The endpoints are in `clusterkit_http::routes`.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use clusterkit_http::routes::{ApiLimits, ClusterApi};
+use clusterkit_http::server::{
+    Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
+};
+
+use crate::backend::NodeBackend;
+use crate::inner::Inner;
+
+/// Starts to serve the endpoints of the node.
+pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
+    let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
+    let handler = NodeHandler {
+        api: ClusterApi::new(backend, ApiLimits::default()),
+    };
+    let mut limits = ServerLimits::default();
+    limits.reserved_connections = limits.connections / 4;
+    server.serve(Arc::new(handler), limits)
+}
+
+struct NodeHandler {
+    api: ClusterApi,
+}
+
+#[async_trait]
+impl Handler for NodeHandler {
+    fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
+        self.api.accept(head)
+    }
+
+    fn classify(&self, head: &Request) -> RequestClass {
+        match head.path().trim_end_matches('/') {
+            "/health" | "/health/detailed" | "/v1/live" | "/ready" | "/v1/ready" | "/v1/status"
+            | "/metrics" => RequestClass::Probe,
+            path if path.starts_with("/peer/") => RequestClass::Peer,
+            _ => RequestClass::Client,
+        }
+    }
+
+    async fn handle(&self, request: Request) -> Response {
+        self.api.handle(request).await
+    }
+
+    fn takes_link(&self, head: &Request) -> bool {
+        self.api.takes_link(head)
+    }
+
+    fn refuse(&self, status: u16, message: &str) -> Response {
+        self.api.refuse(status, message)
+    }
+}

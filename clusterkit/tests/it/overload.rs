@@ -1,0 +1,80 @@
+//! A node with more clients than its open-file limit allows.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
+use clusterkit::{Environment, Options};
+use clusterkit_http::client::{HttpClient, HttpRequest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::support::{LIMIT, Nodes};
+
+const OPEN_FILES: usize = 256;
+
+/// TCP in a process with a low open-file limit.
+#[derive(Debug, Default)]
+struct FewFiles(TcpNetwork);
+
+#[async_trait]
+impl Network for FewFiles {
+    async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        self.0.connect(to).await
+    }
+
+    async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
+        self.0.bind(host, port).await
+    }
+
+    fn is_own(&self, host: &str) -> bool {
+        self.0.is_own(host)
+    }
+
+    fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
+        self.0.address_toward(host, port)
+    }
+
+    fn open_file_limit(&self) -> Option<usize> {
+        Some(OPEN_FILES)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peers_and_probes_get_in_while_clients_hold_all_connections_that_the_file_limit_allows() {
+    let mut cluster = Nodes::none();
+    let mut environment = Environment::default();
+    environment.network = Arc::new(FewFiles::default());
+    let limited = |options: Options| options.partitions(4).environment(environment);
+    cluster.add("node-1", limited).await.unwrap();
+    let address = cluster.nodes[0].address().to_owned();
+
+    // The watchers have the same address as the peer and the probe.
+    let (mut watchers, mut refused) = (Vec::new(), 0);
+    for _ in 0..OPEN_FILES {
+        let mut stream = TcpStream::connect(&address).await.unwrap();
+        let request =
+            b"GET /v1/watch HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
+        stream.write_all(request).await.unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        match &status {
+            b"HTTP/1.1 200" => watchers.push(stream),
+            b"HTTP/1.1 503" => refused += 1,
+            other => panic!("{}", String::from_utf8_lossy(other)),
+        }
+    }
+    assert!(
+        (1..=OPEN_FILES / 4).contains(&watchers.len()),
+        "{refused} refused"
+    );
+
+    let probe = HttpRequest::get("/v1/live").within(LIMIT);
+    let response = HttpClient::default().send(&address, probe).await;
+    assert_eq!(response.unwrap().status(), 200);
+    cluster.add("node-2", |options| options).await.unwrap();
+    cluster.settled().await;
+    cluster.stop().await;
+}
