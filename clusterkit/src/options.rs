@@ -80,6 +80,7 @@ pub struct Options {
     leave_timeout: Duration,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
+    catch_signals: bool,
     stop_limit: Duration,
     blocked_limit: Duration,
     legacy_addresses: bool,
@@ -122,6 +123,7 @@ pub struct Settings {
     pub(crate) leave_timeout: Duration,
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
+    pub(crate) catch_signals: bool,
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
     pub(crate) legacy_addresses: bool,
@@ -233,6 +235,7 @@ impl Options {
             leave_timeout: Duration::from_secs(30),
             leave_on_shutdown: false,
             hook_grace: None,
+            catch_signals: false,
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
             legacy_addresses: false,
@@ -545,6 +548,16 @@ impl Options {
         self
     }
 
+    /// Catches SIGTERM and Ctrl-C before the start returns, and keeps them for
+    /// [`run_until_signal`](crate::ClusterKit::run_until_signal), which the application must then call.
+    ///
+    /// Without it, a signal ends the process until that call, and `GET /ready` waits for the call for up to 1 s after the
+    /// start. Use it if the application takes longer, or reports its readiness in another way.
+    pub fn catch_signals(mut self) -> Self {
+        self.catch_signals = true;
+        self
+    }
+
     /// Sets how long the program's async runtime may be blocked before this node reports itself as
     /// unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The node
     /// itself runs on threads of its own and stays a member. A short limit moves primaries because
@@ -717,6 +730,7 @@ impl Options {
             leave_timeout: self.leave_timeout,
             leave_on_shutdown: self.leave_on_shutdown,
             hook_grace: self.hook_grace,
+            catch_signals: self.catch_signals,
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
             legacy_addresses: self.legacy_addresses,

@@ -7,6 +7,7 @@ use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
 };
+use clusterkit_raft::Execution;
 
 use crate::backend::NodeBackend;
 use crate::inner::Inner;
@@ -16,6 +17,7 @@ pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
     let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
     let handler = NodeHandler {
         api: ClusterApi::new(backend, ApiLimits::default()),
+        inner: Arc::clone(inner),
     };
     let mut limits = ServerLimits::default();
     limits.reserved_connections = limits.connections / 4;
@@ -24,6 +26,7 @@ pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
 
 struct NodeHandler {
     api: ClusterApi,
+    inner: Arc<Inner>,
 }
 
 #[async_trait]
@@ -42,7 +45,18 @@ impl Handler for NodeHandler {
     }
 
     async fn handle(&self, request: Request) -> Response {
-        self.api.handle(request).await
+        let inner = &self.inner;
+        // A simulated node gets no signals.
+        let is_gated = matches!(request.path().trim_end_matches('/'), "/ready" | "/v1/ready")
+            && inner.settings.environment.execution != Execution::Inline;
+        if !is_gated {
+            return self.api.handle(request).await;
+        }
+        let response = self.api.handle(request.clone()).await;
+        if response.status() == 200 && inner.signals.pass(&*inner.clock).await {
+            return self.api.handle(request).await;
+        }
+        response
     }
 
     fn takes_link(&self, head: &Request) -> bool {

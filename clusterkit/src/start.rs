@@ -240,6 +240,11 @@ async fn open(
         (Ok(()), Some(driver)) => {
             steps.log();
             warn_of_untrimmed_zones(&inner);
+            if inner.settings.catch_signals
+                && let Err(error) = inner.signals.catch()
+            {
+                tracing::warn!(%error, "cannot catch signals yet");
+            }
             Ok((inner, server, driver))
         }
         (became, driver) => {

@@ -113,7 +113,9 @@ async fn main() -> anyhow::Result<()> {
     let listen = args
         .kv_addr
         .unwrap_or_else(|| format!("{}:{port}", options.host()));
-    let options = options.hooks(Hooks::new().on_partition_change(log));
+    let options = options
+        .hooks(Hooks::new().on_partition_change(log))
+        .catch_signals();
     let node =
         KvNode::start_with(options, &listen, args.kv_advertise_addr, args.store, limits).await?;
     tracing::info!(

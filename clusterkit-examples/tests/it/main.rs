@@ -10,6 +10,7 @@ mod outside;
 mod printed;
 mod process;
 mod releases;
+mod signals;
 mod stores;
 
 use std::path::Path;

@@ -1,0 +1,61 @@
+//! SIGTERM at the first moment at which a process says that it is ready.
+
+use std::process::{Child, Command, Stdio};
+
+use clusterkit::testing::ReservedPort;
+use clusterkit_http::client::{HttpClient, HttpRequest};
+
+use crate::LIMIT;
+
+/// Dropping it kills the process.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// `kv` has `Options::catch_signals`; `hooks` only calls `run_until_signal`.
+#[tokio::test]
+async fn sigterm_right_after_ready_is_a_graceful_shutdown() {
+    for program in [env!("CARGO_BIN_EXE_kv"), env!("CARGO_BIN_EXE_hooks")] {
+        let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::any());
+        for _ in 0..5 {
+            let mut command = Command::new(program);
+            command
+                .env_clear()
+                .envs([
+                    ("NODE_ID", "a"),
+                    ("HTTP_ADDR", &port.address()),
+                    ("KV_PORT", "0"),
+                ])
+                .env("CLUSTERKIT_PARTITIONS", "4096")
+                .env("DATA_DIR", dir.path())
+                .stderr(Stdio::null());
+            let mut node = Running(command.spawn().unwrap());
+            // The shell is running already, so it sends the signal as soon as its input ends.
+            let script = format!("read line; kill {}", node.0.id());
+            let mut shell = Command::new("sh");
+            let mut shell = Running(
+                shell
+                    .args(["-c", &script])
+                    .stdin(Stdio::piped())
+                    .spawn()
+                    .unwrap(),
+            );
+            let (client, address) = (HttpClient::default(), port.address());
+            let ready = async {
+                let probe = || client.send(&address, HttpRequest::get("/v1/ready"));
+                while !probe().await.is_ok_and(|response| response.status() == 200) {
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::time::timeout(LIMIT, ready).await.unwrap();
+            assert!(shell.0.wait().unwrap().success());
+            let status = node.0.wait().unwrap();
+            assert!(status.success(), "{program}: {status}");
+        }
+    }
+}
