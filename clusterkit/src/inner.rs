@@ -28,6 +28,7 @@ use crate::measured::Measured;
 use crate::options::Settings;
 use crate::routes::Routes;
 use crate::runtime::Runtimes;
+use crate::signals::SignalGate;
 
 /// The lifecycle phase of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,6 +100,7 @@ pub(crate) struct Inner {
     /// The reason why this node is not a member yet.
     pub(crate) waits_for: Mutex<String>,
     pub(crate) guards: Arc<Guards>,
+    pub(crate) signals: SignalGate,
     pub(crate) measured: Arc<Measured>,
     /// Answers the requests to paths that are not the cluster's.
     pub(crate) program: ArcSwapOption<Arc<dyn Handler>>,
@@ -159,6 +161,7 @@ impl Inner {
             joining: Mutex::new(joining),
             waits_for: Mutex::new(String::from("this node has not joined a cluster yet")),
             guards: Arc::default(),
+            signals: SignalGate::default(),
             measured: Arc::default(),
             program: ArcSwapOption::from_pointee(program),
         }

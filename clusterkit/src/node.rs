@@ -191,6 +191,7 @@ impl ClusterKit {
             }
         });
         inner.ready_alone().await;
+        inner.signals.started(inner.clock.now());
         Ok(Self { inner, life })
     }
 

@@ -21,7 +21,6 @@ use futures_util::future::join_all;
 use crate::inner::{Inner, Phase};
 use crate::node::{ClusterKit, Running};
 use crate::profile::{CLOSING, grace};
-use crate::signals::Signals;
 use crate::start;
 use crate::tasks::Ended;
 
@@ -81,7 +80,7 @@ impl ClusterKit {
         // Before anything else: a signal may arrive at once.
         let mut signals = {
             let _node = self.inner().runtimes.node.enter();
-            Signals::listen()?
+            self.inner().signals.listen()?
         };
         let running = async move {
             let cause = tokio::select! {
