@@ -6,10 +6,12 @@
 
 use std::convert::Infallible;
 use std::fmt::Display;
-use std::future::{poll_fn, ready};
+use std::future::{pending, poll_fn, ready};
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::http::{Request as HyperRequest, Response as HyperResponse, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower_service::Service;
 use tracing::Span;
@@ -38,7 +41,7 @@ use crate::headers::{EPOCH, FORWARDED, TRAILER_PREFIX, UNSEEN};
 use crate::net::{Caller, Proof};
 use crate::routes::ClusterApi;
 use crate::server::{Closing, Content, Handler, Request, Response, finish};
-use crate::trace;
+use crate::{clock, trace};
 
 /// Headers that belong to one connection. They are not passed on.
 const OF_THE_CONNECTION: &[HeaderName] = &[
@@ -53,6 +56,9 @@ const OF_THE_CONNECTION: &[HeaderName] = &[
 
 /// The largest body of a request without a service.
 const UNSERVED_BYTES: usize = 16 << 20;
+
+/// How long a forwarded request still waits for its response after it was rerouted.
+const REROUTED_GRACE: Duration = Duration::from_secs(1);
 
 /// What the message of a gRPC status contains only in escaped form.
 const NOT_IN_STATUS: &AsciiSet = &CONTROLS.add(b'%');
@@ -295,6 +301,26 @@ pub async fn forward(
     marks: &[(&'static str, String)],
     limit: Duration,
 ) -> Result<HyperResponse<WholeBody>, HttpError> {
+    forward_until(client, address, (head, body), marks, limit, pending()).await
+}
+
+/// Does the same as [`forward`], but gives up when `rerouted` completes, because another node is responsible now. A request that
+/// was sent gets one more second for its response, which is often on its way after a planned change.
+///
+/// # Errors
+/// The errors of [`HttpClient::send`]. After `rerouted`, [`HttpError::Unreachable`] if nothing was sent, and otherwise
+/// [`HttpError::Timeout`].
+///
+/// # Cancel safety
+/// The same as [`HttpClient::send`].
+pub async fn forward_until(
+    client: &HttpClient,
+    address: &str,
+    (head, body): (&Parts, Bytes),
+    marks: &[(&'static str, String)],
+    limit: Duration,
+    rerouted: impl Future<Output = ()>,
+) -> Result<HyperResponse<WholeBody>, HttpError> {
     let target = head
         .uri
         .path_and_query()
@@ -306,7 +332,21 @@ pub async fn forward(
     for (name, value) in marks {
         request = request.header(name, value);
     }
-    let answer = client.send(address, request).await?;
+    let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
+    let mut sending = pin!(client.send_tracked(address, request, &is_sent));
+    let answer = tokio::select! {
+        biased;
+        () = rerouted => {
+            if !is_sent.load(Ordering::Relaxed) {
+                return Err(HttpError::unreachable(address, "the request was rerouted"));
+            }
+            timeout(REROUTED_GRACE, sending).await.map_err(|_| HttpError::Timeout {
+                address: address.to_owned(),
+                after: begun.elapsed(),
+            })?
+        }
+        answer = &mut sending => answer,
+    }?;
     let status = StatusCode::from_u16(answer.status())
         .map_err(|error| HttpError::protocol(address, error))?;
     let body = Full::new(answer.body().clone());

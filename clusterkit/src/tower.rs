@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::id::{Epoch, PartitionId};
+use clusterkit_core::id::{Epoch, Incarnation, PartitionId, RaftId};
 use clusterkit_core::lease::OwnershipToken;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError};
@@ -19,14 +19,15 @@ use clusterkit_http::query::unescape;
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request as ServerRequest, Response as ServerResponse};
 use clusterkit_http::tower::{
-    Body, BodyError, Endpoints, TowerHandler, WholeBody, continue_trace, forward, is_grpc, refusal,
+    Body, BodyError, Endpoints, TowerHandler, WholeBody, continue_trace, forward_until, is_grpc,
+    refusal,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Either, Full, Limited};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::{Instrument as _, Span};
@@ -49,6 +50,9 @@ const OWNER_LIMIT: Duration = Duration::from_secs(5);
 /// The pause before the owner is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// After how many leases without a renewal a node stops waiting for forwarded requests.
+const CUT_OFF_LEASES: u32 = 3;
+
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Sends each request to the node that owns its key.
@@ -57,7 +61,9 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 ///   that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
 /// - Another node passes the request on, with its body in memory, and returns the answer, which must end within 30 s and
-///   16 MiB. So a client that wants an endless stream asks the owner itself.
+///   16 MiB. So a client that wants an endless stream asks the owner itself. If the owner changes meanwhile, a request that
+///   was not sent yet goes to the new owner, and one that was sent gets status 504 unless its response comes within 1 s.
+///   So does a request whose forwarding node has been cut off from the cluster for three leases.
 /// - A request that was passed on to the wrong node gets status 421 with the address of the owner in the header
 ///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The first node then asks the
 ///   owner, for up to 5 s.
@@ -197,7 +203,34 @@ impl OwnerLayer {
         Some((owner.id.to_string(), address.to_owned()))
     }
 
-    /// Passes a request on to the owner of `partition`. Looks for another owner while nothing was sent.
+    /// Returns the process that owns `partition`.
+    fn owning_process(&self, partition: PartitionId) -> Option<(RaftId, Incarnation)> {
+        let owner = self.node.primary(partition)?;
+        Some((owner.raft_id, owner.incarnation))
+    }
+
+    /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it cannot know.
+    async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
+        // Most responses come sooner, and then cost no subscription to the topology.
+        sleep(RETRY_PAUSE).await;
+        let inner = self.node.inner();
+        let (begun, wait) = (self.node.now(), inner.settings.timing.leases.wait());
+        loop {
+            let view = inner.view();
+            let silent = self
+                .node
+                .now()
+                .saturating_since(inner.heard_at().max(begun));
+            let is_cut_off = view.state.config().strict_lease && silent > wait * CUT_OFF_LEASES;
+            if is_cut_off || self.owning_process(partition) != process {
+                return;
+            }
+            // The end of the wait is a reason to look again, like a change.
+            let _ = timeout(wait, self.node.changed(view.topology.epoch())).await;
+        }
+    }
+
+    /// Forwards a request to the owner of `partition`. Looks for another owner while nothing was sent.
     async fn pass_on(
         &self,
         partition: PartitionId,
@@ -205,11 +238,21 @@ impl OwnerLayer {
         body: Bytes,
     ) -> Response<WholeBody> {
         let marks = [(FORWARDED, self.node.node_id().to_string())];
-        let mut patience = pin!(sleep(OWNER_LIMIT));
+        let mut deadline = pin!(sleep(OWNER_LIMIT));
         loop {
+            let process = self.owning_process(partition);
             if let Some((_, address)) = self.owner(partition) {
-                let passed = (head, body.clone());
-                match forward(&self.client, &address, passed, &marks, FORWARD_LIMIT).await {
+                let (request, rerouted) = ((head, body.clone()), self.rerouted(partition, process));
+                match forward_until(
+                    &self.client,
+                    &address,
+                    request,
+                    &marks,
+                    FORWARD_LIMIT,
+                    rerouted,
+                )
+                .await
+                {
                     Ok(answer) if !answer.headers().contains_key(UNSEEN) => return answer,
                     Err(error) if !matches!(error, HttpError::Unreachable { .. }) => {
                         let is_grpc = is_grpc(&head.headers);
@@ -217,9 +260,13 @@ impl OwnerLayer {
                     }
                     Ok(_) | Err(_) => {}
                 }
+                if self.owning_process(partition) != process {
+                    // The time went to the former owner.
+                    deadline.set(sleep(OWNER_LIMIT));
+                }
             }
             tokio::select! {
-                () = &mut patience => return self.misdirected(partition, is_grpc(&head.headers)),
+                () = &mut deadline => return self.misdirected(partition, is_grpc(&head.headers)),
                 () = sleep(RETRY_PAUSE) => {}
             }
         }

@@ -13,6 +13,7 @@ mod message;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -146,6 +147,17 @@ impl HttpClient {
         address: &str,
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
+        self.send_tracked(address, request, &AtomicBool::new(false))
+            .await
+    }
+
+    /// Does the same as [`Self::send`]. `is_sent` is false as long as the server cannot have received the request.
+    pub(crate) async fn send_tracked(
+        &self,
+        address: &str,
+        request: HttpRequest,
+        is_sent: &AtomicBool,
+    ) -> Result<HttpResponse, HttpError> {
         let after = request.deadline();
         let deadline = clock::deadline(after);
         let expect = request.expect();
@@ -158,6 +170,7 @@ impl HttpClient {
         let mut message = request.build(address)?;
         if let Some(mut kept) = self.take_idle(&pool) {
             let suspicion = Suspicion::new(&pool);
+            is_sent.store(true, Ordering::Relaxed);
             match self
                 .exchange(address, &mut kept, message, limit, deadline, after)
                 .await
@@ -172,7 +185,9 @@ impl HttpClient {
             }
         }
 
+        is_sent.store(false, Ordering::Relaxed);
         let mut fresh = self.connect(address, expect, deadline).await?;
+        is_sent.store(true, Ordering::Relaxed);
         match self
             .exchange(address, &mut fresh, message, limit, deadline, after)
             .await

@@ -13,6 +13,7 @@ mod copying;
 mod deprecated;
 mod dns;
 mod fitness;
+mod forwarding;
 mod hooks;
 mod input;
 mod killed;
