@@ -19,8 +19,6 @@ use crate::digest::digest;
 use crate::error::KeyError;
 use crate::token::{ED25519_HEAD, Token, ed25519, join_name};
 
-const DAY: Duration = Duration::from_secs(86_400);
-
 /// How long the certificate of a member is valid.
 pub const MEMBER_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
@@ -93,7 +91,8 @@ impl NodeKey {
         let mut params = named("joining");
         params.subject_alt_names = vec![SanType::DnsName(dns(&join_name(&token.id()))?)];
         params.extended_key_usages = BOTH_ENDS.to_vec();
-        valid(&mut params, now, AUTHORITY_LIFETIME);
+        params.use_authority_key_identifier_extension = true;
+        valid_until(&mut params, now + AUTHORITY_LIFETIME);
         let key = token.key();
         let signed = params.signed_by(&self.0, &Issuer::new(token_params(), key));
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
@@ -178,7 +177,7 @@ impl AuthorityKey {
     /// [`KeyError::Certificate`].
     pub fn certificate(&self, now: UnixMillis) -> Result<Vec<u8>, KeyError> {
         let mut params = authority_params(&self.name);
-        valid(&mut params, now, AUTHORITY_LIFETIME);
+        valid_until(&mut params, now + AUTHORITY_LIFETIME);
         let signed = params.self_signed(&self.key.0);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
     }
@@ -195,7 +194,7 @@ impl AuthorityKey {
         lifetime: Duration,
     ) -> Result<Vec<u8>, KeyError> {
         let mut params = authority_params(&self.name);
-        valid(&mut params, now, lifetime.min(AUTHORITY_LIFETIME));
+        valid_until(&mut params, now + lifetime.min(AUTHORITY_LIFETIME));
         let issuer = Issuer::new(authority_params(&other.name), &other.key.0);
         let signed = params.signed_by(&self.key.0, &issuer);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
@@ -240,8 +239,10 @@ impl AuthorityKey {
             params.subject_alt_names.push(name);
         }
         params.extended_key_usages = BOTH_ENDS.to_vec();
-        let unsure = latest.saturating_since(earliest);
-        valid(&mut params, earliest, unsure + MEMBER_LIFETIME);
+        params.use_authority_key_identifier_extension = true;
+        valid_until(&mut params, earliest.max(latest) + MEMBER_LIFETIME);
+        // Some clients refuse a server certificate that is valid for years.
+        params.not_before = date(Duration::from_millis(earliest.0).saturating_sub(SLACK));
         let issuer = Issuer::new(authority_params(&self.name), &self.key.0);
         let signed = params.signed_by(&Public(member.public), &issuer);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
@@ -261,7 +262,7 @@ pub fn introduce(
     let known = public_of(certificate).zip(name_of(certificate));
     let (public, name) = known.ok_or_else(no_certificate)?;
     let mut params = authority_params(&name);
-    valid(&mut params, now, AUTHORITY_LIFETIME);
+    valid_until(&mut params, now + AUTHORITY_LIFETIME);
     let issuer = Issuer::new(token_params(), token.key());
     let signed = params.signed_by(&Public(&public), &issuer);
     signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
@@ -273,6 +274,7 @@ fn no_certificate() -> KeyError {
 
 fn authority_params(name: &str) -> CertificateParams {
     let mut params = named(name);
+    params.use_authority_key_identifier_extension = true;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![
         KeyUsagePurpose::KeyCertSign,
@@ -311,13 +313,14 @@ fn named(name: &str) -> CertificateParams {
     params
 }
 
-fn valid(params: &mut CertificateParams, now: UnixMillis, lifetime: Duration) {
-    let now = Duration::from_millis(now.0);
-    let at = |since: Duration| {
-        let seconds = i64::try_from(since.as_secs()).unwrap_or(i64::MAX);
-        OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
-    };
-    // The first day of 1970 is for clocks that were never set.
-    params.not_before = at(now.saturating_sub(SLACK).min(now.max(DAY)));
-    params.not_after = at(now.saturating_add(lifetime));
+/// Makes a certificate valid from 1970 until `end`. Those in the Raft log are never renewed, so they must stay valid when the
+/// clock that made them turns out to have been ahead.
+fn valid_until(params: &mut CertificateParams, end: UnixMillis) {
+    params.not_before = OffsetDateTime::UNIX_EPOCH;
+    params.not_after = date(Duration::from_millis(end.0));
+}
+
+fn date(since_1970: Duration) -> OffsetDateTime {
+    let seconds = i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX);
+    OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }

@@ -107,6 +107,23 @@ pub fn certified_key(certificate: &[u8]) -> Option<KeyId> {
     authority(&CertificateDer::from(certificate)).map(|it| it.key)
 }
 
+/// Returns whether clients reject the `certificate` of a member although it has not expired: it is not valid yet at `now`, or
+/// it lacks the authority key identifier that RFC 5280 requires.
+#[must_use]
+pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
+    const AUTHORITY_KEY_IDENTIFIER: &[u8] = b"\x06\x03\x55\x1d\x23";
+    let mut parts = certificate.windows(AUTHORITY_KEY_IDENTIFIER.len());
+    let has_identifier = parts.any(|it| it == AUTHORITY_KEY_IDENTIFIER);
+    let time = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
+    // The dates are checked before the issuer is looked for.
+    let is_early = EndEntityCert::try_from(&CertificateDer::from(certificate)).is_ok_and(|leaf| {
+        let usage = KeyUsage::client_auth();
+        let checked = leaf.verify_for_usage(ALGORITHMS, &[], &[], time, usage, None, None);
+        matches!(checked, Err(webpki::Error::CertNotValidYet { .. }))
+    });
+    is_early || !has_identifier
+}
+
 /// Returns the common name in `certificate`, which is the only part of the names in this crate.
 pub(crate) fn name_of(certificate: &[u8]) -> Option<String> {
     let certificate = CertificateDer::from(certificate);
@@ -211,6 +228,16 @@ mod tests {
             [0, 100, 129, 131].map(|it| counts(days(it))),
             [true, true, true, false]
         );
+    }
+
+    #[test]
+    fn a_certificate_from_the_future_or_without_an_authority_key_identifier_needs_reissue() {
+        let (certificate, _) = signed();
+        assert!(!needs_reissue(&certificate, NOW));
+        assert!(needs_reissue(&certificate, UnixMillis(NOW.0 - 86_400_000)));
+        let key = rcgen::KeyPair::generate().unwrap();
+        let plain = rcgen::CertificateParams::default().self_signed(&key);
+        assert!(needs_reissue(plain.unwrap().der(), NOW));
     }
 
     #[test]

@@ -21,7 +21,7 @@ mod token;
 pub use certificate::{
     AuthorityKey, MEMBER_LIFETIME, MemberCertificate, NodeKey, introduce, key_id, pem,
 };
-pub use chain::{Anchors, certified_key};
+pub use chain::{Anchors, certified_key, needs_reissue};
 pub use error::KeyError;
 pub use own::OwnCertificate;
 pub use secured::{Authenticator, Keyring, Secured, Shown};

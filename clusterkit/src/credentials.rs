@@ -27,7 +27,7 @@ use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_tls::{
     Anchors, Authenticator, AuthorityKey, KeyError, Keyring, MEMBER_LIFETIME, MemberCertificate,
-    NodeKey, Secured, Shown, Token, certified_key, introduce, pem,
+    NodeKey, Secured, Shown, Token, certified_key, introduce, needs_reissue, pem,
 };
 use serde::{Deserialize, Serialize};
 
@@ -494,6 +494,13 @@ impl Credentials {
         let known = self.known.load();
         let certified = known.kept.certified.as_ref()?;
         Some(certified.at + MEMBER_LIFETIME)
+    }
+
+    /// Returns whether clients reject the certificate of this node although its renewal is not due.
+    pub(crate) fn needs_reissue(&self, now: UnixMillis) -> bool {
+        let known = self.known.load();
+        let certified = known.kept.certified.as_ref();
+        certified.is_some_and(|it| needs_reissue(&it.certificate, now))
     }
 
     /// Returns when this node should get a new certificate. The key decides, so that not all nodes do it at once.

@@ -12,6 +12,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::{Grant, Proof, Security, Signer, Standing, TokenRecord};
 use clusterkit_core::text::describe;
+use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
 use clusterkit_tls::{MEMBER_LIFETIME, Token, key_id};
 
@@ -24,6 +25,9 @@ use crate::seeded::new_token;
 
 /// How often the node looks whether something is due although the log has not changed.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
+
+/// How often the node checks whether its wall clock was stepped.
+const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The pause after something has failed.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -44,6 +48,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     let (mut written, mut failures) = (None, 0_u32);
     let mut copies = Copies::default();
     loop {
+        let looked_at = inner.clock.wall();
         let pause = match inner.secure(&credentials, &view, &mut copies).await {
             Ok(()) => {
                 failures = 0;
@@ -75,6 +80,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         tokio::select! {
             () = changed => {}
             () = tokio::time::sleep(pause) => view = control.view(),
+            () = inner.clock_step(looked_at) => view = control.view(),
             () = inner.stop.cancelled() => return,
         }
     }
@@ -108,6 +114,18 @@ fn keep_certificate(credentials: &Credentials, answer: &Bytes) -> Result<(), Str
 }
 
 impl Inner {
+    /// Waits until the wall clock, which showed `last`, has jumped in either direction.
+    async fn clock_step(&self, mut last: UnixMillis) {
+        loop {
+            tokio::time::sleep(CLOCK_CHECK_EVERY).await;
+            let now = self.clock.wall();
+            if now.saturating_since(last).max(last.saturating_since(now)) > LOOK_EVERY {
+                return;
+            }
+            last = now;
+        }
+    }
+
     /// Returns after which time something may be due although the log has not changed.
     fn next_look(&self, credentials: &Credentials) -> Duration {
         let (now, view) = (self.clock.wall(), self.view());
@@ -166,7 +184,9 @@ impl Inner {
     /// Renews the certificate of this node, and then the introduction of its token.
     pub(crate) async fn renew(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
-        if credentials.renews_at() <= at {
+        // An issuer with an older build or a wrong clock repeats the defect. So this is no part of `renews_at`, and is tried
+        // again only at the next regular look.
+        if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let (kind, public) = (RpcKind::Certificate, credentials.key().public());
             if credentials.authority().is_some() {
                 let kept = credentials.keep_certificate(credentials.certify(&public)?);

@@ -30,7 +30,10 @@ impl Credentials {
         let own = [&*node.address, node.peer_address()];
         let own = own.map(|address| HostPort::parse("address", address));
         let own = own.iter().flatten().map(|address| &*address.host);
-        let hosts: BTreeSet<&str> = ["localhost", "127.0.0.1"].into_iter().chain(own).collect();
+        let hosts: BTreeSet<&str> = ["localhost", "127.0.0.1", "::1"]
+            .into_iter()
+            .chain(own)
+            .collect();
         let certificate = MemberCertificate {
             public,
             claim: Claim {

@@ -8,6 +8,7 @@
 
 mod adjust;
 mod blocked;
+mod certificates;
 mod cluster;
 mod copying;
 mod deprecated;
