@@ -51,6 +51,8 @@ spec:
     spec:
       # 90 s for `preStop`, and the rest for the handover of the node's work. It takes 2 s at most, your program perhaps more.
       terminationGracePeriodSeconds: 120
+      # Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
+      enableServiceLinks: false
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       topologySpreadConstraints:
         - maxSkew: 1

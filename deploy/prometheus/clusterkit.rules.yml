@@ -4,7 +4,12 @@ groups:
   - name: clusterkit
     rules:
       - alert: ClusterKitSilent
-        expr: absent(clusterkit_quorum_ok)
+        # A cluster is expected while it has targets in the job `clusterkit`, and for a day after its last sample.
+        expr: |
+          (
+            group by (cluster) (up{job="clusterkit"} or last_over_time(clusterkit_quorum_ok[1d]))
+            unless group by (cluster) (clusterkit_quorum_ok)
+          ) or on () absent(clusterkit_quorum_ok)
         for: 1m
         labels: { severity: page }
         annotations:

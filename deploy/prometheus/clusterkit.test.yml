@@ -29,6 +29,25 @@ tests:
               summary: No node of the cluster answers Prometheus.
               description: Look whether the processes run and whether Prometheus reaches them. Then run `clusterkit status`.
 
+  - name: of three clusters, one loses its targets and one has never answered
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_quorum_ok{cluster="main", instance="a"}', values: 1x60 }
+      - { series: 'up{job="clusterkit", cluster="main", instance="a"}', values: 1x60 }
+      - { series: 'up{job="clusterkit", cluster="main", instance="b"}', values: 0x60 }
+      - { series: 'clusterkit_quorum_ok{cluster="gone", instance="c"}', values: 1x5 stale }
+      - { series: 'up{job="clusterkit", cluster="new", instance="d"}', values: 0x60 }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ClusterKitSilent
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: gone }
+            exp_annotations: &silent
+              summary: No node of the cluster answers Prometheus.
+              description: Look whether the processes run and whether Prometheus reaches them. Then run `clusterkit status`.
+          - exp_labels: { severity: page, cluster: new }
+            exp_annotations: *silent
+
   - name: a node that is cut off alone is no lost majority
     interval: 10s
     input_series:
