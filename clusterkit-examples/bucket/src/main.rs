@@ -191,9 +191,11 @@ async fn main() -> Result<(), Error> {
         .with(tracing_subscriber::fmt::layer())
         .with(levels.with_target("slatedb", LevelFilter::WARN))
         .init();
-    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in other variables.
+    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in the variables `AWS_*`.
     let address = std::env::var("BUCKET").map_err(|error| format!("BUCKET: {error}"))?;
-    let (store, root) = object_store::parse_url_opts(&address.parse()?, std::env::vars())?;
+    // The store also reads names without the prefix: it would send `TOKEN`, the join token, to S3 as a session token.
+    let aws = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
+    let (store, root) = object_store::parse_url_opts(&address.parse()?, aws)?;
     let node = ClusterKit::start(Options::from_env()?.partitions(PARTITIONS)).await?;
     let slots = (0..PARTITIONS).map(|_| Slot::default());
     let bucket = Bucket {
