@@ -35,6 +35,7 @@ pub mod message;
 mod pace;
 mod parts;
 mod probe;
+mod reachability;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -129,7 +130,10 @@ impl Member {
         self.wake(time.now);
         match input {
             Input::State { state, leadership } => self.take_state(state, leadership, time),
-            Input::Proof(proof) => self.coordinator.handle_proof(proof, time.now),
+            Input::Proof(proof) => {
+                self.coordinator.handle_proof(proof, time.now);
+                self.check_reachability(proof);
+            }
             Input::Successors(successors) => self.coordinator.handle_successors(successors),
             Input::Found(peer) => {
                 self.addresses.find(&peer, &self.state);
@@ -321,6 +325,7 @@ impl Member {
     }
 
     fn take_request(&mut self, id: RequestId, body: PeerRequest, time: Time) {
+        self.leading.reachability = reachability::Reachability::Decided;
         let body = match body {
             PeerRequest::Join(request) => return self.admit(id, *request, time),
             PeerRequest::Report(report) => PeerReply::Report(self.hear(&report, time)),

@@ -115,6 +115,7 @@ pub(super) struct Leading {
     pub(super) places: bool,
     /// Whether a transfer of the leadership is in progress.
     pub(super) transfers: bool,
+    pub(super) reachability: super::reachability::Reachability,
     /// The members that should lead instead, once the queue is empty.
     pub(super) successors: Vec<RaftId>,
     /// When to decide next at the latest.

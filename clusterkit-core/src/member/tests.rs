@@ -403,3 +403,28 @@ fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
     }
     assert_eq!(down, [RaftId::BOOTSTRAP], "node-1 answers nothing");
 }
+
+#[test]
+fn a_leader_that_a_quorum_follows_but_no_request_reaches_transfers_its_leadership_once() {
+    for is_reached in [false, true] {
+        let mut node = Node::announced();
+        node.see(node.me(), 2);
+        if is_reached {
+            let (id, target) = (RequestId(1), node.me());
+            let body = PeerRequest::Probe(Probe { target });
+            node.tell(Input::Request { id, body });
+        }
+        let mut transfers = 0;
+        for _ in 0..10 {
+            let (term, begun_at) = (2, node.now);
+            for output in node.tell(Input::Proof(LeadershipProof { term, begun_at })) {
+                if let Output::Transfer { ticket, .. } = output {
+                    transfers += 1;
+                    node.tell(Input::Transferred(ticket));
+                }
+            }
+            node.wait(INTERVAL);
+        }
+        assert_eq!(transfers, usize::from(!is_reached));
+    }
+}

@@ -1,0 +1,51 @@
+//! A leader that no other member can connect to transfers its leadership.
+//!
+//! A node whose name does not resolve yet can win an election, because it opens the connections for that itself. No heartbeat
+//! reaches it then, so it would mark all other nodes down.
+
+use alloc::vec::Vec;
+
+use super::Member;
+use crate::lease::LeadershipProof;
+use crate::time::Instant;
+
+/// What a leader knows about connections to it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Reachability {
+    /// No quorum has confirmed this leadership yet.
+    #[default]
+    Unknown,
+    /// A quorum has followed since this time, and no request has arrived.
+    Doubtful(Instant),
+    /// A request has arrived, or the transfer was tried.
+    Decided,
+}
+
+impl Member {
+    /// Transfers the leadership, once per term, if a quorum has followed for half a lease without sending any request.
+    pub(super) fn check_reachability(&mut self, proof: LeadershipProof) {
+        if !self.leadership.is_leader || proof.term != self.leadership.term {
+            return;
+        }
+        match self.leading.reachability {
+            Reachability::Unknown => {
+                self.leading.reachability = Reachability::Doubtful(proof.begun_at);
+            }
+            Reachability::Doubtful(since)
+                if proof.begun_at >= since + self.settings.timing.lease / 2 =>
+            {
+                self.leading.reachability = Reachability::Decided;
+                let live = self.state.nodes().filter(|node| node.status.is_live());
+                let others = live
+                    .map(|node| node.raft_id)
+                    .filter(|id| *id != self.settings.me);
+                let others: Vec<_> = others.collect();
+                // Of two nodes, the leader alone is the quorum: the other one may be dead.
+                if others.len() >= 2 {
+                    self.hand_over(others);
+                }
+            }
+            Reachability::Doubtful(_) | Reachability::Decided => {}
+        }
+    }
+}
