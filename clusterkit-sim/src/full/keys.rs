@@ -147,6 +147,10 @@ impl Network for ClientNetwork {
         self.plain.is_own(host)
     }
 
+    fn open_file_limit(&self) -> Option<usize> {
+        self.plain.open_file_limit()
+    }
+
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
         self.plain.address_toward(host, port)
     }

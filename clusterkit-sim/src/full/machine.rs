@@ -32,6 +32,8 @@ pub(crate) struct Machine {
     owed: Duration,
     /// Time up to which the world has driven it.
     driven: Duration,
+    /// When its last suspend ended.
+    woke_at: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -105,6 +107,11 @@ impl Machine {
         process.map_or(Duration::ZERO, |process| whole(process.local))
     }
 
+    /// Returns whether its clock has stood still within the last `time`.
+    pub(crate) fn has_slept_within(&self, time: Duration) -> bool {
+        self.woke_at.is_some_and(|at| self.driven < at + time)
+    }
+
     /// Returns the error of its clock in millionths.
     pub(crate) const fn ppm(&self) -> i32 {
         self.ppm
@@ -153,7 +160,7 @@ impl Machine {
     /// that was.
     pub(crate) fn wake(&mut self) -> Duration {
         let slept = std::mem::take(&mut self.owed);
-        self.paused = false;
+        (self.paused, self.woke_at) = (false, Some(self.driven));
         slept
     }
 

@@ -145,6 +145,10 @@ impl Network for SimNetwork {
         self.find(host).is_ok_and(|ip| ip == self.host)
     }
 
+    fn open_file_limit(&self) -> Option<usize> {
+        None
+    }
+
     fn address_toward(&self, _host: &str, _port: u16) -> Option<IpAddr> {
         Some(self.host)
     }

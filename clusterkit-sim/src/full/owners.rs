@@ -31,6 +31,8 @@ pub(super) struct Asked<'a> {
     /// Time on its clock since its start, and the error of the clock in millionths.
     pub(super) local: Duration,
     pub(super) ppm: i32,
+    /// Whether its lease may be older than that clock says, because of a suspend. Its tokens then count only while it shows them.
+    pub(super) has_slept: bool,
 }
 
 impl Tokens {
@@ -44,7 +46,7 @@ impl Tokens {
                 self.end(key, now);
                 continue;
             };
-            let left = token.valid_until().saturating_since(clock);
+            let left = token.valid_until().saturating_since(clock) * u32::from(!asked.has_slept);
             let rate = u32::try_from(1_000_000 + asked.ppm.max(-999_999)).unwrap_or(1);
             let until = now + left * 1_000_000 / rate;
             let claim = PrimaryClaim {

@@ -516,6 +516,7 @@ impl World {
                 cluster: &cluster,
                 local: node.machine.local(),
                 ppm: node.machine.ppm(),
+                has_slept: node.machine.has_slept_within(LeaseTiming::FAST.lease),
             };
             let partitions = view.topology.partition_count();
             self.tokens.ask(asked, partitions, self.now);
