@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::{ClusterKit, RaftId};
+use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_raft::codec;
 use futures_util::future::{join, join_all};
 use tokio::sync::watch;
@@ -98,7 +99,8 @@ impl Routes {
             send(node, to, relay, probe, PROBE_TIMEOUT).await.is_ok()
         };
         let mut relay = None;
-        if view.state.is_live(to) {
+        // Earlier builds do not relay.
+        if view.state.is_live(to) && view.state.feature_level() >= ELIGIBLE_REPLICAS {
             let relayed = join_all(candidates.iter().map(|&it| works(Some(it))));
             let (is_direct, relayed) = join(works(None), relayed).await;
             let first = relayed.into_iter().position(|works| works && !is_direct);
