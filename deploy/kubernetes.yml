@@ -80,8 +80,8 @@ spec:
             - { name: service, containerPort: 7301 }
           lifecycle:
             preStop:
-              # Waits until the others can do without this node.
-              exec: { command: [/clusterkit, may-stop, --wait, --timeout, 90s] }
+              # Waits until the others can do without this node, and keeps them from stopping until it is back.
+              exec: { command: [/clusterkit, may-stop, --reserve, 3m, --wait, --timeout, 90s] }
           # A node that waits for the others lives. It must not be restarted.
           startupProbe:
             httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
