@@ -96,6 +96,8 @@ struct State {
     fails_after: Option<u64>,
     capacity_bytes: Option<u64>,
     sync_takes: RangeInclusive<Duration>,
+    /// The time until the syncs that hang will end.
+    hangs_for: Duration,
     figures: DiskFigures,
 }
 
@@ -141,6 +143,7 @@ impl SimDisk {
                 fails_after: None,
                 capacity_bytes: None,
                 sync_takes: Duration::ZERO..=Duration::ZERO,
+                hangs_for: Duration::ZERO,
                 figures: DiskFigures::default(),
             })),
         }
@@ -242,6 +245,11 @@ impl SimDisk {
     /// Gives every sync a random duration in this range: see [`Directory::pending_latency`].
     pub fn slow(&self, sync_takes: RangeInclusive<Duration>) {
         self.lock().sync_takes = sync_takes;
+    }
+
+    /// Lets all syncs from now on end together, after `time`. Call it again as the time passes, and at last with zero.
+    pub fn hang(&self, time: Duration) {
+        self.lock().hangs_for = time;
     }
 
     /// Flips one bit in the durable content of the file `name`. Returns its position.
@@ -373,6 +381,8 @@ impl State {
     /// Counts a sync and adds its duration to `account`, in nanoseconds.
     fn count_sync(&mut self, account: &AtomicU64) {
         self.figures.syncs += 1;
+        // Any latency lasts until the end of a hang.
+        account.fetch_max(u64::from(!self.hangs_for.is_zero()), Ordering::Relaxed);
         if *self.sync_takes.end() > Duration::ZERO {
             let takes = self.rng.duration(self.sync_takes.clone());
             let nanos = u64::try_from(takes.as_nanos()).unwrap_or(u64::MAX);

@@ -131,7 +131,10 @@ impl Directory for Handle {
     }
 
     fn pending_latency(&self) -> Duration {
-        Duration::from_nanos(self.run.late.swap(0, Ordering::Relaxed))
+        match self.run.late.swap(0, Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            late => Duration::from_nanos(late).max(lock(&self.run.state).hangs_for),
+        }
     }
 }
 

@@ -122,7 +122,9 @@ impl World {
 
     /// Carries out `change`.
     pub(super) fn change(&mut self, change: Change) {
-        self.note(format_args!("change {change:?}"));
+        if !matches!(change, Change::Hang(..)) {
+            self.note(format_args!("change {change:?}"));
+        }
         match change {
             Change::Fault(fault) => self.begin(&fault),
             Change::Start(index) => self.start(index),
@@ -145,7 +147,7 @@ impl World {
             }
             Change::Hang(index, until) => {
                 let left = until.saturating_sub(self.now);
-                self.nodes[index].disk.slow(left..=left);
+                self.nodes[index].disk.hang(left);
                 if !left.is_zero() {
                     self.plan(self.now + left.min(HANG_STEP), Change::Hang(index, until));
                 }
