@@ -27,6 +27,11 @@ impl Member {
         if !self.leadership.is_leader || proof.term != self.leadership.term {
             return;
         }
+        // Requests go to the address in the state. After a move, only this leader can announce its new one.
+        let known = self.state.node(self.settings.me);
+        if known.is_none_or(|it| it.peer_address() != self.settings.spec.peer_address()) {
+            return;
+        }
         match self.leading.reachability {
             Reachability::Unknown => {
                 self.leading.reachability = Reachability::Doubtful(proof.begun_at);
