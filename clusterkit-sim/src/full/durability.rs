@@ -15,7 +15,17 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::topology::Topology;
 
 use super::world::World;
+use crate::FaultKind;
 use crate::check::ClientOperation;
+
+/// The faults that destroy the data of a node.
+pub(super) const DESTROY_DATA: &[FaultKind] = &[
+    FaultKind::Wipe,
+    FaultKind::LoseStore,
+    FaultKind::OldStore,
+    FaultKind::ForeignStore,
+    FaultKind::RestoreDirectory,
+];
 
 /// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
 const LAST_LEASE: Duration = Duration::from_secs(1);

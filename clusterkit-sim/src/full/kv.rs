@@ -39,7 +39,7 @@ const LOOK_LIMIT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 struct Kv {
     shape: Shape,
-    workload: Workload,
+    workload: Arc<Workload>,
     /// The first node of a secured cluster that served records on a port without TLS.
     exposed: OnceLock<Violation>,
 }
@@ -62,14 +62,15 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
     };
     let about = format!("{shape:?}");
-    let workload = Workload::new(rng.within(2..=12));
+    let keys = rng.within(2..=12);
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
+    let workload = Arc::new(Workload::new(keys, clients));
     let kv = Kv {
         shape,
         workload,
         exposed: OnceLock::new(),
     };
-    let cast = Cast::new(kv, about, clients);
+    let cast = Cast::new(kv, about, clients + 1);
     cast.with_store("replica.log").with_tokens()
 }
 
@@ -104,7 +105,7 @@ impl Program for Kv {
     }
 
     async fn client(&self, client: SimClient) {
-        workload::run(client, &self.workload).await;
+        workload::run(client, Arc::clone(&self.workload)).await;
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
@@ -203,15 +204,17 @@ impl Kv {
         Ok(())
     }
 
-    /// Reads the copy of every key on every node.
+    /// Reads the copy of every key on every node, and the ledger on the primaries.
     async fn copies(&self, client: &SimClient, router: &Router) -> Result<Vec<Copies>, Violation> {
         let topology = router.topology();
         let http = HttpClient::over(client.network(), ClientLimits::default());
         let mut all = Vec::new();
-        for key in self.workload.record_keys() {
+        let ledger = self.workload.ledger_keys().map(|key| (key, 1));
+        let records = self.workload.record_keys().map(|key| (key, usize::MAX));
+        for (key, members) in records.chain(ledger) {
             let partition = topology.partition(key.as_bytes());
             let mut copies: BTreeMap<RaftId, Option<Value>> = BTreeMap::new();
-            for member in topology.members(partition) {
+            for member in topology.members(partition).take(members) {
                 let address = client.service(member, "kv");
                 let found = look(&http, address, &key).await.map_err(|error| {
                     let detail = format!("`{key}` at {address}: {error}");

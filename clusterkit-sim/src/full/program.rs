@@ -140,6 +140,8 @@ pub(super) struct Shared {
     pub(super) verdicts: Mutex<Verdicts>,
     /// Whether the nodes announce host names instead of addresses.
     pub(super) uses_names: bool,
+    /// Whether a fault destroys the data of a node.
+    pub(super) destroys_data: bool,
     /// Lines for the trace.
     pub(super) notes: Mutex<Vec<String>>,
 }
@@ -515,6 +517,10 @@ impl SimClient {
     pub fn may_have_lost_data(&self) -> bool {
         let verdicts = self.shared.verdicts();
         verdicts.is_cluster_lost || verdicts.excuses.partitions() > 0
+    }
+
+    pub(super) fn faults_destroy_data(&self) -> bool {
+        self.shared.destroys_data
     }
 
     pub(super) fn verdicts(&self) -> MutexGuard<'_, Verdicts> {

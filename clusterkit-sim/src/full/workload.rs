@@ -1,8 +1,10 @@
 //! The calls of the clients in a run, and their record.
 //!
 //! Every write uses its own number as the value, so a value that is read identifies its write.
+//! Most clients overwrite a few keys, one call after the other. Where faults destroy data, one more client keeps a ledger: it
+//! writes new keys at a fixed pace, so that no later write hides a loss and no call that hangs leaves a gap.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,10 +24,15 @@ const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
 /// Longest pause between two calls of a client.
 const REST: Duration = Duration::from_millis(60);
 
+/// Time between two writes to the ledger.
+const LEDGER_PACE: Duration = Duration::from_millis(25);
+
 /// Data that all clients share.
 #[derive(Debug)]
 pub(super) struct Workload {
     keys: u64,
+    /// The number of the client that keeps the ledger.
+    bookkeeper: u32,
     state: Mutex<State>,
 }
 
@@ -35,6 +42,8 @@ struct State {
     records: History,
     data: History,
     next_value: u64,
+    /// The number of keys in the ledger.
+    ledger: u64,
     /// The entity tag of an early topology.
     tag: Option<String>,
 }
@@ -47,9 +56,10 @@ enum Service {
 }
 
 impl Workload {
-    pub(super) fn new(keys: u64) -> Self {
+    pub(super) fn new(keys: u64, bookkeeper: u32) -> Self {
         Self {
             keys,
+            bookkeeper,
             state: Mutex::default(),
         }
     }
@@ -78,6 +88,11 @@ impl Workload {
         (0..self.keys).map(|number| format!("k{number}"))
     }
 
+    /// Returns the keys of the ledger.
+    pub(super) fn ledger_keys(&self) -> impl Iterator<Item = String> + use<> {
+        (0..self.lock().ledger).map(ledger_key)
+    }
+
     fn value(&self) -> u64 {
         let mut state = self.lock();
         state.next_value += 1;
@@ -95,9 +110,9 @@ impl State {
 }
 
 /// One client.
-struct Worker<'a> {
+struct Worker {
     me: SimClient,
-    work: &'a Workload,
+    work: Arc<Workload>,
     http: HttpClient,
     client: Client,
     /// The last version that it saw of each key of custom data.
@@ -105,7 +120,11 @@ struct Worker<'a> {
 }
 
 /// Runs the client `me` until the run closes.
-pub(super) async fn run(me: SimClient, work: &Workload) {
+pub(super) async fn run(me: SimClient, work: Arc<Workload>) {
+    let keeps_ledger = me.number() == work.bookkeeper;
+    if keeps_ledger && !me.faults_destroy_data() {
+        return;
+    }
     let http = HttpClient::over(me.network(), ClientLimits::default());
     let client = loop {
         if me.is_closing() {
@@ -125,7 +144,7 @@ pub(super) async fn run(me: SimClient, work: &Workload) {
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     };
-    note_tag(&http, &client, work).await;
+    note_tag(&http, &client, &work).await;
     let mut worker = Worker {
         me,
         work,
@@ -133,11 +152,37 @@ pub(super) async fn run(me: SimClient, work: &Workload) {
         client,
         seen: Vec::new(),
     };
+    if keeps_ledger {
+        return keep_ledger(Arc::new(worker)).await;
+    }
     while !worker.me.is_closing() {
         let rest = worker.me.rng().duration(Duration::ZERO..=REST);
         tokio::time::sleep(rest).await;
         worker.act().await;
     }
+}
+
+/// Writes new keys without waiting for earlier calls, and reads those whose outcome is unknown.
+async fn keep_ledger(worker: Arc<Worker>) {
+    let mut calls = tokio::task::JoinSet::new();
+    for number in 0.. {
+        tokio::time::sleep(LEDGER_PACE).await;
+        if worker.me.is_closing() {
+            break;
+        }
+        worker.work.lock().ledger = number + 1;
+        let (worker, key) = (Arc::clone(&worker), ledger_key(number));
+        calls.spawn(async move {
+            if worker.put(&key).await == Ending::Unknown {
+                worker.get(&key).await;
+            }
+        });
+    }
+    calls.join_all().await;
+}
+
+fn ledger_key(number: u64) -> String {
+    format!("ledger{number}")
 }
 
 /// Requests the topology and stores its entity tag, unless there is one already.
@@ -155,7 +200,7 @@ async fn note_tag(http: &HttpClient, client: &Client, work: &Workload) {
     }
 }
 
-impl Worker<'_> {
+impl Worker {
     fn begin(&self, service: Service, key: &str, call: ClientCall) -> CallTicket {
         let (client, now) = (self.me.number(), self.me.true_time());
         let mut state = self.work.lock();
@@ -170,9 +215,15 @@ impl Worker<'_> {
 
     async fn act(&mut self) {
         match self.me.rng().below(100) {
-            0..40 => self.put().await,
+            0..40 => {
+                let key = self.key();
+                self.put(&key).await;
+            }
             40..48 => self.delete().await,
-            48..75 => self.get().await,
+            48..75 => {
+                let key = self.key();
+                self.get(&key).await;
+            }
             75..90 => self.compare_and_set().await,
             _ => self.read_data().await,
         }
@@ -182,15 +233,15 @@ impl Worker<'_> {
         format!("k{}", self.me.rng().below(self.work.keys))
     }
 
-    async fn put(&mut self) {
-        let key = self.key();
+    async fn put(&self, key: &str) -> Ending {
         let value = self.work.value();
         let call = ClientCall::Write(Value(value));
-        let ticket = self.begin(Service::Records, &key, call);
+        let ticket = self.begin(Service::Records, key, call);
         let request =
             HttpRequest::post(format!("/kv/set?key={key}")).body(Bytes::from(value.to_string()));
-        let ending = self.write(&key, request).await;
+        let ending = self.write(key, request).await;
         self.end(Service::Records, ticket, ending);
+        ending
     }
 
     async fn delete(&mut self) {
@@ -218,13 +269,12 @@ impl Worker<'_> {
         }
     }
 
-    async fn get(&mut self) {
-        let key = self.key();
+    async fn get(&self, key: &str) {
         // With a clock that is too slow, a primary trusts a token that has expired for the other
         // nodes.
         let fresh = self.me.clocks_are_kept();
         let call = ClientCall::Read { fresh };
-        let ticket = self.begin(Service::Records, &key, call);
+        let ticket = self.begin(Service::Records, key, call);
         let sent = self
             .client
             .call(key.as_bytes())

@@ -14,7 +14,7 @@ use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
 use super::clock::Suspended;
-use super::durability::Durability;
+use super::durability::{DESTROY_DATA, Durability};
 use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
@@ -201,6 +201,7 @@ impl World {
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
             verdicts: Mutex::default(),
+            destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
             uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });
