@@ -57,6 +57,10 @@ const ELSEWHERE: &[FaultKind] = &[
     FaultKind::RestoreDirectory,
 ];
 
+/// Number of runs in a thousand with a cascade of failures, and when it begins.
+const CASCADE_PERMILLE: u32 = 80;
+const CASCADE_BEGINS: Duration = Duration::from_secs(5);
+
 /// Builds the world of `seed`, in which all nodes start for the first time.
 pub(super) fn build(seed: u64, options: &RunOptions) -> World {
     let root = Rng::new(seed);
@@ -114,6 +118,12 @@ pub(super) fn build(seed: u64, options: &RunOptions) -> World {
         let faults = faults.unwrap_or_else(|| u32::try_from(sizes.within(0..=14)).unwrap_or(5));
         draw_faults(&root, faults, (nodes, zones), duration, tolerated)
     };
+    let mut scene = root.split("cascade");
+    let is_plain = !duels && options.hours.is_none();
+    let cascade = (is_plain && scene.chance(CASCADE_PERMILLE)).then(|| {
+        FaultSchedule::cascade(&mut scene, nodes, CASCADE_BEGINS, settings.detector.lease)
+    });
+    let drawn = cascade.flatten().unwrap_or(drawn);
     let faults = options.faults.clone().unwrap_or(drawn);
     let begins = faults.ends_at().max(Duration::from_secs(5));
     let mut world = World {

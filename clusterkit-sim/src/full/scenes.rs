@@ -8,7 +8,8 @@ use std::time::Duration;
 use clusterkit_core::lease::LeaseTiming;
 
 use super::availability::LONG;
-use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side, Unsynced};
+use crate::schedule::crash;
+use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side};
 
 /// Time span of independent faults, and begin of the first one.
 const FAULTS_LAST: Duration = Duration::from_secs(6);
@@ -57,18 +58,19 @@ pub(super) fn draw_faults(
 }
 
 fn draw_scene(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
+    let begin = FAULTS_BEGIN + millis(rng, 500, 1_500);
+    if rng.chance(CASCADE_PERMILLE)
+        && let Some(cascade) = FaultSchedule::cascade(rng, nodes, begin, LeaseTiming::FAST.lease)
+    {
+        return Some(cascade);
+    }
     let mut victims: Vec<u32> = (1..=nodes).collect();
     rng.shuffle(&mut victims);
-    let victims = *victims.first_chunk()?;
-    let faults = if nodes >= 5 && rng.chance(CASCADE_PERMILLE) {
-        cascade(rng, victims)
-    } else if rng.chance(LONG_PERMILLE) {
-        long_faults(rng, victims, nodes)
-    } else {
-        return None;
-    };
-    let begin = FAULTS_BEGIN + millis(rng, 500, 1_500);
-    let scheduled = faults.into_iter().map(|(at, fault)| ScheduledFault {
+    let victims = *victims
+        .first_chunk()
+        .filter(|_| rng.chance(LONG_PERMILLE))?;
+    let faults = long_faults(rng, victims, nodes).into_iter();
+    let scheduled = faults.map(|(at, fault)| ScheduledFault {
         at: begin + at,
         fault,
     });
@@ -77,36 +79,6 @@ fn draw_scene(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
 
 fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
     Duration::from_millis(rng.within(least..=most))
-}
-
-const fn crash(node: u32, lasts: Duration) -> Fault {
-    Fault::Crash {
-        node,
-        unsynced: Unsynced::Lost,
-        operation: 0,
-        lasts,
-    }
-}
-
-/// Two nodes crash, together or one after the other, and a third one loses its data. The first one returns first.
-fn cascade(rng: &mut Rng, [first, second, node]: [u32; 3]) -> Vec<(Duration, Fault)> {
-    let gap = millis(rng, 300, 900) * u32::from(rng.chance(500));
-    let lost_at = gap + millis(rng, 400, 1_500);
-    let (back, lasts) = (millis(rng, 50, 500), millis(rng, 50, 800));
-    let loss = match rng.chance(500) {
-        true => Fault::Wipe { node, lasts },
-        false => Fault::LoseStore {
-            node,
-            all: false,
-            lasts,
-        },
-    };
-    let later = millis(rng, 1_000, 5_000);
-    vec![
-        (Duration::ZERO, crash(first, lost_at + back)),
-        (gap, crash(second, lost_at - gap + later)),
-        (lost_at, loss),
-    ]
 }
 
 /// Faults that the cluster must work around while they last.

@@ -3,6 +3,7 @@
 //!
 //! Both levels use the same schedules and inject the faults in their own way.
 
+mod cascade;
 mod duel;
 mod fault;
 mod generate;
@@ -13,6 +14,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+pub(crate) use cascade::crash;
 pub use duel::DuelConfig;
 pub use fault::{Fault, FaultKind, Side, Unsynced};
 pub(crate) use generate::STORES;
