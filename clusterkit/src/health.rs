@@ -1,28 +1,45 @@
 //! The health of this node, as the node itself knows it.
 
-use clusterkit_core::health::{Health, HealthReport};
+use std::sync::Arc;
 
-/// The health of this node: the status from its program, and whether the program's runtime is
-/// blocked.
+use clusterkit_core::health::{HEALTH_REASON_MAX_BYTES, Health, HealthReport};
+
+/// The health of this node, from all its sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnHealth {
     /// The last status that the program reported.
     pub(crate) said: HealthReport,
     /// Whether the program's runtime has been blocked for longer than the limit.
     pub(crate) blocked: bool,
+    /// The fault that the application's storage reported.
+    pub(crate) storage_fault: Option<Arc<str>>,
+    /// Whether a write to the Raft store hangs.
+    pub(crate) raft_stalled: bool,
 }
 
 impl OwnHealth {
     /// Returns the status that the node reports to the cluster.
     pub(crate) fn report(&self) -> HealthReport {
-        if !self.blocked || self.said.health != Health::Healthy {
-            return self.said.clone();
+        let reason = match (self.said.health, self.disk_fault()) {
+            (Health::Healthy | Health::Unhealthy, Some(fault)) => fault,
+            (Health::Healthy, None) if self.blocked => "the program's async runtime is blocked",
+            _ => return self.said.clone(),
+        };
+        let mut end = reason.len().min(HEALTH_REASON_MAX_BYTES);
+        while !reason.is_char_boundary(end) {
+            end -= 1;
         }
-        let reason = "the program's async runtime is blocked";
-        let mut report = HealthReport::new(Health::Unhealthy, reason)
-            .expect("invariant: the reason is shorter than its limit");
+        let mut report = HealthReport::new(Health::Unhealthy, &reason[..end])
+            .expect("invariant: the reason is cut to its limit");
         report.is_blocked = true;
         report
+    }
+
+    /// Returns why this node cannot write to its disk, `None` if it can.
+    pub(crate) fn disk_fault(&self) -> Option<&str> {
+        let stalled = "the disk is stalled: an fsync of the Raft log hangs";
+        let stalled = self.raft_stalled.then_some(stalled);
+        self.storage_fault.as_deref().or(stalled)
     }
 }
 
@@ -38,5 +55,17 @@ mod tests {
         assert_eq!(health.report().health, Health::Unhealthy);
         health.said = HealthReport::new(Health::Down, "no disk").unwrap();
         assert_eq!(health.report(), health.said);
+    }
+
+    #[test]
+    fn a_storage_fault_does_not_wait_for_work_and_its_reason_is_cut_to_the_limit() {
+        let health = OwnHealth {
+            said: HealthReport::new(Health::Unhealthy, "warming up").unwrap(),
+            storage_fault: Some(Arc::from("€".repeat(100))),
+            ..OwnHealth::default()
+        };
+        let report = health.report();
+        assert!(report.is_blocked);
+        assert_eq!(*report.reason, "€".repeat(85));
     }
 }

@@ -379,6 +379,20 @@ impl ClusterKit {
         Ok(())
     }
 
+    /// Reports that the application's storage cannot complete writes, for example because an fsync hangs. `None` clears
+    /// the fault.
+    ///
+    /// While the fault lasts, this node is unhealthy and not ready, and shows `reason`, cut to 256 bytes. In-sync replicas
+    /// on other nodes take over its primaries without waiting for running work, and it gives up Raft leadership. The call
+    /// does not block, and needs no disk. It does not change what [`set_health`](Self::set_health) has set.
+    pub fn set_storage_fault(&self, reason: Option<&str>) {
+        self.inner.health.send_if_modified(|known| {
+            let changed = known.storage_fault.as_deref() != reason;
+            known.storage_fault = reason.map(Arc::from);
+            changed
+        });
+    }
+
     /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {

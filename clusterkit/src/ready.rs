@@ -121,6 +121,9 @@ impl Inner {
         if let Some(reason) = self.not_a_member() {
             return Some(reason);
         }
+        if let Some(fault) = self.health.borrow().disk_fault() {
+            return Some(format!("this node cannot write to its storage: {fault}"));
+        }
         let report = self.health.borrow().report();
         if report.health != Health::Healthy {
             let (health, reason) = (report.health, report.reason);
