@@ -15,11 +15,22 @@ pub(crate) struct OwnHealth {
     pub(crate) storage_fault: Option<Arc<str>>,
     /// Whether a write to the Raft store hangs.
     pub(crate) raft_stalled: bool,
+    /// What the node reports while the application's storage is full.
+    pub(crate) storage_full: Option<HealthReport>,
 }
 
 impl OwnHealth {
     /// Returns the status that the node reports to the cluster.
     pub(crate) fn report(&self) -> HealthReport {
+        let report = self.readiness();
+        match &self.storage_full {
+            Some(full) if report.health != Health::Down && !report.is_blocked => full.clone(),
+            _ => report,
+        }
+    }
+
+    /// Returns the status that decides whether the node is ready. A full disk still serves reads and deletes.
+    pub(crate) fn readiness(&self) -> HealthReport {
         let reason = match (self.said.health, self.disk_fault()) {
             (Health::Healthy | Health::Unhealthy, Some(fault)) => fault,
             (Health::Healthy, None) if self.blocked => "the program's async runtime is blocked",

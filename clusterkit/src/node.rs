@@ -393,6 +393,15 @@ impl ClusterKit {
         });
     }
 
+    /// Reports that the application's storage refuses writes for lack of space. The cluster counts this node as unhealthy,
+    /// with `reason`, but it stays ready. `None` clears the report.
+    #[doc(hidden)]
+    pub fn set_storage_full(&self, reason: Option<&str>) {
+        let report = |reason| crate::HealthReport::new(crate::Health::Unhealthy, reason).ok();
+        let report = reason.and_then(report);
+        self.inner.health.send_modify(|it| it.storage_full = report);
+    }
+
     /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {

@@ -124,7 +124,7 @@ impl Inner {
         if let Some(fault) = self.health.borrow().disk_fault() {
             return Some(format!("this node cannot write to its storage: {fault}"));
         }
-        let report = self.health.borrow().report();
+        let report = self.health.borrow().readiness();
         if report.health != Health::Healthy {
             let (health, reason) = (report.health, report.reason);
             return Some(format!(
