@@ -104,6 +104,11 @@ pub trait Directory: Debug + Send + Sync + 'static {
         self.sync()
     }
 
+    /// Returns how many more bytes this process can write to the disk of the directory. The default is `None`: unknown.
+    fn available_space(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
+
     /// Returns the time that the caller must still wait for the operations since the last call.
     ///
     /// Only a simulated disk returns more than zero. It must not block the thread, so its callers wait for

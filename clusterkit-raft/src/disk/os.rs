@@ -112,6 +112,13 @@ impl Directory for OsDirectory {
     fn sync(&self) -> io::Result<()> {
         sync_directory(&self.path)
     }
+
+    #[cfg(unix)]
+    fn available_space(&self) -> io::Result<Option<u64>> {
+        let disk = rustix::fs::statvfs(&self.path)?;
+        // Some network and FUSE file systems report no size at all.
+        Ok((disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize)))
+    }
 }
 
 impl DirectoryLock for File {}
