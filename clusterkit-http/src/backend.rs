@@ -189,6 +189,12 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the metrics that layers above the node have registered; none by default.
+    #[doc(hidden)]
+    fn registered_metrics(&self) -> Vec<crate::metrics::Metric> {
+        Vec::new()
+    }
+
     /// Returns whether the documents of earlier releases show addresses as `:port`, for old clients
     /// on this machine. Default false.
     fn legacy_addresses(&self) -> bool {

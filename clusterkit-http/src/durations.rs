@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 const REQUEST_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
 
 /// The labels of one series.
-type Labels = Vec<(&'static str, String)>;
+pub(crate) type Labels = Vec<(&'static str, String)>;
 
 /// The upper bounds of the buckets, in seconds.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ impl Durations {
     }
 }
 
-fn owned(labels: &[(&'static str, &str)]) -> Labels {
+pub(crate) fn owned(labels: &[(&'static str, &str)]) -> Labels {
     let owned = labels
         .iter()
         .map(|(name, value)| (*name, String::from(*value)));

@@ -20,6 +20,9 @@ pub mod input;
 #[cfg(feature = "server")]
 mod link;
 mod method;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod metrics;
 pub mod net;
 pub mod query;
 #[cfg(feature = "server")]

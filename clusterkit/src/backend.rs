@@ -276,6 +276,11 @@ impl Backend for NodeBackend {
         self.inner.measured.durations()
     }
 
+    fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
+        let registered = self.inner.measured.registered.lock();
+        registered.map(|it| it.clone()).unwrap_or_default()
+    }
+
     fn legacy_addresses(&self) -> bool {
         self.inner.settings.legacy_addresses
     }

@@ -48,6 +48,8 @@ mod logging;
 mod mail;
 mod measured;
 mod messages;
+#[doc(hidden)]
+pub mod metrics;
 mod node;
 mod operate;
 mod operations;

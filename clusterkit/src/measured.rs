@@ -1,8 +1,8 @@
 //! What this node measures for `GET /metrics`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
@@ -11,6 +11,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use clusterkit_http::Durations;
+use clusterkit_http::metrics::Metric;
 
 const COMMIT_BOUNDS: &[f64] = &[0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
 const HEARTBEAT_BOUNDS: &[f64] = &[0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0];
@@ -32,6 +33,8 @@ pub(crate) struct Measured {
     pub(crate) replaced: AtomicU64,
     /// How often this node has become the leader.
     pub(crate) leaderships: AtomicU64,
+    /// The metrics of layers above the node.
+    pub(crate) registered: Mutex<Vec<Metric>>,
 }
 
 impl Default for Measured {
@@ -73,6 +76,7 @@ impl Default for Measured {
             copied: AtomicU64::new(0),
             replaced: AtomicU64::new(0),
             leaderships: AtomicU64::new(0),
+            registered: Mutex::default(),
         }
     }
 }

@@ -88,6 +88,9 @@ impl ClusterApi {
         for durations in self.backend.durations() {
             durations.register(&mut registry);
         }
+        for metric in self.backend.registered_metrics() {
+            metric.register(&mut registry);
+        }
         if let Some(control) = self.backend.control() {
             log_figures(&mut registry, &control.stats());
             let view = control.view();

@@ -70,7 +70,9 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     // Only secured nodes have this one: see `rotation.rs`.
     served.insert("clusterkit_certificate_ends_timestamp_seconds");
     for (file, document) in TEXTS {
-        let used = names(document);
+        let mut used = names(document);
+        // The tests of `clusterkit-replica` check these.
+        used.retain(|name| !name.starts_with("clusterkit_replica_"));
         let unknown: Vec<_> = used.difference(&served).collect();
         assert!(
             unknown.is_empty(),
