@@ -471,6 +471,13 @@ impl Copy {
         self.others(|it| it.told < self.commit || it.heard != self.own_quorum())
     }
 
+    /// Returns the replicas that follow this primary, each with the number of entries that it has not acknowledged.
+    pub(crate) fn lags(&self) -> impl Iterator<Item = (RaftId, u64)> + '_ {
+        let last = self.log.last().seq;
+        let others = self.primacy.iter().flat_map(|primacy| &primacy.others);
+        others.map(move |(node, it)| (*node, last.saturating_sub(it.next - 1)))
+    }
+
     /// Returns whether time alone can give this copy nothing to do: nothing to tell, to report or to drop.
     pub(crate) fn is_at_rest(&self) -> bool {
         let last = self.log.last().seq;
