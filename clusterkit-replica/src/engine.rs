@@ -214,6 +214,13 @@ impl<S: Store> Engine<S> {
         view.state.partition(partition)?.primary
     }
 
+    /// Returns the id of this node, if `view` has the start of this process.
+    pub(crate) fn member_in(&self, view: &View) -> Option<RaftId> {
+        let node = self.running();
+        let me = view.state.node_by_id(node.node_id().as_str())?;
+        (me.incarnation == node.incarnation()).then_some(me.raft_id)
+    }
+
     /// Returns whether only other nodes have copies of `partition`, as the log of the cluster says now.
     pub(crate) fn is_elsewhere(&self, partition: PartitionId) -> bool {
         let (node, view) = (self.running(), self.running().log_view());

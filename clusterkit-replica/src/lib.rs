@@ -19,6 +19,7 @@ mod journal;
 mod links;
 mod log;
 mod message;
+mod orphans;
 mod outgoing;
 mod position;
 mod relay;

@@ -178,6 +178,7 @@ impl<S: Store> Replica<S> {
         engine.tasks.spawn(Arc::clone(&engine).compare_copies());
         engine.tasks.spawn(Arc::clone(&engine).keep_checkpoints());
         engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
+        engine.tasks.spawn(Arc::clone(&engine).delete_orphans());
         Self(engine)
     }
 
