@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use clusterkit_raft::codec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ack::Ack;
+use crate::budget::WriteBudget;
 use crate::copy::{Copy, Record};
 use crate::disk::{Change, Disk, Stored};
 use crate::error::Error;
@@ -33,9 +34,6 @@ pub(crate) const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);
 /// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
 const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
 
-/// The operations of all partitions that may be under way from one node, in bytes.
-const ROOM_BYTES: usize = 64 << 20;
-
 /// How many partitions a node copies at the same time.
 const TURNS: usize = 8;
 
@@ -48,8 +46,10 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) disk: Option<Arc<Disk>>,
     started: OnceLock<Started<S::Answer>>,
     starting: Notify,
-    /// One permit for each byte that may still be under way.
-    room: Arc<Semaphore>,
+    /// The write budget of the partitions whose replicas respond.
+    flowing: WriteBudget,
+    /// The write budget of the partitions that wait for a silent peer.
+    pub(crate) stalled: WriteBudget,
     /// How many copies this node has.
     copies: AtomicUsize,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
@@ -87,12 +87,7 @@ struct UnderWay<A> {
     /// `None`: the writer asked only for the primary, or has its answer.
     writer: Option<oneshot::Sender<A>>,
     ack: Ack,
-    _room: OwnedSemaphorePermit,
-}
-
-/// Returns how much of the room of a node `op` takes.
-fn room_for(op: &Bytes) -> u32 {
-    u32::try_from(size_of::<Entry>() + op.len()).unwrap_or(u32::MAX)
+    permit: OwnedSemaphorePermit,
 }
 
 /// The copy of one partition on this node.
@@ -114,6 +109,8 @@ pub(crate) struct Held<A> {
     pub(crate) is_watched: bool,
     /// Whether the partition is in [`Engine::uncheckpointed`].
     pub(crate) awaits_checkpoint: bool,
+    /// Whether writes wait for a silent peer.
+    pub(crate) is_stalled: bool,
 }
 
 impl<S: Store> Engine<S> {
@@ -123,7 +120,8 @@ impl<S: Store> Engine<S> {
             disk,
             started: OnceLock::new(),
             starting: Notify::new(),
-            room: Arc::new(Semaphore::new(ROOM_BYTES)),
+            flowing: WriteBudget::default(),
+            stalled: WriteBudget::default(),
             copies: AtomicUsize::new(0),
             outboxes: Mutex::default(),
             sendings: Mutex::default(),
@@ -172,6 +170,7 @@ impl<S: Store> Engine<S> {
                 is_partial: false,
                 is_watched: false,
                 awaits_checkpoint: false,
+                is_stalled: false,
             }),
             news: Notify::new(),
             queue: Semaphore::new(1),
@@ -295,6 +294,22 @@ impl<S: Store> Engine<S> {
         ))
     }
 
+    /// As [`Self::peek`], but does nothing while another thread uses the copy.
+    pub(crate) fn try_peek(&self, partition: PartitionId, work: impl FnOnce(&mut Held<S::Answer>)) {
+        match self.slot(partition).map(|slot| slot.held.try_lock()) {
+            Some(Ok(mut held)) => work(&mut held),
+            Some(Err(TryLockError::Poisoned(held))) => work(&mut held.into_inner()),
+            Some(Err(TryLockError::WouldBlock)) | None => {}
+        }
+    }
+
+    const fn budget(&self, is_stalled: bool) -> &WriteBudget {
+        match is_stalled {
+            true => &self.stalled,
+            false => &self.flowing,
+        }
+    }
+
     /// Shows each copy its record when the log of the cluster has changed it.
     pub(crate) async fn watch_records(self: Arc<Self>) {
         let node = self.running().clone();
@@ -412,9 +427,9 @@ impl<S: Store> Engine<S> {
                     need,
                 });
             }
-            let free = || Arc::clone(&self.room).try_acquire_many_owned(room_for(op));
-            let room = room.or_else(|| free().ok()).filter(|_| held.has_room());
-            let _room = room.ok_or(Error::Busy { partition })?;
+            let permit = self.budget(held.is_stalled).try_acquire(op, room);
+            let permit = permit.filter(|_| held.has_room());
+            let permit = permit.ok_or(Error::Busy { partition })?;
             let position = held.copy.push(Some(op.clone()), wall);
             match ack {
                 Ack::All => {}
@@ -422,8 +437,14 @@ impl<S: Store> Engine<S> {
                 Ack::Primary => held.copy.accept_loss(),
             }
             let writer = (ack != Ack::Primary).then_some(waiting);
-            held.waiting
-                .insert(position.seq, UnderWay { writer, ack, _room });
+            held.waiting.insert(
+                position.seq,
+                UnderWay {
+                    writer,
+                    ack,
+                    permit,
+                },
+            );
             Ok(position)
         });
         let reason = NoToken::NotPrimary { partition };
@@ -453,13 +474,14 @@ impl<S: Store> Engine<S> {
             let waiting = async {
                 let _first = slot.queue.acquire().await;
                 while matches!(taken, Err(Error::Busy { .. })) {
-                    let room = self.wait_for(partition, WAIT_MAX, |held| {
-                        (held.has_room() || !held.copy.is_primary_in(epoch)).then_some(())
+                    let is_stalled = self.wait_for(partition, WAIT_MAX, |held| {
+                        let may_go_on = held.has_room() || !held.copy.is_primary_in(epoch);
+                        may_go_on.then_some(held.is_stalled)
                     });
-                    room.await;
+                    let budget = self.budget(is_stalled.await == Some(true));
                     // Only now, so that one full partition does not take the room of the others.
-                    let room = Arc::clone(&self.room).acquire_many_owned(room_for(&op));
-                    taken = self.take(partition, epoch, &op, ack, room.await.ok());
+                    let room = budget.acquire(&op).await;
+                    taken = self.take(partition, epoch, &op, ack, room);
                 }
             };
             // At the limit, the answer is still `Busy`.
@@ -567,6 +589,11 @@ impl<A> Held<A> {
     /// Returns how many copies must be in sync when a write is taken, and when it is acknowledged.
     fn needs(&self, ack: Ack) -> u32 {
         ack.needs(self.min_in_sync, self.members)
+    }
+
+    /// Returns the shares of the write budget that the operations in flight hold.
+    pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
+        self.waiting.values_mut().map(|it| &mut it.permit)
     }
 
     /// Returns whether a further operation may be under way.

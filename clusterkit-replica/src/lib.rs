@@ -8,6 +8,7 @@
 //! `docs/replicate.md` leads from a `BTreeMap` in one process to a replicated service.
 
 mod ack;
+mod budget;
 mod catch_up;
 mod checkpoints;
 mod compare;
@@ -21,6 +22,7 @@ mod log;
 mod message;
 mod orphans;
 mod outgoing;
+mod peers;
 mod position;
 mod relay;
 mod replica;

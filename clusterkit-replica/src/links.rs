@@ -136,7 +136,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// Returns the nodes that do not answer, and since when.
-    fn silent_since(&self) -> BTreeMap<RaftId, Instant> {
+    pub(crate) fn silent_since(&self) -> BTreeMap<RaftId, Instant> {
         let outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
         let silent = outboxes.iter();
         silent

@@ -179,6 +179,7 @@ impl<S: Store> Replica<S> {
         engine.tasks.spawn(Arc::clone(&engine).keep_checkpoints());
         engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
         engine.tasks.spawn(Arc::clone(&engine).delete_orphans());
+        engine.tasks.spawn(Arc::clone(&engine).watch_peers());
         Self(engine)
     }
 

@@ -1,0 +1,37 @@
+//! Checks periodically how the replicas on other nodes keep up with the primaries on this one.
+//!
+//! A partition that waits for a silent peer is *stalled*: it uses a write budget of its own (`budget`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::engine::Engine;
+use crate::store::Store;
+
+/// The time between two checks. A peer that has not responded for as long is silent.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+impl<S: Store> Engine<S> {
+    /// Moves partitions between the write budgets.
+    pub(crate) async fn watch_peers(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let (now, view) = (self.now(), self.running().log_view());
+            let mut silent = self.silent_since();
+            silent.retain(|_, since| now.saturating_since(*since) >= INTERVAL);
+            // Dropped at the end: writes that they wake must not take the second budget before all operations have moved.
+            let mut released = Vec::new();
+            for (partition, record) in self.partitions().zip(view.state.partitions().iter()) {
+                let joining = record.joining().iter().map(|it| it.node);
+                let mut required = record.in_sync().chain(joining);
+                let is_stalled = required.any(|node| silent.contains_key(&node));
+                self.try_peek(partition, |held| {
+                    held.is_stalled = is_stalled;
+                    if is_stalled {
+                        released.extend(held.permits().filter_map(|it| self.stalled.adopt(it)));
+                    }
+                });
+            }
+        }
+    }
+}
