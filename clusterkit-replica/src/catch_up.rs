@@ -430,7 +430,15 @@ impl<S: Store> Answerer for Answers<S> {
             Request::Relayed { from, request } => (from, decode(&request)?),
             request => (from, request),
         };
-        let mut response = engine.answer_request(from, request);
+        // This is a thread of the node. A store that hangs must not stop its heartbeats and endpoints.
+        let permit = Arc::clone(&engine.handlers).acquire_owned().await;
+        let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&engine));
+        let handling = engine.execution.run(move || {
+            let response = handler.answer_request(from, request);
+            drop((handler, permit));
+            response
+        });
+        let mut response = handling.await?;
         if matches!(response, Response::Appended(_)) && engine.flushed().await.is_err() {
             response = Response::Busy;
         }

@@ -326,16 +326,6 @@ impl Disk {
         std::mem::replace(&mut waiting, rest)
     }
 
-    /// Runs `work` on the file, and blocks the thread meanwhile.
-    async fn run(
-        &self,
-        work: impl FnOnce(&File) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        work(&self.file)?;
-        self.latency().await;
-        Ok(())
-    }
-
     /// Waits for as long as a simulated disk needs for its last operations.
     async fn latency(&self) {
         let late = self.file.journal.pending_latency();
@@ -414,6 +404,18 @@ impl<S: Store> Engine<S> {
         self.running().shutdown().await;
     }
 
+    /// Runs `work` on the file, and blocks the thread meanwhile.
+    async fn on_file<T>(
+        &self,
+        disk: &Disk,
+        work: impl FnOnce(&File) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        let _call = self.store.calls.begin("a write or fsync of the WAL");
+        let done = work(&disk.file)?;
+        disk.latency().await;
+        Ok(done)
+    }
+
     /// Waits for changes, and writes them as one record.
     async fn write_next(self: &Arc<Self>, disk: &Disk, anew: &mut Anew) -> Result<(), StoreError> {
         let Waiting {
@@ -421,7 +423,7 @@ impl<S: Store> Engine<S> {
             marks,
             count,
         } = disk.take().await;
-        disk.run(move |file| file.write(&changes)).await?;
+        self.on_file(disk, move |file| file.write(&changes)).await?;
         drop(disk.written.send_replace(Ok(count)));
         for (partition, mark) in marks {
             self.with(partition, |held| held.copy.handle_stored(mark));
@@ -433,14 +435,15 @@ impl<S: Store> Engine<S> {
         });
         let lacking = match &mut anew.lacking {
             Some(lacking) if lacking.is_empty() && anew.ahead.is_empty() => {
-                disk.run(|file| Ok(file.journal.finish_next()?)).await?;
+                self.on_file(disk, |file| Ok(file.journal.finish_next()?))
+                    .await?;
                 (anew.lacking, anew.data) = (None, journal.size());
                 return Ok(());
             }
             Some(lacking) => lacking,
             None if journal.size() <= KEPT_BYTES + 2 * anew.data => return Ok(()),
             None => {
-                disk.run(File::begin_next).await?;
+                self.on_file(disk, File::begin_next).await?;
                 anew.lacking.insert(self.partitions().collect())
             }
         };
@@ -461,8 +464,8 @@ impl<S: Store> Engine<S> {
                     (anew.lacking, anew.data) = (None, journal.size());
                     let error =
                         format!("the store gave no snapshot of partition {partition}: {error}");
-                    return disk
-                        .run(move |file| Ok(file.journal.cancel_next(&error)?))
+                    return self
+                        .on_file(disk, move |file| Ok(file.journal.cancel_next(&error)?))
                         .await;
                 }
             }

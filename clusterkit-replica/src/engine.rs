@@ -10,13 +10,14 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{ClusterKit, Epoch, NoToken, PartitionId, RaftId, View};
+use clusterkit::{ClusterKit, Epoch, Execution, NoToken, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ack::Ack;
 use crate::budget::WriteBudget;
+use crate::calls::Watched;
 use crate::copy::{Copy, Record};
 use crate::disk::{Change, Disk, Stored};
 use crate::error::Error;
@@ -37,11 +38,15 @@ const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
 /// How many partitions a node copies at the same time.
 const TURNS: usize = 8;
 
+/// How many requests of peers a node handles at the same time.
+pub(crate) const HANDLERS: u32 = 32;
+
 /// How long a read waits at most. A write waits as long for room, and then again for its copies.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Engine<S: Store> {
-    pub(crate) store: S,
+    pub(crate) store: Watched<S>,
+    pub(crate) execution: Execution,
     /// Where the copies are kept. `None`: only in memory.
     pub(crate) disk: Option<Arc<Disk>>,
     started: OnceLock<Started<S::Answer>>,
@@ -56,6 +61,8 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) sendings: Mutex<BTreeMap<(PartitionId, RaftId), Sending>>,
     /// The copies that this node may make at the same time.
     pub(crate) turns: Semaphore,
+    /// The requests of peers that may be handled at the same time, each on a thread.
+    pub(crate) handlers: Arc<Semaphore>,
     /// The partitions whose primary is this node, and that may not be at rest.
     pub(crate) watched: Outbox,
     /// The partitions whose primary this node is to be, after a comparison with the other members.
@@ -114,9 +121,13 @@ pub(crate) struct Held<A> {
 }
 
 impl<S: Store> Engine<S> {
-    pub(crate) fn new(store: S, disk: Option<Arc<Disk>>) -> Self {
+    pub(crate) fn new(store: S, disk: Option<Arc<Disk>>, execution: Execution) -> Self {
         Self {
-            store,
+            store: Watched {
+                inner: store,
+                calls: Arc::default(),
+            },
+            execution,
             disk,
             started: OnceLock::new(),
             starting: Notify::new(),
@@ -126,12 +137,13 @@ impl<S: Store> Engine<S> {
             outboxes: Mutex::default(),
             sendings: Mutex::default(),
             turns: Semaphore::new(TURNS),
+            handlers: Arc::new(Semaphore::new(HANDLERS as usize)),
             watched: Outbox::default(),
             unproven: Outbox::default(),
             uncheckpointed: Outbox::default(),
             routes: Routes::default(),
             warned: Mutex::default(),
-            tasks: Tasks::default(),
+            tasks: Tasks::new(),
         }
     }
 

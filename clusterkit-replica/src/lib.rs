@@ -9,6 +9,7 @@
 
 mod ack;
 mod budget;
+mod calls;
 mod catch_up;
 mod checkpoints;
 mod compare;
@@ -29,6 +30,7 @@ mod replica;
 mod restore;
 mod store;
 mod tasks;
+mod watchdog;
 
 pub use ack::Ack;
 pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartError, UnixMillis};

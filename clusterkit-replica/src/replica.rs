@@ -14,7 +14,7 @@ use clusterkit_raft::codec;
 
 use crate::ack::Ack;
 use crate::disk::Disk;
-use crate::engine::{Engine, OPERATION_MAX_BYTES, WAIT_MAX};
+use crate::engine::{Engine, HANDLERS, OPERATION_MAX_BYTES, WAIT_MAX};
 use crate::error::Error;
 use crate::message::{Request, Response};
 use crate::position::{Position, Written};
@@ -136,7 +136,7 @@ impl<S: Store> Replica<S> {
         }
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
-        let engine = Arc::new(Engine::new(store, Some(Arc::clone(&disk))));
+        let engine = Arc::new(Engine::new(store, Some(Arc::clone(&disk)), execution));
         let node = engine.start_node(options).await?;
         if disk.cluster().as_deref() != Some(&node.cluster().id)
             && let Err(error) = expect_empty(&engine.store, node.topology().partitions())
@@ -152,9 +152,7 @@ impl<S: Store> Replica<S> {
             Err(error) => return Err(unusable(error).into()),
         }
         engine.begin(node, copies).map_err(Error::Store)?;
-        let writing = Arc::clone(&engine).write_changes(disk);
-        engine.tasks.spawn(writing);
-        Ok(Self::over(engine))
+        Self::over(engine)
     }
 
     /// Starts a node as [`Self::start`] does, but keeps the data only in memory. A write is acknowledged sooner, and
@@ -166,13 +164,19 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start_in_memory(options: Options, store: S) -> Result<Self, Error> {
-        let engine = Arc::new(Engine::new(store, None));
+        let execution = options.validate().map_err(StartError::Config)?.execution();
+        let engine = Arc::new(Engine::new(store, None, execution));
         let node = engine.start_node(options.store(Volatile)).await?;
         engine.begin(node, BTreeMap::new()).map_err(Error::Store)?;
-        Ok(Self::over(engine))
+        Self::over(engine)
     }
 
-    fn over(engine: Arc<Engine<S>>) -> Self {
+    fn over(engine: Arc<Engine<S>>) -> Result<Self, Error> {
+        engine.start_watchdog().map_err(StartError::Runtime)?;
+        if let Some(disk) = &engine.disk {
+            let writing = Arc::clone(&engine).write_changes(Arc::clone(disk));
+            engine.tasks.spawn(writing);
+        }
         engine.tasks.spawn(Arc::clone(&engine).watch_records());
         engine.tasks.spawn(Arc::clone(&engine).look_after());
         engine.tasks.spawn(Arc::clone(&engine).compare_copies());
@@ -180,7 +184,7 @@ impl<S: Store> Replica<S> {
         engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
         engine.tasks.spawn(Arc::clone(&engine).delete_orphans());
         engine.tasks.spawn(Arc::clone(&engine).watch_peers());
-        Self(engine)
+        Ok(Self(engine))
     }
 
     /// Returns the node.
@@ -501,8 +505,13 @@ impl<S: Store> Replica<S> {
     /// Dropping the future does not cancel the stop of the node.
     pub async fn shutdown(&self) {
         self.cluster().shutdown().await;
-        self.0.write_checkpoints();
-        if let Err(error) = self.0.flushed().await {
+        let flushing = async {
+            drop(self.0.handlers.acquire_many(HANDLERS).await);
+            self.0.write_checkpoints();
+            self.0.flushed().await
+        };
+        let flushed = tokio::time::timeout(WAIT_MAX, flushing).await;
+        if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
             tracing::warn!(%error, "the last changes of the partitions are not on the disk");
         }
         self.0.tasks.end().await;

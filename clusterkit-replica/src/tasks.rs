@@ -1,25 +1,40 @@
 //! [`Tasks`]: the tasks of one replica. They end with it.
 
 use std::io;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use clusterkit::Execution;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tracing::dispatcher::{self, Dispatch};
 use tracing::instrument::WithSubscriber as _;
 
-#[derive(Debug, Default)]
-pub(crate) struct Tasks(Mutex<JoinSet<()>>);
+#[derive(Debug)]
+pub(crate) struct Tasks {
+    running: Mutex<JoinSet<()>>,
+    /// The runtime of the application. Tasks call its store, which must not block the threads of the node.
+    runtime: Handle,
+}
 
 impl Tasks {
-    /// Starts a task on the runtime of the caller.
+    /// Returns a set of tasks that run on the runtime of the caller.
+    pub(crate) fn new() -> Self {
+        Self {
+            running: Mutex::default(),
+            runtime: Handle::current(),
+        }
+    }
+
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let mut tasks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tasks = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         // Tasks that have ended are only counted here.
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        tasks.spawn_on(task, &self.runtime);
     }
 
     /// Ends all tasks, and waits for them.
@@ -27,7 +42,7 @@ impl Tasks {
         // A task may start another one before it ends.
         loop {
             let mut tasks =
-                std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+                std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
             if tasks.is_empty() {
                 return;
             }
@@ -70,6 +85,50 @@ impl<T> Drop for Apart<T> {
     fn drop(&mut self) {
         self.result.close();
         // Afterwards, the same process can open the files again.
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+/// Calls `tick` after each `period` until the returned future is dropped. With threads, this begins at once and depends
+/// on no async runtime.
+pub(crate) fn repeat(
+    execution: Execution,
+    name: &str,
+    period: Duration,
+    mut tick: impl FnMut() + Send + 'static,
+) -> io::Result<BoxFuture<'static, ()>> {
+    if execution == Execution::Inline {
+        return Ok(Box::pin(async move {
+            loop {
+                tokio::time::sleep(period).await;
+                tick();
+            }
+        }));
+    }
+    let (stop, stopped) = mpsc::channel();
+    let log = dispatcher::get_default(Dispatch::clone);
+    let thread = thread::Builder::new().name(name.into()).spawn(move || {
+        let _log = dispatcher::set_default(&log);
+        while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
+            tick();
+        }
+    });
+    let thread = Some(thread?);
+    let repeating = Repeating { stop, thread };
+    Ok(Box::pin(async move {
+        let _repeating = repeating;
+        std::future::pending().await
+    }))
+}
+
+struct Repeating {
+    stop: mpsc::Sender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Drop for Repeating {
+    fn drop(&mut self) {
+        let _ = self.stop.send(());
         drop(self.thread.take().map(JoinHandle::join));
     }
 }

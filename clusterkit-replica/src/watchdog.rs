@@ -1,0 +1,37 @@
+//! Reports to the cluster when the WAL or the application's store hangs. `calls` records what is in progress.
+//!
+//! The watchdog has a thread of its own, and takes no lock that is held during such a call.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::engine::Engine;
+use crate::store::Store;
+use crate::tasks::repeat;
+
+const TICK: Duration = Duration::from_millis(250);
+
+/// A call that lasts this long hangs. A write to the WAL has at most two fsyncs, so one second for each is only slow.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl<S: Store> Engine<S> {
+    /// Starts the watchdog. It runs until the tasks of the engine end.
+    pub(crate) fn start_watchdog(self: &Arc<Self>) -> io::Result<()> {
+        let engine = Arc::clone(self);
+        let mut reported = None;
+        let watchdog = repeat(self.execution, "clusterkit-watchdog", TICK, move || {
+            let oldest = engine.store.calls.tick();
+            let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
+            let hung = hung.map(|(what, _)| what);
+            if hung != reported {
+                reported = hung;
+                let reason =
+                    hung.map(|it| format!("{it} has hung for more than {STALL_TIMEOUT:?}"));
+                engine.running().set_storage_fault(reason.as_deref());
+            }
+        });
+        self.tasks.spawn(watchdog?);
+        Ok(())
+    }
+}
