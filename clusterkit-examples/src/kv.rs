@@ -70,6 +70,10 @@ impl State for Records {
             Op::Delete(key) => drop(self.0.remove(&key)),
         }
     }
+
+    fn is_delete(op: &Op) -> bool {
+        matches!(op, Op::Delete(_))
+    }
 }
 
 type Kv = Replica<InMemory<Records>>;

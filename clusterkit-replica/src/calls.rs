@@ -75,6 +75,10 @@ impl<S: Store> Store for Watched<S> {
         self.inner.apply(partition, write)
     }
 
+    fn is_delete(op: &S::Op) -> bool {
+        S::is_delete(op)
+    }
+
     fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&S::View) -> T) -> T {
         let _call = self.calls.begin("Store::view");
         self.inner.view(partition, read)

@@ -18,7 +18,7 @@ use clusterkit::{
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 
-use crate::copy::{Copy, NotFollowed, Reply};
+use crate::copy::{Append, Copy, NotFollowed, Reply};
 use crate::disk::Change;
 use crate::engine::{Engine, Held, WAIT_MAX};
 use crate::log::Entry;
@@ -27,6 +27,7 @@ use crate::outgoing::Sending;
 use crate::position::Position;
 use crate::relay;
 use crate::restore::fill;
+use crate::space::needs_full_replicas;
 use crate::store::{PAGE_BYTES, Store, StoreError};
 
 /// How long the primary may take to answer.
@@ -41,6 +42,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The pause after the store has refused data. Each attempt writes all of it to the disk.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
 
+/// The backoff after the disk had no space for a snapshot.
+const NO_SPACE_BACKOFF: Duration = Duration::from_secs(10);
+
+/// How long the response is delayed when the disk has no space for entries. The primary sends them again at once.
+const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
+
 /// How often a copy that waits for its admission checks whether the primary is still the same.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -53,6 +60,10 @@ const ASK_AFTER: Duration = Duration::from_secs(10);
 const REPLACED: &str = "another node has become the primary";
 const STOPPED: &str = "the replica has stopped";
 const NOT_NEEDED: &str = "the copy is not needed any more";
+
+#[derive(Debug, thiserror::Error)]
+#[error("the disk has no space for a snapshot of this partition")]
+struct NoSpace;
 
 /// The data of a partition from another node, as of `position`.
 #[derive(Default)]
@@ -82,15 +93,26 @@ impl<S: Store> Engine<S> {
     /// Copies `partition` under the stage of `copying`, until the cluster knows it or does not need it any more.
     async fn copy(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
+        let mut has_warned = false;
         let epoch = loop {
-            tokio::select! {
+            let reason = tokio::select! {
                 () = copying.ended() => return,
                 followed = self.follow(partition, stage) => match followed {
                     Ok(epoch) => break epoch,
-                    Err(reason) => tracing::debug!(%partition, %stage, %reason, "the copy is not complete yet"),
+                    Err(reason) => reason,
                 }
+            };
+            tracing::debug!(%partition, %stage, %reason, "the copy is not complete yet");
+            let lacks_space = reason.is::<NoSpace>();
+            if lacks_space && !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(%partition, "{reason}; retrying every {NO_SPACE_BACKOFF:?}");
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            let pause = if lacks_space {
+                NO_SPACE_BACKOFF
+            } else {
+                RETRY_PAUSE
+            };
+            tokio::time::sleep(pause).await;
         };
         if let Err(error) = copying.admitted(epoch).await {
             tracing::debug!(%partition, %error, "the copy does not count");
@@ -106,8 +128,10 @@ impl<S: Store> Engine<S> {
         let primary = self
             .primary(partition)
             .ok_or("the partition has no primary")?;
+        // Without space for entries, only a smaller snapshot can help.
+        let has_space = self.has_space_for_entries(partition, 1);
         let ends = self.with(partition, |held| {
-            (!held.is_partial).then(|| held.copy.ends())
+            (has_space && !held.is_partial).then(|| held.copy.ends())
         });
         let mut ends = match ends.flatten() {
             Some(ends) => ends,
@@ -181,6 +205,7 @@ impl<S: Store> Engine<S> {
         stage: Option<StageId>,
     ) -> Result<Fetched, StoreError> {
         let (mut page, mut pages) = (BytesMut::new(), Vec::new());
+        let mut size = 0;
         for part in 0.. {
             let request = Request::Copy {
                 partition,
@@ -195,6 +220,11 @@ impl<S: Store> Engine<S> {
                     ends_page,
                     is_last,
                 } => {
+                    size += bytes.len();
+                    // After a comparison, the partition is not served without this data.
+                    if stage.is_some() && !self.has_space_for_snapshot(partition, size) {
+                        return Err(NoSpace.into());
+                    }
                     page.extend_from_slice(&bytes);
                     if ends_page {
                         pages.push(page.split().freeze());
@@ -258,6 +288,22 @@ impl<S: Store> Engine<S> {
             let change = Change::Data(partition, data.position, data.time, data.pages);
             disk.submit(partition, &mut held.copy, Some(change));
         }
+    }
+
+    fn is_needed(&self, partition: PartitionId) -> bool {
+        needs_full_replicas(&self.running().log_view().state, partition)
+    }
+
+    fn has_space_for_entries(&self, partition: PartitionId, bytes: usize) -> bool {
+        let is_needed = self.is_needed(partition);
+        let disk = self.disk.as_ref();
+        disk.is_none_or(|it| it.space().accepts_entries(bytes, is_needed))
+    }
+
+    fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
+        let is_needed = self.is_needed(partition);
+        let disk = self.disk.as_ref();
+        disk.is_none_or(|it| it.space().accepts_snapshot(partition, bytes, is_needed))
     }
 
     /// Returns whether another node can begin to copy from this one.
@@ -350,7 +396,11 @@ impl<S: Store> Engine<S> {
     fn answer_request(self: &Arc<Self>, from: RaftId, request: Request) -> Response {
         match request {
             Request::Append(appends) => {
-                let take = |append: crate::copy::Append| {
+                let take = |append: Append| {
+                    // The primary then goes on without this replica.
+                    if !self.has_space_for_entries(append.partition, append.size()) {
+                        return Reply::Later;
+                    }
                     let taken = self.with(append.partition, |held| match held.is_partial {
                         true => Reply::Later,
                         false => held.copy.handle_append(append),
@@ -430,6 +480,10 @@ impl<S: Store> Answerer for Answers<S> {
             Request::Relayed { from, request } => (from, decode(&request)?),
             request => (from, request),
         };
+        let lacks_space = |it: &Append| !engine.has_space_for_entries(it.partition, it.size());
+        if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
+            tokio::time::sleep(NO_SPACE_DELAY).await;
+        }
         // This is a thread of the node. A store that hangs must not stop its heartbeats and endpoints.
         let permit = Arc::clone(&engine.handlers).acquire_owned().await;
         let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&engine));

@@ -4,7 +4,7 @@
 //! and is written with one fsync. Changes that gather meanwhile go into the next record.
 //!
 //! When the file has become large, a second one is begun, with the present data of one partition after the other. When it
-//! has all of them, it takes the place of the first.
+//! has all of them, it takes the place of the first. `space` decides when this compaction is due.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,11 +24,9 @@ use crate::engine::Engine;
 use crate::journal::{FILE, Journal};
 use crate::log::Entry;
 use crate::position::Position;
+use crate::space::Space;
 use crate::store::{PAGE_BYTES, Store, StoreError};
 use crate::tasks::run_apart;
-
-/// The size of a file that is never written anew, in bytes.
-const KEPT_BYTES: u64 = 8 << 20;
 
 /// What has changed in the copy of a partition, or in the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +44,28 @@ pub(crate) enum Change {
     Quorum(PartitionId, Option<Quorum>),
     /// The commit index. Written from feature level 5 on.
     Checkpoint(PartitionId, Checkpoint),
+}
+
+impl Change {
+    /// Returns the size of the entries or pages, in bytes.
+    fn size(&self) -> usize {
+        match self {
+            Self::Log(.., entries) => entries.iter().map(Entry::size).sum(),
+            Self::Data(.., pages) | Self::Again(.., pages) => pages.iter().map(Bytes::len).sum(),
+            Self::Owner(_) | Self::Kept(..) | Self::Quorum(..) | Self::Checkpoint(..) => 0,
+        }
+    }
+
+    fn count_in(&self, space: &mut Space) {
+        match self {
+            Self::Log(partition, ..) => space.appended(*partition, self.size()),
+            Self::Data(partition, ..) => space.replaced(*partition, self.size()),
+            Self::Again(partition, ..) | Self::Kept(partition, ..) => {
+                space.snapshotted(*partition, self.size());
+            }
+            Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) => {}
+        }
+    }
 }
 
 /// Whose file it is. What stands before it belongs to the same cluster, or is void.
@@ -81,8 +101,10 @@ pub(crate) struct Disk {
     news: Notify,
     /// The number of changes that are durable, or the reason why no more will be.
     written: watch::Sender<Result<u64, Arc<str>>>,
-    /// The size of the data in the file at the start, in bytes, without the log.
-    data: u64,
+    /// Never locked during IO.
+    space: Mutex<Space>,
+    /// Notifies of each measurement of the space.
+    pub(crate) measured: Notify,
 }
 
 /// The changes that are not in a record yet.
@@ -207,19 +229,19 @@ impl File {
         Ok(())
     }
 
-    /// Writes `changes`, durably.
-    fn write(&self, changes: &[Change]) -> Result<(), StoreError> {
+    /// Writes `changes`, durably. Returns false if the disk is full: nothing was written then.
+    fn write(&self, changes: &[Change]) -> Result<bool, StoreError> {
         let record = encode(changes)?;
         let is_again = |change: &Change| matches!(change, Change::Again(..) | Change::Kept(..));
         if !changes.iter().any(is_again) {
-            return Ok(self.journal.add(&record, &record)?);
+            return Ok(self.journal.try_add(&record, &record)?);
         }
         let others: Vec<Change> = changes.iter().filter(|it| !is_again(it)).cloned().collect();
         let others = match others.is_empty() {
             true => Vec::new(),
             false => encode(&others)?,
         };
-        Ok(self.journal.add(&others, &record)?)
+        Ok(self.journal.try_add(&others, &record)?)
     }
 
     fn begin_next(&self) -> Result<(), StoreError> {
@@ -263,9 +285,18 @@ impl Disk {
             opened => opened,
         };
         let (file, copies) = opened?;
-        let pages = copies.values().flat_map(|copy| &copy.pages);
+        let mut space = Space::new(copies.iter().map(|(partition, copy)| {
+            let pages = copy.pages.iter().map(Bytes::len).sum();
+            (
+                *partition,
+                pages,
+                copy.entries.iter().map(Entry::size).sum(),
+            )
+        }));
+        space.measured(file.journal.available_space()?, file.journal.size(), 0);
         let disk = Self {
-            data: pages.map(|page| page.len() as u64).sum(),
+            space: Mutex::new(space),
+            measured: Notify::new(),
             file: Arc::new(file),
             execution,
             waiting: Mutex::default(),
@@ -279,6 +310,15 @@ impl Disk {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn space(&self) -> MutexGuard<'_, Space> {
+        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets the writer measure the space, and start or continue a compaction, even if nothing was submitted.
+    pub(crate) fn wake(&self) {
+        self.news.notify_one();
+    }
+
     /// Adds `change`, and what the log of `copy` has not saved yet, to the next record: a crash keeps both or neither. Call it
     /// while the copy is locked, so that its changes stay in order.
     pub(crate) fn submit(&self, partition: PartitionId, copy: &mut Copy, change: Option<Change>) {
@@ -287,10 +327,14 @@ impl Disk {
             return;
         }
         let mut waiting = self.waiting();
+        let known = waiting.changes.len();
         waiting.changes.extend(change);
         if let Some((after, entries, mark)) = unsaved {
             waiting.changes.push(Change::Log(partition, after, entries));
             waiting.marks.insert(partition, mark);
+        }
+        for change in &waiting.changes[known..] {
+            change.count_in(&mut self.space());
         }
         waiting.count += 1;
         drop(waiting);
@@ -313,8 +357,9 @@ impl Disk {
         }
     }
 
+    /// Waits for changes or for [`Self::wake`], and takes the changes.
     async fn take(&self) -> Waiting {
-        while self.waiting().changes.is_empty() {
+        if self.waiting().changes.is_empty() {
             self.news.notified().await;
         }
         let mut waiting = self.waiting();
@@ -364,22 +409,16 @@ impl Disk {
 
 /// How far the second file is.
 struct Anew {
-    /// The partitions whose data it lacks, while there is one.
-    lacking: Option<BTreeSet<PartitionId>>,
+    /// The partitions whose data it lacks.
+    lacking: BTreeSet<PartitionId>,
     /// The data in it that was not committed yet. Until it is, other copies may need the log in the present file.
     ahead: Vec<(PartitionId, u64)>,
-    /// The size of the data in the present file, in bytes.
-    data: u64,
 }
 
 impl<S: Store> Engine<S> {
     /// Writes what changes, as long as the disk works.
     pub(crate) async fn write_changes(self: Arc<Self>, disk: Arc<Disk>) {
-        let mut anew = Anew {
-            lacking: None,
-            ahead: Vec::new(),
-            data: disk.data,
-        };
+        let mut anew = None;
         let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
         let writing = async move {
             loop {
@@ -416,40 +455,75 @@ impl<S: Store> Engine<S> {
         Ok(done)
     }
 
-    /// Waits for changes, and writes them as one record.
-    async fn write_next(self: &Arc<Self>, disk: &Disk, anew: &mut Anew) -> Result<(), StoreError> {
+    /// Waits for changes, and writes them as one record. Then takes the next step of a compaction.
+    async fn write_next(
+        self: &Arc<Self>,
+        disk: &Disk,
+        anew: &mut Option<Anew>,
+    ) -> Result<(), StoreError> {
         let Waiting {
             changes,
             marks,
             count,
         } = disk.take().await;
-        self.on_file(disk, move |file| file.write(&changes)).await?;
-        drop(disk.written.send_replace(Ok(count)));
+        if !changes.is_empty() {
+            while !self.on_file(disk, |file| file.write(&changes)).await? {
+                disk.space().blocked();
+                disk.news.notified().await;
+            }
+            drop(disk.written.send_replace(Ok(count)));
+        }
+        let written = changes.into_iter().map(|it| it.size()).sum();
         for (partition, mark) in marks {
             self.with(partition, |held| held.copy.handle_stored(mark));
         }
-        let journal = &disk.file.journal;
+        let (available, wal) = self.measure(disk).await?;
+        disk.space().measured(available, wal, written);
+        if anew.is_none() && disk.space().start_compaction() {
+            self.on_file(disk, File::begin_next).await?;
+            *anew = Some(Anew {
+                lacking: self.partitions().collect(),
+                ahead: Vec::new(),
+            });
+        }
+        if let Some(running) = anew
+            && let Some(is_complete) = self.compact(disk, running).await?
+        {
+            let (available, wal) = self.measure(disk).await?;
+            disk.space().end_compaction(is_complete, available, wal);
+            *anew = None;
+        }
+        disk.measured.notify_waiters();
+        Ok(())
+    }
+
+    /// Returns the available space and the size of the file.
+    async fn measure(&self, disk: &Disk) -> Result<(Option<u64>, u64), StoreError> {
+        let measure = |file: &File| Ok((file.journal.available_space()?, file.journal.size()));
+        self.on_file(disk, measure).await
+    }
+
+    /// Takes one step of a compaction. When it has ended, returns whether it is complete.
+    async fn compact(
+        self: &Arc<Self>,
+        disk: &Disk,
+        anew: &mut Anew,
+    ) -> Result<Option<bool>, StoreError> {
+        if !disk.file.journal.has_next() {
+            return Ok(Some(false));
+        }
         anew.ahead.retain(|&(partition, seq)| {
             let is_ahead = self.peek(partition, |held| held.copy.is_ahead(seq));
             is_ahead == Some(true)
         });
-        let lacking = match &mut anew.lacking {
-            Some(lacking) if lacking.is_empty() && anew.ahead.is_empty() => {
-                self.on_file(disk, |file| Ok(file.journal.finish_next()?))
-                    .await?;
-                (anew.lacking, anew.data) = (None, journal.size());
-                return Ok(());
-            }
-            Some(lacking) => lacking,
-            None if journal.size() <= KEPT_BYTES + 2 * anew.data => return Ok(()),
-            None => {
-                self.on_file(disk, File::begin_next).await?;
-                anew.lacking.insert(self.partitions().collect())
-            }
-        };
+        // The snapshots of the last step were written before this one.
+        if anew.lacking.is_empty() && anew.ahead.is_empty() {
+            let finish = |file: &File| Ok(file.journal.finish_next()?);
+            return self.on_file(disk, finish).await.map(|()| Some(true));
+        }
         let (mut added, mut later) = (0, Vec::new());
         while added < PAGE_BYTES
-            && let Some(partition) = lacking.pop_first()
+            && let Some(partition) = anew.lacking.pop_first()
         {
             // A panic of the program must not end this task.
             let again = catch_unwind(AssertUnwindSafe(|| self.add_again(disk, partition)));
@@ -457,21 +531,18 @@ impl<S: Store> Engine<S> {
                 Ok(Some((bytes, seq))) => {
                     added += bytes;
                     anew.ahead.push((partition, seq));
+                    disk.wake();
                 }
                 Ok(None) => later.push(partition),
                 Err(error) => {
-                    // The next attempt comes when the file has doubled.
-                    (anew.lacking, anew.data) = (None, journal.size());
-                    let error =
-                        format!("the store gave no snapshot of partition {partition}: {error}");
-                    return self
-                        .on_file(disk, move |file| Ok(file.journal.cancel_next(&error)?))
-                        .await;
+                    let error = format!("no snapshot of partition {partition}: {error}");
+                    let cancel = move |file: &File| Ok(file.journal.cancel_next(&error)?);
+                    return self.on_file(disk, cancel).await.map(|()| Some(false));
                 }
             }
         }
-        lacking.extend(later);
-        Ok(())
+        anew.lacking.extend(later);
+        Ok(None)
     }
 
     /// Adds the data of `partition` to the second file. Writes to the partition wait meanwhile. Returns its size and its last
@@ -508,6 +579,9 @@ impl<S: Store> Engine<S> {
                 }
             }
             let size = pages.iter().map(Bytes::len).sum();
+            if !disk.space().can_compact(partition, size) {
+                return Err(format!("the disk has no space for its {size} bytes").into());
+            }
             let again = Change::Again(partition, applied, held.copy.time(), pages);
             held.copy.save_log_again(applied.seq);
             disk.submit(partition, &mut held.copy, Some(again));

@@ -26,6 +26,7 @@ use crate::message::{Request, Response};
 use crate::outgoing::{Outbox, Sending};
 use crate::position::{Position, Write, Written};
 use crate::relay::Routes;
+use crate::space::{Admission, full_replicas};
 use crate::store::{Store, StoreError};
 use crate::tasks::Tasks;
 
@@ -88,6 +89,13 @@ struct Slot<A> {
     news: Notify,
     /// The writes that wait for room, in their order. The first one has the permit.
     queue: Semaphore,
+}
+
+/// An encoded operation.
+pub(crate) struct Encoded {
+    pub(crate) bytes: Bytes,
+    /// See [`Store::is_delete`].
+    pub(crate) is_delete: bool,
 }
 
 struct UnderWay<A> {
@@ -410,17 +418,38 @@ impl<S: Store> Engine<S> {
         tokio::time::timeout(limit, waiting).await.ok()?
     }
 
+    fn admit(&self, op: &Encoded) -> Admission {
+        let bytes = size_of::<Entry>() + op.bytes.len();
+        let disk = self.disk.as_ref();
+        disk.map_or(Admission::Accept, |it| {
+            it.space().admit(bytes, op.is_delete)
+        })
+    }
+
+    /// Waits while a compaction may make room for `op`.
+    async fn wait_for_space(&self, op: &Encoded) {
+        let Some(disk) = &self.disk else { return };
+        let mut measured = disk.measured.notified();
+        if self.admit(op) == Admission::Wait {
+            disk.wake();
+        }
+        while self.admit(op) == Admission::Wait {
+            measured.await;
+            measured = disk.measured.notified();
+        }
+    }
+
     /// Adds an operation as the primary of `epoch`. Returns where its answer will arrive. Without `room`, takes
     /// some if the node has it at once.
     fn take(
         self: &Arc<Self>,
         partition: PartitionId,
         epoch: Epoch,
-        op: &Bytes,
+        op: &Encoded,
         ack: Ack,
         room: Option<OwnedSemaphorePermit>,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let wall = self.running().wall();
+        let (wall, view) = (self.running().wall(), self.running().log_view());
         let (waiting, answer) = oneshot::channel();
         let taken = self.with(partition, |held| {
             if !held.copy.is_primary_in(epoch) {
@@ -439,10 +468,19 @@ impl<S: Store> Engine<S> {
                     need,
                 });
             }
-            let permit = self.budget(held.is_stalled).try_acquire(op, room);
+            let (full, others) = full_replicas(&view.state, partition);
+            if !op.is_delete && full > 0 && others < need.max(held.min_in_sync) {
+                return Err(Error::DiskFull { partition });
+            }
+            match self.admit(op) {
+                Admission::Accept => {}
+                Admission::Wait => return Err(Error::Busy { partition }),
+                Admission::Refuse => return Err(Error::DiskFull { partition }),
+            }
+            let permit = self.budget(held.is_stalled).try_acquire(&op.bytes, room);
             let permit = permit.filter(|_| held.has_room());
             let permit = permit.ok_or(Error::Busy { partition })?;
-            let position = held.copy.push(Some(op.clone()), wall);
+            let position = held.copy.push(Some(op.bytes.clone()), wall);
             match ack {
                 Ack::All => {}
                 Ack::Quorum => held.copy.wait_for_majority(),
@@ -469,7 +507,7 @@ impl<S: Store> Engine<S> {
         self: &Arc<Self>,
         partition: PartitionId,
         epoch: Epoch,
-        op: Bytes,
+        op: Encoded,
         ack: Ack,
     ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
         let mut taken = self.take(partition, epoch, &op, ack, None);
@@ -486,18 +524,25 @@ impl<S: Store> Engine<S> {
             let waiting = async {
                 let _first = slot.queue.acquire().await;
                 while matches!(taken, Err(Error::Busy { .. })) {
+                    self.wait_for_space(&op).await;
                     let is_stalled = self.wait_for(partition, WAIT_MAX, |held| {
                         let may_go_on = held.has_room() || !held.copy.is_primary_in(epoch);
                         may_go_on.then_some(held.is_stalled)
                     });
                     let budget = self.budget(is_stalled.await == Some(true));
                     // Only now, so that one full partition does not take the room of the others.
-                    let room = budget.acquire(&op).await;
+                    let room = budget.acquire(&op.bytes).await;
                     taken = self.take(partition, epoch, &op, ack, room);
                 }
             };
             // At the limit, the answer is still `Busy`.
-            let _ = Box::pin(tokio::time::timeout(WAIT_MAX, waiting)).await;
+            let waited = Box::pin(tokio::time::timeout(WAIT_MAX, waiting)).await;
+            if let (Err(_), Some(disk)) = (waited, &self.disk)
+                && self.admit(&op) != Admission::Accept
+            {
+                disk.space().refused();
+                return Err(Error::DiskFull { partition });
+            }
         }
         taken
     }
@@ -507,7 +552,7 @@ impl<S: Store> Engine<S> {
         self: &Arc<Self>,
         partition: PartitionId,
         epoch: Epoch,
-        op: Bytes,
+        op: Encoded,
         ack: Ack,
     ) -> Result<Written<S::Answer>, Error> {
         let (position, answer) = self.add(partition, epoch, op, ack).await?;
@@ -525,7 +570,7 @@ impl<S: Store> Engine<S> {
         self: &Arc<Self>,
         partition: PartitionId,
         epoch: Epoch,
-        op: Bytes,
+        op: Encoded,
     ) -> Result<Position, Error> {
         let (position, _) = self.add(partition, epoch, op, Ack::Primary).await?;
         let kept = self.wait_for(partition, WAIT_MAX, |held| {

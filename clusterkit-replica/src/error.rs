@@ -42,6 +42,15 @@ pub enum Error {
         /// The partition.
         partition: PartitionId,
     },
+    /// The disk of this node is full, or those of so many replicas that too few are left for a write. Nothing was written.
+    /// Reads still work, and so do [deletes](crate::State::is_delete).
+    #[error(
+        "partition {partition} refuses writes because a disk is full: delete data or add space"
+    )]
+    DiskFull {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// The operation is too long. Nothing was written.
     #[error("the operation has {bytes} bytes, must be at most {limit}")]
     TooLarge {
@@ -86,7 +95,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421 and 503, nothing was
+    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421, 503 and 507, nothing was
     /// written.
     #[must_use]
     pub const fn status(&self) -> u16 {
@@ -98,6 +107,7 @@ impl Error {
             | Self::TooOld { .. }
             | Self::Stopped { .. } => 503,
             Self::Unknown { .. } => 504,
+            Self::DiskFull { .. } => 507,
             Self::Encode(_) | Self::Store(_) | Self::Start(_) => 500,
         }
     }

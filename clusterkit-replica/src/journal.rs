@@ -6,6 +6,9 @@
 //! After the last record the file has zeros, because a file whose length stays the same is synced sooner. They also show
 //! which damage comes from a crash: the sectors of the last record that were not written are zeros. Other damage is an
 //! error.
+//!
+//! A ballast file takes up some space while there is plenty. It is deleted when the disk is full, so that the node can still
+//! start and delete data.
 
 use std::fmt::Display;
 use std::io;
@@ -28,6 +31,15 @@ const NEXT: &str = "replica.log.new";
 
 /// The name of the file of earlier builds, which this one cannot read.
 const FORMER: &str = "replica.redb";
+
+/// The name of the ballast file.
+const BALLAST: &str = "replica.ballast";
+
+/// Its size, in bytes.
+const BALLAST_BYTES: u64 = 4 << 20;
+
+/// With fewer available bytes, the ballast is deleted and no zeros are written.
+const SCARCE_BYTES: u64 = 1 << 20;
 
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
@@ -58,6 +70,9 @@ struct Files {
     present: Tail,
     /// The file that is to take the place of the present one.
     next: Option<Tail>,
+    /// Whether the ballast exists, or could not be written.
+    has_ballast: bool,
+    is_scarce: bool,
     /// Dropping it releases the lock.
     _lock: Box<dyn DirectoryLock>,
 }
@@ -140,18 +155,26 @@ impl Tail {
         directory.sync()
     }
 
-    fn add(&mut self, record: &[u8]) -> io::Result<()> {
+    fn add(&mut self, record: &[u8], with_zeros: bool) -> io::Result<()> {
         let mut bytes = Head::of(self.number, record).bytes().to_vec();
         bytes.extend(record);
         bytes.resize(bytes.len().next_multiple_of(HEAD), 0);
         let end = self.end + bytes.len() as u64;
-        if end > self.length {
+        if end > self.length && with_zeros {
             self.file.write(end, &vec![0; ZEROS])?;
             self.length = end + ZEROS as u64;
         }
         self.file.write(self.end, &bytes)?;
         (self.number, self.end) = (self.number + 1, end);
+        self.length = self.length.max(end);
         Ok(())
+    }
+
+    /// Removes everything after the last whole record, durably.
+    fn truncate(&mut self) -> io::Result<()> {
+        self.file.set_len(self.end)?;
+        self.length = self.end;
+        self.file.sync()
     }
 
     /// Returns the next record, or `None` if there is no whole one.
@@ -228,6 +251,13 @@ impl Journal {
         let lock = lock(&**directory, LOCK)?;
         // A process that did not complete it may have left the disk full.
         directory.remove(NEXT).map_err(failed)?;
+        let is_scarce = matches!(directory.available_space(), Ok(Some(..SCARCE_BYTES)));
+        let ballast = directory.open(BALLAST).ok().flatten();
+        let has_ballast =
+            !is_scarce && ballast.is_some_and(|it| it.len().ok() == Some(BALLAST_BYTES));
+        if !has_ballast {
+            directory.remove(BALLAST).map_err(failed)?;
+        }
         let present = match directory.open(FILE).map_err(failed)? {
             None if directory.open(FORMER).map_err(failed)?.is_some() => {
                 return Err(failed(io::Error::other(format!(
@@ -277,9 +307,7 @@ impl Journal {
                     )));
                 }
                 // The next record needs zeros after it. A process that was killed may have left records that it did not sync.
-                tail.file.set_len(tail.end).map_err(failed)?;
-                tail.file.sync().map_err(failed)?;
-                tail.length = tail.end;
+                tail.truncate().map_err(failed)?;
                 // The process that renamed the file may have stopped before this sync.
                 directory.sync().map_err(failed)?;
                 tail
@@ -288,6 +316,8 @@ impl Journal {
         let files = Files {
             present,
             next: None,
+            has_ballast,
+            is_scarce,
             _lock: lock,
         };
         Ok(Self {
@@ -305,11 +335,21 @@ impl Journal {
         }
     }
 
-    /// Adds `record` to the present file, and `for_next` to the second one if there is one. An empty record is not written.
+    /// As [`Self::try_add`], but a full disk is an error.
     pub(crate) fn add(&self, record: &[u8], for_next: &[u8]) -> Result<(), StorageError> {
+        let full = || StorageError::of_file(&self.path(), io::ErrorKind::StorageFull.into());
+        self.try_add(record, for_next)?
+            .then_some(())
+            .ok_or_else(full)
+    }
+
+    /// Adds `record` to the present file, and `for_next` to the second one if there is one. An empty record is not written.
+    ///
+    /// Returns false if the disk is full. Nothing was added then, and there is no second file any more.
+    pub(crate) fn try_add(&self, record: &[u8], for_next: &[u8]) -> Result<bool, StorageError> {
         self.with(|files| {
             if let Some(next) = &mut files.next {
-                let mut added = next.add(for_next);
+                let mut added = next.add(for_next, !files.is_scarce);
                 if for_next.len() > record.len() {
                     // Not all at once at the end, when everything waits for it.
                     added = added.and_then(|()| next.file.sync());
@@ -319,18 +359,61 @@ impl Journal {
                 }
             }
             if record.is_empty() {
-                return Ok(());
+                return Ok(true);
             }
-            files.present.add(record)?;
-            files.present.file.sync()
+            for with_zeros in [!files.is_scarce, false] {
+                match files.present.add(record, with_zeros) {
+                    // A failed fsync is final, also on a full disk.
+                    Ok(()) => return files.present.file.sync().map(|()| true),
+                    Err(error) if is_full(&error) => {
+                        if files.next.is_some() {
+                            self.drop_next(files, &error)?;
+                        }
+                        self.directory.remove(BALLAST)?;
+                        files.has_ballast = false;
+                        files.present.truncate()?;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(false)
         })
+    }
+
+    /// Returns the available space on the disk, if it is known. Before that, writes or deletes the ballast if that is due.
+    pub(crate) fn available_space(&self) -> Result<Option<u64>, StorageError> {
+        let available = || self.directory.available_space().ok().flatten();
+        self.with(|files| {
+            let Some(bytes) = available() else {
+                return Ok(None);
+            };
+            files.is_scarce = bytes < SCARCE_BYTES;
+            if files.has_ballast && files.is_scarce {
+                self.directory.remove(BALLAST)?;
+            } else if !files.has_ballast && bytes > 3 * BALLAST_BYTES + files.present.end {
+                if let Err(error) = write_ballast(&*self.directory) {
+                    tracing::warn!(%error, "could not write {BALLAST}");
+                    self.directory.remove(BALLAST)?;
+                }
+            } else {
+                return Ok(Some(bytes));
+            }
+            files.has_ballast = !files.has_ballast;
+            Ok(available())
+        })
+    }
+
+    /// Returns whether there is a second file.
+    pub(crate) fn has_next(&self) -> bool {
+        let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
+        files.as_ref().is_some_and(|files| files.next.is_some())
     }
 
     /// Begins a second file with `record`.
     pub(crate) fn begin_next(&self, record: &[u8]) -> Result<(), StorageError> {
         self.with(|files| {
             let next = Tail::create(&*self.directory);
-            let begun = next.and_then(|next| files.next.insert(next).add(record));
+            let begun = next.and_then(|next| files.next.insert(next).add(record, false));
             begun.or_else(|error| self.drop_next(files, &error))
         })
     }
@@ -341,7 +424,7 @@ impl Journal {
     }
 
     fn drop_next(&self, files: &mut Files, error: &dyn Display) -> io::Result<()> {
-        tracing::warn!(%error, "could not write the file with the partitions anew: it grows for now");
+        tracing::warn!(%error, "WAL compaction failed; it is retried later");
         files.next = None;
         self.directory.remove(NEXT).map(drop)
     }
@@ -382,6 +465,19 @@ impl Journal {
             .take();
         drop(files);
     }
+}
+
+fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+fn write_ballast(directory: &dyn Directory) -> io::Result<()> {
+    // Zeros would take no space in a file system that compresses.
+    let block = (0..ZEROS as u64 / 8).flat_map(|seed| xxh3_64_with_seed(&[], seed).to_le_bytes());
+    let (block, file) = (block.collect::<Vec<u8>>(), directory.create(BALLAST)?);
+    let mut offsets = (0..BALLAST_BYTES).step_by(ZEROS);
+    offsets.try_for_each(|offset| file.write(offset, &block))
 }
 
 #[cfg(test)]
@@ -585,6 +681,24 @@ mod tests {
             }
             assert!(crashes > 20, "{crashes}");
         }
+    }
+
+    #[test]
+    fn a_record_that_finds_no_space_leaves_no_trace() {
+        let disk = SimDisk::new("disk", Rng::new(1));
+        let journal = Journal::open(&disk.directory(), |_| Ok(())).unwrap();
+        journal.add(&[1; 600], &[]).unwrap();
+        disk.full(Some(disk.used_bytes() + 10_000));
+        assert!(!journal.try_add(&[2; 400_000], &[]).unwrap());
+        journal.add(&[3; 600], &[]).unwrap();
+        disk.crash(Unsynced::Torn);
+        let mut found = Vec::new();
+        let opened = Journal::open(&disk.directory(), |record| {
+            found.push(record[0]);
+            Ok(())
+        });
+        opened.unwrap();
+        assert_eq!(found, [1, 3]);
     }
 
     #[test]

@@ -28,6 +28,7 @@ mod position;
 mod relay;
 mod replica;
 mod restore;
+mod space;
 mod store;
 mod tasks;
 mod watchdog;

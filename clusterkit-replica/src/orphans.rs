@@ -67,6 +67,9 @@ impl<S: Store> Engine<S> {
         });
         let deleted = join_all(deletions).await.into_iter().flatten().count();
         if deleted > 0 {
+            if let Some(disk) = &self.disk {
+                disk.space().request_compaction();
+            }
             tracing::info!(
                 partitions = deleted,
                 "deleted replicas of partitions that have moved to other nodes"

@@ -14,7 +14,7 @@ use clusterkit_raft::codec;
 
 use crate::ack::Ack;
 use crate::disk::Disk;
-use crate::engine::{Engine, HANDLERS, OPERATION_MAX_BYTES, WAIT_MAX};
+use crate::engine::{Encoded, Engine, HANDLERS, OPERATION_MAX_BYTES, WAIT_MAX};
 use crate::error::Error;
 use crate::message::{Request, Response};
 use crate::position::{Position, Written};
@@ -211,7 +211,7 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         op: S::Op,
     ) -> Result<Written<S::Answer>, Error> {
-        let op = encode(&op)?;
+        let op = encode::<S>(&op)?;
         self.guarded(partition, async |epoch| {
             self.0.submit(partition, epoch, op, Ack::All).await
         })
@@ -233,7 +233,7 @@ impl<S: Store> Replica<S> {
         op: S::Op,
         ack: Ack,
     ) -> Result<Written<Option<S::Answer>>, Error> {
-        let op = encode(&op)?;
+        let op = encode::<S>(&op)?;
         self.guarded(partition, async |epoch| {
             if ack == Ack::Primary {
                 let position = self.0.submit_here(partition, epoch, op).await?;
@@ -585,7 +585,7 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// If the future is dropped, it is not known whether the operation is written.
     pub async fn write(&self, op: S::Op) -> Result<Written<S::Answer>, Error> {
-        let op = encode(&op)?;
+        let op = encode::<S>(&op)?;
         self.replica
             .0
             .submit(self.partition(), self.epoch(), op, Ack::All)
@@ -607,13 +607,17 @@ impl<S: Store> OwnedPartition<S> {
     }
 }
 
-fn encode(op: &impl serde::Serialize) -> Result<Bytes, Error> {
+fn encode<S: Store>(op: &S::Op) -> Result<Encoded, Error> {
+    let is_delete = S::is_delete(op);
     let op = codec::encode("operation", op).map_err(|error| Error::Encode(error.into()))?;
     let (bytes, limit) = (op.len(), OPERATION_MAX_BYTES);
     match bytes > limit {
         true => Err(Error::TooLarge { bytes, limit }),
         // The log keeps the operation, and counts only its length.
-        false => Ok(Bytes::copy_from_slice(&op)),
+        false => Ok(Encoded {
+            bytes: Bytes::copy_from_slice(&op),
+            is_delete,
+        }),
     }
 }
 

@@ -33,6 +33,12 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 
     /// Applies the next operation.
     fn apply(&mut self, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others get
+    /// [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
+    fn is_delete(_op: &Self::Op) -> bool {
+        false
+    }
 }
 
 /// The data of all partitions on one node, for programs that store them in a way of their own. [`InMemory`] makes a
@@ -53,6 +59,12 @@ pub trait Store: Send + Sync + 'static {
     /// If the database fails, end the process with [`std::process::abort`]: other nodes take over, and the next start applies
     /// the operation again. After a panic, this copy would go on without the operation.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others get
+    /// [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
+    fn is_delete(_op: &Self::Op) -> bool {
+        false
+    }
 
     /// Lets `read` see the present data of `partition`.
     fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
@@ -141,6 +153,10 @@ impl<T: State> Store for InMemory<T> {
 
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         self.with(partition, |state| state.apply(write))
+    }
+
+    fn is_delete(op: &T::Op) -> bool {
+        T::is_delete(op)
     }
 
     fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&T) -> R) -> R {

@@ -1,4 +1,4 @@
-//! Reports to the cluster when the WAL or the application's store hangs. `calls` records what is in progress.
+//! Reports to the cluster when the WAL or the application's store hangs (`calls`), and when the disk is full (`space`).
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 
@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::Engine;
+use crate::space::FULL_REASON;
 use crate::store::Store;
 use crate::tasks::repeat;
 
@@ -19,7 +20,7 @@ impl<S: Store> Engine<S> {
     /// Starts the watchdog. It runs until the tasks of the engine end.
     pub(crate) fn start_watchdog(self: &Arc<Self>) -> io::Result<()> {
         let engine = Arc::clone(self);
-        let mut reported = None;
+        let (mut reported, mut was_full) = (None, false);
         let watchdog = repeat(self.execution, "clusterkit-watchdog", TICK, move || {
             let oldest = engine.store.calls.tick();
             let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
@@ -29,6 +30,17 @@ impl<S: Store> Engine<S> {
                 let reason =
                     hung.map(|it| format!("{it} has hung for more than {STALL_TIMEOUT:?}"));
                 engine.running().set_storage_fault(reason.as_deref());
+            }
+            let Some(disk) = &engine.disk else { return };
+            disk.space().tick();
+            // Other processes may have changed the available space.
+            disk.wake();
+            let is_full = disk.space().is_full();
+            if is_full != was_full {
+                was_full = is_full;
+                engine
+                    .running()
+                    .set_storage_full(is_full.then_some(FULL_REASON));
             }
         });
         self.tasks.spawn(watchdog?);

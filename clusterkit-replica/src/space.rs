@@ -1,0 +1,296 @@
+//! [`Space`]: decides when the WAL is compacted, and when writes are refused for lack of disk space. Sans-IO; `disk` drives it.
+//!
+//! A compaction writes all live data into a second file, so that much space must stay available, and a reserve for the Raft
+//! store and for deletes. What is available beyond both is the *headroom*. A write takes twice its size from it: once in the
+//! WAL, and once as possibly live data. Only a compaction shows how much data is live.
+//!
+//! A compaction starts before the headroom is used up. The disk is *full* when little headroom is left after one.
+
+use std::collections::BTreeMap;
+
+use clusterkit::{ClusterState, PartitionId};
+
+/// The reason that a node with a full disk reports. Other nodes recognise it by [`FULL_PREFIX`].
+pub(crate) const FULL_REASON: &str =
+    "disk full: writes are refused until data is deleted or space is added";
+
+const FULL_PREFIX: &str = "disk full:";
+
+/// A WAL of this size is compacted only for lack of space, in bytes.
+const SMALL_WAL_BYTES: i64 = 8 << 20;
+
+/// The reserve is a sixteenth of the space that the WAL has or could take, and at least this many bytes.
+const RESERVE_MIN_BYTES: i64 = 4 << 20;
+
+/// Not even a delete takes the last bytes.
+const FLOOR_BYTES: i64 = 32 << 10;
+
+/// The available space of a disk that does not report it.
+const UNLIMITED: i64 = 1 << 60;
+
+/// How many ticks of the watchdog a disk counts as full after a refusal, and the backoff after a failed compaction: 5 s.
+const HOLD_TICKS: u32 = 20;
+
+/// The shortest pause between two compactions on a full disk, in ticks: 1 s.
+const PAUSE_TICKS: u32 = 4;
+
+/// What becomes of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Accept,
+    /// A compaction may make room for it.
+    Wait,
+    Refuse,
+}
+
+/// The use of one disk. All sizes are bytes.
+#[derive(Debug, Default)]
+pub(crate) struct Space {
+    available: i64,
+    wal: i64,
+    /// The size of the WAL after the last compaction.
+    compacted: i64,
+    /// What was submitted to the WAL and is not written yet.
+    pending: i64,
+    /// The estimated size of each partition: its last snapshot, and the entries since.
+    sizes: BTreeMap<PartitionId, i64>,
+    /// The sum of `sizes`.
+    live: i64,
+    compaction: Option<Compaction>,
+    /// Whether another compaction could have a better result than the last one.
+    is_dirty: bool,
+    is_requested: bool,
+    /// The available space after the last compaction, if it failed.
+    failed_with: Option<i64>,
+    /// The ticks until the next compaction for lack of space.
+    backoff: u32,
+    is_full: bool,
+    /// The ticks for which the disk counts as full in any case.
+    hold: u32,
+    /// Whether the last write to the WAL found no space.
+    is_blocked: bool,
+}
+
+#[derive(Debug)]
+struct Compaction {
+    copied: i64,
+    /// The available space that it must leave.
+    floor: i64,
+    ticks: u32,
+}
+
+fn signed(bytes: impl TryInto<i64>) -> i64 {
+    bytes.try_into().unwrap_or(UNLIMITED).min(UNLIMITED)
+}
+
+impl Space {
+    /// Returns the use of a disk whose WAL has these partitions, each with the size of its snapshot and of its entries.
+    pub(crate) fn new(partitions: impl Iterator<Item = (PartitionId, usize, usize)>) -> Self {
+        let mut space = Self::default();
+        for (partition, snapshot, entries) in partitions {
+            space.resize(partition, signed(snapshot + entries));
+            space.compacted += signed(snapshot);
+        }
+        space.is_dirty = true;
+        space
+    }
+
+    pub(crate) const fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    fn free(&self) -> i64 {
+        self.available - self.pending
+    }
+
+    fn copied(&self) -> i64 {
+        self.compaction.as_ref().map_or(0, |it| it.copied)
+    }
+
+    fn reserve(&self) -> i64 {
+        RESERVE_MIN_BYTES.max((self.available + self.wal + self.copied()) / 16)
+    }
+
+    fn headroom(&self) -> i64 {
+        self.free() - (self.live - self.copied()).max(0) - self.reserve()
+    }
+
+    fn is_low(&self) -> bool {
+        self.headroom() < self.reserve() / 4
+    }
+
+    fn may_reclaim(&self) -> bool {
+        self.compaction.is_some() || (self.is_dirty && self.backoff == 0)
+    }
+
+    fn size(&self, partition: PartitionId) -> i64 {
+        self.sizes.get(&partition).copied().unwrap_or(0)
+    }
+
+    fn resize(&mut self, partition: PartitionId, size: i64) {
+        self.live += size - self.sizes.insert(partition, size).unwrap_or(0);
+    }
+
+    /// Records that entries of `partition` were submitted to the WAL.
+    pub(crate) fn appended(&mut self, partition: PartitionId, bytes: usize) {
+        self.resize(partition, self.size(partition) + signed(bytes));
+        self.pending += signed(bytes);
+        self.is_dirty = true;
+    }
+
+    /// Records that a snapshot was submitted that replaces the data of `partition`.
+    pub(crate) fn replaced(&mut self, partition: PartitionId, bytes: usize) {
+        self.resize(partition, 0);
+        self.appended(partition, bytes);
+    }
+
+    /// Records that the compaction has submitted its snapshot of `partition`.
+    pub(crate) fn snapshotted(&mut self, partition: PartitionId, bytes: usize) {
+        self.resize(partition, signed(bytes));
+        self.pending += signed(bytes);
+        if let Some(compaction) = &mut self.compaction {
+            compaction.copied += signed(bytes);
+        }
+    }
+
+    /// Records the `available` space and the size of the `wal`, after `written` of the submitted bytes were written.
+    pub(crate) fn measured(&mut self, available: Option<u64>, wal: u64, written: usize) {
+        (self.available, self.wal) = (available.map_or(UNLIMITED, signed), signed(wal));
+        self.pending -= signed(written);
+        self.is_blocked = false;
+        let has_grown = |before| self.available > before + self.reserve() / 4;
+        if self.failed_with.is_some_and(has_grown) {
+            (self.failed_with, self.is_dirty) = (None, true);
+        }
+        self.is_full = match self.is_low() {
+            true => self.is_full || !self.may_reclaim(),
+            false => self.hold > 0,
+        };
+    }
+
+    /// Records that a write to the WAL found no space, whatever the disk reports.
+    pub(crate) const fn blocked(&mut self) {
+        self.is_blocked = true;
+        self.refused();
+    }
+
+    /// Records that a write was refused: the disk counts as full for a while, also if smaller writes would fit.
+    pub(crate) const fn refused(&mut self) {
+        (self.is_full, self.hold) = (true, HOLD_TICKS);
+    }
+
+    /// Counts a tick of the watchdog.
+    pub(crate) const fn tick(&mut self) {
+        self.hold = self.hold.saturating_sub(1);
+        self.backoff = self.backoff.saturating_sub(1);
+        if let Some(compaction) = &mut self.compaction {
+            compaction.ticks += 1;
+        }
+    }
+
+    fn can_write(&self, bytes: usize) -> bool {
+        !self.is_blocked && signed(bytes) + FLOOR_BYTES <= self.free()
+    }
+
+    /// Decides about a write on the primary.
+    pub(crate) fn admit(&mut self, bytes: usize, is_delete: bool) -> Admission {
+        let fits = !self.is_full && 2 * signed(bytes) <= self.headroom();
+        if fits || (is_delete && self.can_write(bytes)) {
+            return Admission::Accept;
+        }
+        if !self.is_full && self.may_reclaim() {
+            self.is_requested |= self.compaction.is_none();
+            return Admission::Wait;
+        }
+        if !self.is_full {
+            self.refused();
+        }
+        Admission::Refuse
+    }
+
+    /// Returns whether this replica takes entries from its primary. It uses half of the reserve for those that are sent
+    /// before the primary knows of the full disk. If it `is_needed`, the primary takes only deletes.
+    pub(crate) fn accepts_entries(&self, bytes: usize, is_needed: bool) -> bool {
+        let fits = 2 * signed(bytes) <= self.headroom() + self.reserve() / 2;
+        bytes == 0 || ((fits || is_needed) && self.can_write(bytes))
+    }
+
+    /// Returns whether this replica takes a snapshot of `partition` from its primary. Most of the reserve is open to one that
+    /// `is_needed` or makes the partition smaller: otherwise a replica that has missed deletes could never catch up.
+    pub(crate) fn accepts_snapshot(
+        &mut self,
+        partition: PartitionId,
+        bytes: usize,
+        is_needed: bool,
+    ) -> bool {
+        let (old, new) = (self.size(partition), signed(bytes));
+        let limit = match is_needed || new <= old - old / 8 {
+            true => (self.headroom() + self.reserve() / 4 * 3).max(0),
+            false => self.headroom(),
+        };
+        let accepts = 2 * new - old <= limit && self.can_write(bytes);
+        self.is_requested |= !accepts && self.is_dirty;
+        accepts
+    }
+
+    /// Lets the next compaction start soon, so that deleted data leaves the disk.
+    pub(crate) const fn request_compaction(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Starts a compaction if one is due. Returns whether it has.
+    pub(crate) fn start_compaction(&mut self) -> bool {
+        let is_large = self.wal > SMALL_WAL_BYTES + 2 * self.compacted;
+        // Three quarters of the headroom after the last compaction are used. The rest is for writes during this one.
+        let is_tight = 2 * (self.wal - self.compacted) >= 3 * self.headroom();
+        let is_wanted = is_tight || self.is_full || self.is_requested;
+        let is_due = is_large || (is_wanted && self.may_reclaim());
+        if is_due {
+            (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
+            self.compaction = Some(Compaction {
+                copied: 0,
+                floor: (self.reserve() / 4).min(self.available / 2),
+                ticks: 0,
+            });
+        }
+        is_due
+    }
+
+    /// Returns whether the compaction has room for a snapshot of `partition`.
+    pub(crate) fn can_compact(&mut self, partition: PartitionId, bytes: usize) -> bool {
+        self.resize(partition, signed(bytes));
+        let floor = self.compaction.as_ref().map_or(0, |it| it.floor);
+        signed(bytes) + floor <= self.free()
+    }
+
+    /// Records the end of the compaction, with the `available` space and the size of the `wal` after it.
+    pub(crate) fn end_compaction(&mut self, is_complete: bool, available: Option<u64>, wal: u64) {
+        let ticks = self.compaction.take().map_or(0, |it| it.ticks);
+        self.measured(available, wal, 0);
+        self.compacted = self.wal;
+        self.is_full |= self.is_low();
+        if !is_complete {
+            (self.failed_with, self.backoff) = (Some(self.available), ticks.max(HOLD_TICKS));
+        } else if self.is_full {
+            self.backoff = ticks.max(PAUSE_TICKS);
+        }
+    }
+}
+
+/// Returns how many in-sync replicas of `partition` have reported a full disk, and how many have not.
+pub(crate) fn full_replicas(state: &ClusterState, partition: PartitionId) -> (u32, u32) {
+    let in_sync = state.partition(partition).into_iter();
+    in_sync
+        .flat_map(|it| it.in_sync())
+        .fold((0, 0), |(full, others), node| {
+            match state.unhealthy_report(node) {
+                Some(report) if report.reason.contains(FULL_PREFIX) => (full + 1, others),
+                _ => (full, others + 1),
+            }
+        })
+}
+
+/// Returns whether `partition` has too few in-sync replicas with space to go on without one whose disk is full.
+pub(crate) fn needs_full_replicas(state: &ClusterState, partition: PartitionId) -> bool {
+    full_replicas(state, partition).1 < state.config().min_in_sync
+}
