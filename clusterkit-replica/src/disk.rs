@@ -467,10 +467,13 @@ impl<S: Store> Engine<S> {
             count,
         } = disk.take().await;
         if !changes.is_empty() {
+            let mut begun = self.now();
             while !self.on_file(disk, |file| file.write(&changes)).await? {
                 disk.space().blocked();
                 disk.news.notified().await;
+                begun = self.now();
             }
+            self.metrics.record_fsync(begun, self.now());
             drop(disk.written.send_replace(Ok(count)));
         }
         let written = changes.into_iter().map(|it| it.size()).sum();
@@ -500,7 +503,9 @@ impl<S: Store> Engine<S> {
     /// Returns the available space and the size of the file.
     async fn measure(&self, disk: &Disk) -> Result<(Option<u64>, u64), StoreError> {
         let measure = |file: &File| Ok((file.journal.available_space()?, file.journal.size()));
-        self.on_file(disk, measure).await
+        let (available, wal) = self.on_file(disk, measure).await?;
+        self.metrics.set_wal(wal);
+        Ok((available, wal))
     }
 
     /// Takes one step of a compaction. When it has ended, returns whether it is complete.

@@ -23,6 +23,7 @@ use crate::disk::{Change, Disk, Stored};
 use crate::error::Error;
 use crate::log::Entry;
 use crate::message::{Request, Response};
+use crate::metrics::Metrics;
 use crate::outgoing::{Outbox, Sending};
 use crate::position::{Position, Write, Written};
 use crate::relay::Routes;
@@ -73,6 +74,7 @@ pub(crate) struct Engine<S: Store> {
     routes: Routes,
     /// When the log said last that copies do not follow.
     pub(crate) warned: Mutex<Option<Instant>>,
+    pub(crate) metrics: Metrics,
     pub(crate) tasks: Tasks,
 }
 
@@ -151,6 +153,7 @@ impl<S: Store> Engine<S> {
             uncheckpointed: Outbox::default(),
             routes: Routes::default(),
             warned: Mutex::default(),
+            metrics: Metrics::new(),
             tasks: Tasks::new(),
         }
     }
@@ -196,6 +199,7 @@ impl<S: Store> Engine<S> {
             queue: Semaphore::new(1),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
+        node.register_metrics(self.metrics.all());
         let _ = self.started.set(Started { node, slots });
         self.starting.notify_waiters();
         Ok(())
@@ -635,6 +639,13 @@ impl<S: Store> Engine<S> {
     /// Keeps the routes to the other members working.
     pub(crate) async fn maintain_routes(self: Arc<Self>) {
         self.routes.maintain(self.running()).await;
+    }
+
+    /// Records the `result` of a write that began at `begun`, and returns it.
+    pub(crate) fn recorded<T>(&self, begun: Instant, result: Result<T, Error>) -> Result<T, Error> {
+        let took = self.now().saturating_since(begun);
+        self.metrics.record_write(result.as_ref().err(), took);
+        result
     }
 
     pub(crate) fn now(&self) -> Instant {

@@ -21,6 +21,7 @@ mod journal;
 mod links;
 mod log;
 mod message;
+mod metrics;
 mod orphans;
 mod outgoing;
 mod peers;

@@ -2,6 +2,7 @@
 //!
 //! A partition that waits for a silent peer is *stalled*: it uses a write budget of its own (`budget`).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use crate::store::Store;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl<S: Store> Engine<S> {
-    /// Moves partitions between the write budgets.
+    /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(crate) async fn watch_peers(self: Arc<Self>) {
+        let mut published = BTreeMap::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
             let (now, view) = (self.now(), self.running().log_view());
@@ -21,6 +23,7 @@ impl<S: Store> Engine<S> {
             silent.retain(|_, since| now.saturating_since(*since) >= INTERVAL);
             // Dropped at the end: writes that they wake must not take the second budget before all operations have moved.
             let mut released = Vec::new();
+            let mut lags = BTreeMap::new();
             for (partition, record) in self.partitions().zip(view.state.partitions().iter()) {
                 let joining = record.joining().iter().map(|it| it.node);
                 let mut required = record.in_sync().chain(joining);
@@ -30,8 +33,15 @@ impl<S: Store> Engine<S> {
                     if is_stalled {
                         released.extend(held.permits().filter_map(|it| self.stalled.adopt(it)));
                     }
+                    for (node, lag) in held.copy.lags() {
+                        *lags.entry(node).or_insert(0) += lag;
+                    }
                 });
             }
+            let named = |(node, lag)| Some((view.state.node(node)?.id.clone(), lag));
+            let lags = lags.into_iter().filter_map(named).collect();
+            self.metrics.set_lags(&lags, &published);
+            published = lags;
         }
     }
 }

@@ -211,7 +211,7 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         op: S::Op,
     ) -> Result<Written<S::Answer>, Error> {
-        let op = encode::<S>(&op)?;
+        let op = self.encode(&op)?;
         self.guarded(partition, async |epoch| {
             self.0.submit(partition, epoch, op, Ack::All).await
         })
@@ -233,7 +233,7 @@ impl<S: Store> Replica<S> {
         op: S::Op,
         ack: Ack,
     ) -> Result<Written<Option<S::Answer>>, Error> {
-        let op = encode::<S>(&op)?;
+        let op = self.encode(&op)?;
         self.guarded(partition, async |epoch| {
             if ack == Ack::Primary {
                 let position = self.0.submit_here(partition, epoch, op).await?;
@@ -245,17 +245,21 @@ impl<S: Store> Replica<S> {
         .await
     }
 
+    fn encode(&self, op: &S::Op) -> Result<Encoded, Error> {
+        encode::<S>(op).or_else(|error| self.0.recorded(self.0.now(), Err(error)))
+    }
+
     /// Runs `write` with the epoch in which this node owns `partition`.
     async fn guarded<A>(
         &self,
         partition: PartitionId,
         write: impl AsyncFnOnce(Epoch) -> Result<Written<A>, Error>,
     ) -> Result<Written<A>, Error> {
-        let mut result = None;
+        let (begun, mut result) = (self.0.now(), None);
         let guarded = self.cluster().guard(partition, async |token| {
             result = Some(write(token.epoch()).await);
         });
-        match (guarded.await, result) {
+        let result = match (guarded.await, result) {
             // The operation may be written although this node has lost the partition.
             (Err(_), Some(Ok(Written { position, .. }))) => Err(Error::Unknown {
                 partition,
@@ -264,7 +268,8 @@ impl<S: Store> Replica<S> {
             (_, Some(result)) => result,
             (Err(error), None) => Err(not_primary(partition, error)),
             (Ok(()), None) => Err(Error::TooOld { partition }),
-        }
+        };
+        self.0.recorded(begun, result)
     }
 
     /// Lets `read` see the data of `partition` on this node.
@@ -585,11 +590,10 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// If the future is dropped, it is not known whether the operation is written.
     pub async fn write(&self, op: S::Op) -> Result<Written<S::Answer>, Error> {
-        let op = encode::<S>(&op)?;
-        self.replica
-            .0
-            .submit(self.partition(), self.epoch(), op, Ack::All)
-            .await
+        let (engine, op) = (&self.replica.0, self.replica.encode(&op)?);
+        let begun = engine.now();
+        let written = engine.submit(self.partition(), self.epoch(), op, Ack::All);
+        engine.recorded(begun, written.await)
     }
 
     /// Lets `read` see the newest data of the partition.

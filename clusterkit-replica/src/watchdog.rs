@@ -38,6 +38,7 @@ impl<S: Store> Engine<S> {
             let is_full = disk.space().is_full();
             if is_full != was_full {
                 was_full = is_full;
+                engine.metrics.set_full(is_full);
                 engine
                     .running()
                     .set_storage_full(is_full.then_some(FULL_REASON));

@@ -1,0 +1,135 @@
+//! [`Metrics`]: what this crate adds to `GET /metrics` of its node. `docs/metrics.md` lists it.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use clusterkit::metrics::{Counters, Durations, Gauges, Metric};
+use clusterkit::{Instant, NodeId};
+
+use crate::error::Error;
+
+/// The upper bounds of the buckets, in seconds.
+const BOUNDS: &[f64] = &[
+    0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0,
+];
+
+const REASONS: [&str; 5] = [
+    "not_primary",
+    "too_few_replicas",
+    "busy",
+    "too_large",
+    "disk_full",
+];
+
+/// An fsync that takes this long is logged: a primary waits no longer for a replica.
+const SLOW_FSYNC: Duration = Duration::from_millis(500);
+
+/// The time between two warnings about slow fsyncs.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    writes: Durations,
+    refused: Counters,
+    fsyncs: Durations,
+    wal: Gauges,
+    full: Gauges,
+    lag: Gauges,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl Metrics {
+    pub(crate) fn new() -> Self {
+        let metrics = Self {
+            writes: Durations::new(
+                "replica_write_duration",
+                "Time until a write was acknowledged, or ended with an unknown outcome",
+                BOUNDS,
+            )
+            .with(&[("result", "ok")])
+            .with(&[("result", "unknown")]),
+            refused: Counters::new("replica_writes_refused", "Writes that were not written"),
+            fsyncs: Durations::new(
+                "replica_wal_fsync_duration",
+                "Time to write and fsync one record of the WAL",
+                BOUNDS,
+            )
+            .with(&[]),
+            wal: Gauges::new("replica_wal_bytes", "Size of the WAL"),
+            full: Gauges::new("replica_disk_full", "1 while the disk takes only deletes"),
+            lag: Gauges::new(
+                "replica_lag_entries",
+                "Entries of the primaries on this node that a peer has not acknowledged",
+            ),
+            warned_at: Mutex::default(),
+        };
+        for reason in REASONS {
+            metrics.refused.add(&[("reason", reason)], 0);
+        }
+        metrics.set_wal(0);
+        metrics.set_full(false);
+        metrics
+    }
+
+    pub(crate) fn all(&self) -> [Metric; 6] {
+        [
+            Metric::Durations(self.writes.clone()),
+            Metric::Counters(self.refused.clone()),
+            Metric::Durations(self.fsyncs.clone()),
+            Metric::Gauges(self.wal.clone()),
+            Metric::Gauges(self.full.clone()),
+            Metric::Gauges(self.lag.clone()),
+        ]
+    }
+
+    /// Records a write that ended after `took`, with or without an `error`.
+    pub(crate) fn record_write(&self, error: Option<&Error>, took: Duration) {
+        let reason = match error {
+            None => return self.writes.record(&[("result", "ok")], took),
+            Some(Error::Unknown { .. }) => {
+                return self.writes.record(&[("result", "unknown")], took);
+            }
+            Some(Error::NotPrimary { .. }) => "not_primary",
+            Some(Error::TooFewCopies { .. }) => "too_few_replicas",
+            Some(Error::Busy { .. } | Error::TooOld { .. }) => "busy",
+            Some(Error::TooLarge { .. }) => "too_large",
+            Some(Error::DiskFull { .. }) => "disk_full",
+            Some(_) => "other",
+        };
+        self.refused.add(&[("reason", reason)], 1);
+    }
+
+    /// Records a write to the WAL with its fsync, and warns if it was slow.
+    pub(crate) fn record_fsync(&self, begun: Instant, now: Instant) {
+        let took = now.saturating_since(begun);
+        self.fsyncs.record(&[], took);
+        let warned_at = self.warned_at.lock();
+        let mut warned_at = warned_at.unwrap_or_else(PoisonError::into_inner);
+        if took >= SLOW_FSYNC
+            && warned_at.is_none_or(|at| now.saturating_since(at) >= WARN_INTERVAL)
+        {
+            *warned_at = Some(now);
+            tracing::warn!(?took, "slow WAL fsync: every write waits for the disk");
+        }
+    }
+
+    pub(crate) fn set_wal(&self, bytes: u64) {
+        self.wal.set(&[], bytes.try_into().unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn set_full(&self, is_full: bool) {
+        self.full.set(&[], is_full.into());
+    }
+
+    /// Replaces the lags of the peers: `before` has those of the last call.
+    pub(crate) fn set_lags(&self, lags: &BTreeMap<NodeId, u64>, before: &BTreeMap<NodeId, u64>) {
+        for peer in before.keys().filter(|it| !lags.contains_key(*it)) {
+            self.lag.remove(&[("peer", peer.as_str())]);
+        }
+        for (peer, &lag) in lags {
+            let lag = lag.try_into().unwrap_or(i64::MAX);
+            self.lag.set(&[("peer", peer.as_str())], lag);
+        }
+    }
+}
