@@ -284,7 +284,7 @@ pub(crate) fn full_replicas(state: &ClusterState, partition: PartitionId) -> (u3
         .flat_map(|it| it.in_sync())
         .fold((0, 0), |(full, others), node| {
             match state.unhealthy_report(node) {
-                Some(report) if report.reason.contains(FULL_PREFIX) => (full + 1, others),
+                Some(report) if report.reason.starts_with(FULL_PREFIX) => (full + 1, others),
                 _ => (full, others + 1),
             }
         })

@@ -29,6 +29,10 @@ impl<S: Store> Engine<S> {
                 reported = hung;
                 let reason =
                     hung.map(|it| format!("{it} has hung for more than {STALL_TIMEOUT:?}"));
+                match &reason {
+                    Some(reason) => tracing::error!("{reason}: this node gives up its primaries"),
+                    None => tracing::info!("the WAL and the store respond again"),
+                }
                 engine.running().set_storage_fault(reason.as_deref());
             }
             let Some(disk) = &engine.disk else { return };
@@ -38,6 +42,10 @@ impl<S: Store> Engine<S> {
             let is_full = disk.space().is_full();
             if is_full != was_full {
                 was_full = is_full;
+                match is_full {
+                    true => tracing::error!("{FULL_REASON}"),
+                    false => tracing::info!("the disk has space again: writes are accepted"),
+                }
                 engine.metrics.set_full(is_full);
                 engine
                     .running()
