@@ -4,8 +4,12 @@
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"
 )]
 
+mod disks;
+mod faulty;
 mod kept;
+mod metrics;
 mod pages;
+mod peers;
 mod policies;
 mod programs;
 mod restart;
