@@ -17,6 +17,8 @@ mod copy;
 mod disk;
 mod engine;
 mod error;
+#[doc(hidden)]
+pub mod fuzzing;
 mod journal;
 mod links;
 mod log;
