@@ -27,7 +27,9 @@ impl<S: Store> Engine<S> {
             for (partition, record) in self.partitions().zip(view.state.partitions().iter()) {
                 let joining = record.joining().iter().map(|it| it.node);
                 let mut required = record.in_sync().chain(joining);
-                let is_stalled = required.any(|node| silent.contains_key(&node));
+                // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
+                let is_stalled = required.any(|node| silent.contains_key(&node))
+                    || view.state.is_below_min_in_sync(record);
                 self.try_peek(partition, |held| {
                     held.is_stalled = is_stalled;
                     if is_stalled {
