@@ -24,6 +24,9 @@ const RECORD_BYTES: usize = 256;
 /// could make the process allocate too much memory.
 const DECODE_MAX_BYTES: usize = 1 << 30;
 
+/// The limit for input that is itself about that large (4 GiB). Earlier releases stored such snapshots.
+const DECODE_LARGE_MAX_BYTES: usize = DECODE_MAX_BYTES.saturating_mul(4);
+
 /// Why a value could not be decoded or encoded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -129,13 +132,18 @@ pub(crate) fn decode_frame<T: DeserializeOwned>(
     bytes: &[u8],
 ) -> Result<T, CodecError> {
     let rest = body(what, bytes, FRAME)?;
-    let config = bincode::config::standard().with_limit::<DECODE_MAX_BYTES>();
-    let (value, used) =
-        bincode::serde::decode_from_slice(rest, config).map_err(|error| CodecError::Malformed {
-            what,
-            length: bytes.len(),
-            source: Box::new(error),
-        })?;
+    let config = bincode::config::standard();
+    let decoded = match rest.len() < DECODE_MAX_BYTES / 2 {
+        true => bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_MAX_BYTES>()),
+        false => {
+            bincode::serde::decode_from_slice(rest, config.with_limit::<DECODE_LARGE_MAX_BYTES>())
+        }
+    };
+    let (value, used) = decoded.map_err(|error| CodecError::Malformed {
+        what,
+        length: bytes.len(),
+        source: Box::new(error),
+    })?;
     whole(what, rest.len() - used, value)
 }
 

@@ -22,13 +22,15 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
 use openraft::impls::BasicNode;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::clock;
 use crate::codec;
+use crate::compaction;
+use crate::divergence;
 use crate::follow;
 use crate::local::{Local, Raft};
 use crate::log_store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
@@ -39,12 +41,14 @@ use crate::options::{REQUEST_LIMIT, RaftOptions};
 use crate::peers::Peers;
 use crate::recovery::ORDER_KEY;
 use crate::relay::Relay;
+use crate::reversion::REVERTED_KEY;
 use crate::state_machine::{self, StateMachine};
 use crate::storage::{Storage, StorageError, WriteOp};
+use crate::supervise::supervise;
 use crate::tamper;
 use crate::tasks::{self, Tasks};
 use crate::transport::{PeerError, PeerHandler, RpcKind, Transport};
-use crate::types::{CommandBytes, TypeConfig};
+use crate::types::{CommandBytes, LogId, TypeConfig};
 use crate::view::{Role, ViewCell};
 use crate::writer::Writer;
 
@@ -130,7 +134,15 @@ impl RaftControlPlane {
             WriteOp::SaveSnapshot(Bytes::new()),
         ];
         emptied.extend(
-            [MEMBER_KEY, VOTE_KEY, COMMITTED_KEY, PURGED_KEY, ORDER_KEY].map(|key| {
+            [
+                MEMBER_KEY,
+                VOTE_KEY,
+                COMMITTED_KEY,
+                PURGED_KEY,
+                ORDER_KEY,
+                REVERTED_KEY,
+            ]
+            .map(|key| {
                 let value = Bytes::new();
                 WriteOp::SetMeta { key, value }
             }),
@@ -198,10 +210,10 @@ impl RaftControlPlane {
         })?;
         let log =
             LogStore::open(Arc::clone(&storage), writer.clone()).map_err(OpenError::Storage)?;
-        let machine = StateMachine::open(storage, writer.clone(), Arc::clone(&view))
+        let machine = StateMachine::open(Arc::clone(&storage), writer.clone(), Arc::clone(&view))
             .map_err(OpenError::Storage)?;
         let peers = Arc::new(Peers::new(&options, transport, Arc::clone(&view)));
-        let network = Network::new(Arc::clone(&peers));
+        let network = Network::new(Arc::clone(&peers), log.clone());
         let opened = Raft::new(
             options.raft_id.0,
             Arc::new(config),
@@ -221,6 +233,7 @@ impl RaftControlPlane {
                 });
             }
         };
+        let (_, committed) = log.vote_and_committed();
         let node = Arc::new(Local {
             raft,
             view,
@@ -231,9 +244,15 @@ impl RaftControlPlane {
             opened: clock::now(),
             heard: Mutex::default(),
             failure: watch::Sender::new(None),
+            reverted: watch::Sender::new(None),
+            unaudited: watch::Sender::new(committed.map(|id| id.index())),
+            headroom: tokio::sync::Mutex::default(),
         });
         let tasks = Tasks::default();
-        tasks.spawn(watch_raft(Arc::clone(&node)));
+        tasks.spawn(supervise(Arc::clone(&node), writer.clone()));
+        tasks.spawn(Arc::clone(writer.monitor()).detect_stalls(storage));
+        tasks.spawn(compaction::compact(Arc::clone(&node)));
+        tasks.spawn(divergence::audit(Arc::clone(&node)));
         tasks.spawn(membership::reconcile(Arc::clone(&node)));
         tasks.spawn(follow::follow(Arc::clone(&node)));
         Ok(Self {
@@ -316,8 +335,8 @@ impl RaftControlPlane {
         self.inner.node.options.cluster
     }
 
-    /// Waits until this member fails, and returns the reason: its storage failed, or it could not apply a
-    /// command. Never returns if the member is stopped by [`shutdown`](ControlPlane::shutdown).
+    /// Waits until this member fails, and returns the reason: its storage failed or reverted, or it could not
+    /// apply a command. Never returns if the member is stopped by [`shutdown`](ControlPlane::shutdown).
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -328,6 +347,33 @@ impl RaftControlPlane {
             Some(reason) => reason,
             None => std::future::pending().await,
         }
+    }
+
+    /// Returns the reason of [`failed`](Self::failed), `None` while this member has not failed.
+    #[must_use]
+    pub fn failure(&self) -> Option<String> {
+        self.inner.node.failure()
+    }
+
+    /// Reports that the storage of this member went back to an earlier state. The member [marks](crate::is_reverted)
+    /// its storage and [fails](Self::failed) with `reason`.
+    pub fn report_reversion(&self, reason: String) {
+        self.inner.node.report_reversion(reason);
+    }
+
+    /// Lets `observe` see the duration of each durable write of the log. It must not block. Only the first call counts.
+    pub fn observe_fsyncs(&self, observe: impl Fn(Duration) + Send + Sync + 'static) {
+        let _ = self.inner.writer.monitor().observer.set(Box::new(observe));
+    }
+
+    /// Waits until the disk is stalled, or, with `false`, until it is not: see [`Storage::progress`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses nothing.
+    pub async fn wait_stalled(&self, is_stalled: bool) {
+        let mut stalled = self.inner.writer.monitor().stalled.subscribe();
+        // The sender lives as long as `self`.
+        let _ = stalled.wait_for(|now| *now == is_stalled).await;
     }
 
     /// Answers a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
@@ -358,16 +404,23 @@ impl RaftControlPlane {
             let membership = metrics.membership_config.membership();
             membership.get_node(&id.0).is_some()
         };
+        if let Some(detail) = local.reverted.borrow().clone() {
+            return Err(PeerError::Unavailable { detail });
+        }
         match kind {
             RpcKind::Append => {
                 let (_, mut request) =
                     peers.receive::<AppendEntriesRequest<TypeConfig>>(kind, message, takes_part)?;
                 tamper::commit_all(&mut request);
-                let answer = raft.append_entries(request).await.map_err(unavailable)?;
-                if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    local.hear();
-                }
-                Peers::answer(kind, &answer)
+                Peers::answer(kind, &local.append(request).await?)
+            }
+            RpcKind::Reverted => {
+                let (_, acked): (_, LogId) = peers.receive(kind, message, takes_part)?;
+                local.report_reversion(format!(
+                    "the Raft log of this node went back: it has lost entry {}, which it had acknowledged",
+                    acked.index()
+                ));
+                Peers::answer(kind, &())
             }
             RpcKind::Vote => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
@@ -376,12 +429,17 @@ impl RaftControlPlane {
             }
             RpcKind::PreVote => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
+                if !local.log.backoff().may_grant() {
+                    let detail = String::from("an election is running");
+                    return Err(PeerError::Unavailable { detail });
+                }
                 let answer = raft.pre_vote(request).await.map_err(unavailable)?;
                 Peers::answer(kind, &answer)
             }
             RpcKind::Snapshot => {
                 let (_, message): (_, SnapshotMessage) =
                     peers.receive(kind, message, takes_part)?;
+                local.check_leader(message.vote, message.snapshot.meta.last_log_id.into_iter())?;
                 let answer = raft
                     .install_full_snapshot(message.vote, message.snapshot)
                     .await
@@ -525,13 +583,16 @@ impl ControlPlane for RaftControlPlane {
         let this = self.raft_id();
         let limit = self.inner.node.options.member_timeout;
         let answers = |id: &&RaftId| **id == this || membership::heard(&metrics, id.0, limit);
-        let is_leader = metrics.state.is_leader();
+        // Raft reports a new leader only after an fsync.
+        let is_deposed = self.read_view(|view| view.leadership.term) > metrics.current_term;
+        let is_leader = metrics.state.is_leader() && !is_deposed;
         let answering = is_leader.then(|| voters.iter().filter(answers).count());
         let others = voters.iter().chain(&learners).filter(|id| **id != this);
         let effective = metrics.membership_config.membership();
         let observes = effective.nodes().next().is_some() && effective.get_node(&this.0).is_none();
         let state = match metrics.running_state {
             Ok(()) if observes && !metrics.state.is_leader() => String::from("Observer"),
+            Ok(()) if metrics.state.is_leader() && is_deposed => String::from("Follower"),
             Ok(()) => format!("{:?}", metrics.state),
             Err(_) => String::from("Shutdown"),
         };
@@ -627,43 +688,6 @@ async fn stop(inner: Arc<Inner>) {
     inner.writer.stop().await;
     inner.node.view.publish_role(Role::default());
     inner.stopped.send_replace(true);
-}
-
-/// Watches the metrics of Raft: publishes the current leader, and reports when Raft fails.
-async fn watch_raft(local: Arc<Local>) {
-    let mut metrics = local.raft.metrics();
-    let this = local.options.raft_id.0;
-    let mut role = Role::default();
-    loop {
-        let (next, committed, failure) = {
-            let now = metrics.borrow_watched();
-            let leads = now.state.is_leader() && now.current_leader == Some(this);
-            let held = role.ready_at.filter(|_| role.term == now.current_term);
-            let next = Role {
-                leader: now.current_leader.map(RaftId),
-                term: now.current_term,
-                ready_at: leads.then(|| held.or(now.last_log_index).unwrap_or(0)),
-            };
-            let committed = now.cluster_committed.as_ref().map_or(0, |id| id.index());
-            let failure = now.running_state.as_ref().err().map(ToString::to_string);
-            (next, committed, failure)
-        };
-        local.view.note_committed(committed);
-        if let Some(reason) = failure {
-            tracing::error!(reason, "raft has failed, this node cannot apply commands");
-            local.view.publish_role(Role::default());
-            local.failure.send_replace(Some(reason));
-            return;
-        }
-        if next != role {
-            role = next;
-            local.view.publish_role(role);
-        }
-        if metrics.changed().await.is_err() {
-            local.view.publish_role(Role::default());
-            return;
-        }
-    }
 }
 
 /// Checks that `storage` belongs to this member. Assigns an unused storage to it.

@@ -227,6 +227,10 @@ impl Follower {
         let Some(theirs) = answer.vote else {
             return Ok(false);
         };
+        let checked = self
+            .local
+            .check_leader(theirs, answer.committed.into_iter());
+        checked.map_err(|_| Useless::Unfit)?;
         match answer.news {
             News::Entries(entries) => self.hand_on(after, entries, theirs, answer.committed).await,
             News::Purged => {

@@ -33,14 +33,19 @@
 //! survives the loss of a majority of voters only with the help of an operator ([`order_recovery`]), and it
 //! refuses a member that returns with an empty disk under its old id.
 
+mod append;
 pub mod channel;
 mod clock;
 pub mod codec;
+mod compaction;
 mod control_plane;
 pub mod disk;
+mod divergence;
+mod election;
 mod execution;
 mod follow;
 mod frames;
+mod fsync;
 mod local;
 mod log_store;
 mod membership;
@@ -50,13 +55,16 @@ mod options;
 mod panics;
 mod peers;
 mod propose;
+mod quota;
 mod recovery;
 mod relay;
+mod reversion;
 mod runtime;
 mod sources;
 mod standbys;
 mod state_machine;
 pub mod storage;
+mod supervise;
 mod tamper;
 mod tasks;
 mod terms;
@@ -69,7 +77,8 @@ mod writer;
 
 pub use control_plane::{InitializeError, OpenError, RaftControlPlane};
 pub use execution::Execution;
-pub use options::{COMMAND_MAX_BYTES, RaftOptions, STANDBYS_MAX, WallClock};
+pub use options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES, RaftOptions, STANDBYS_MAX, WallClock};
 pub use recovery::{is_recovery_ordered, order_recovery, recover, withdraw_recovery};
+pub use reversion::{Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted};
 pub use standbys::{StandbyCandidate, choose_standbys};
 pub use voters::{VoterCandidate, choose_voters};

@@ -34,6 +34,18 @@ pub(crate) struct Local {
     pub(crate) heard: Mutex<Option<Instant>>,
     /// The reason, if the Raft library has failed.
     pub(crate) failure: watch::Sender<Option<String>>,
+    /// The reason, if the log is found to have reverted or diverged.
+    pub(crate) reverted: watch::Sender<Option<String>>,
+    /// The committed index up to which the log must still be compared with the leader's.
+    pub(crate) unaudited: watch::Sender<Option<u64>>,
+    pub(crate) headroom: tokio::sync::Mutex<Headroom>,
+}
+
+/// How many bytes the leader of `term` can still accept, even if every write so far has added a new key.
+#[derive(Debug, Default)]
+pub(crate) struct Headroom {
+    pub(crate) term: u64,
+    pub(crate) bytes: usize,
 }
 
 impl Local {

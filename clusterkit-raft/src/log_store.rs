@@ -16,7 +16,9 @@ use clusterkit_core::text::describe;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
+use crate::election::ElectionBackoff;
 use crate::frames::{self, Framed};
+use crate::fsync::FsyncMonitor;
 use crate::storage::{LogRecord, Storage, StorageError, WriteOp};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 use crate::writer::Writer;
@@ -44,6 +46,7 @@ struct Shared {
     storage: Arc<dyn Storage>,
     writer: Writer,
     log: Mutex<Log>,
+    backoff: ElectionBackoff,
     /// The last failure. It is kept here because the Raft library reports errors only as text.
     failure: Mutex<Option<StorageError>>,
 }
@@ -57,6 +60,8 @@ struct Log {
     last: Option<LogId>,
     cache: BTreeMap<u64, Cached>,
     cached_bytes: usize,
+    /// The size of every entry of the log, in bytes.
+    sizes: BTreeMap<u64, usize>,
     /// Entries before this index are durable.
     durable_until: u64,
 }
@@ -73,6 +78,7 @@ impl LogStore {
         let bounds = storage.log_bounds()?;
         let next = purged.as_ref().map_or(0, |id| id.index() + 1);
         let mut last = purged;
+        let mut sizes = BTreeMap::new();
         if let Some((first, end)) = bounds {
             if first > next {
                 return Err(StorageError::damaged(
@@ -88,6 +94,13 @@ impl LogStore {
                 ));
             };
             last = last.max(Some(decode_entry(&*storage, record)?.log_id()));
+            let mut from = first;
+            while from <= end {
+                let records = storage.read_log(from, end.saturating_add(1), READ_MAX_BYTES)?;
+                let Some(read) = records.last() else { break };
+                from = read.index + 1;
+                sizes.extend(records.iter().map(|it| (it.index, it.bytes.len())));
+            }
         }
         let log = Log {
             vote: load(&*storage, VOTE_KEY)?,
@@ -95,6 +108,7 @@ impl LogStore {
             purged,
             durable_until: last.as_ref().map_or(0, |id| id.index() + 1),
             last,
+            sizes,
             ..Log::default()
         };
         Ok(Self {
@@ -102,6 +116,7 @@ impl LogStore {
                 storage,
                 writer,
                 log: Mutex::new(log),
+                backoff: ElectionBackoff::default(),
                 failure: Mutex::default(),
             }),
         })
@@ -111,6 +126,49 @@ impl LogStore {
     pub(crate) fn last_term(&self) -> u64 {
         let last = self.lock().last;
         last.map_or(0, |id| id.committed_leader_id().term)
+    }
+
+    pub(crate) fn backoff(&self) -> &ElectionBackoff {
+        &self.shared.backoff
+    }
+
+    pub(crate) fn fsyncs(&self) -> &Arc<FsyncMonitor> {
+        self.shared.writer.monitor()
+    }
+
+    /// Returns the durable vote, and the last entry that is known to be committed.
+    pub(crate) fn vote_and_committed(&self) -> (Option<Vote>, Option<LogId>) {
+        let log = self.lock();
+        (log.vote, log.committed.max(log.purged))
+    }
+
+    /// Returns whether `vote` is the durable vote, and the log is known to be durable up to `entry`.
+    pub(crate) fn is_durable(&self, vote: Vote, entry: Option<LogId>) -> bool {
+        let log = self.lock();
+        let has = |id: LogId| {
+            let cached = log.cache.get(&id.index());
+            let is_committed = log.committed.is_some_and(|it| id.index() <= it.index());
+            id.index() < log.durable_until
+                && cached.map_or(is_committed, |cached| cached.entry.log_id() == id)
+        };
+        log.vote == Some(vote) && entry.is_none_or(has)
+    }
+
+    /// Returns the size of the entries from `index` on, in bytes.
+    pub(crate) fn bytes_from(&self, index: u64) -> usize {
+        self.lock().sizes.range(index..).map(|(_, size)| size).sum()
+    }
+
+    /// Returns the last entry to purge, so that at most `entries` and `bytes` remain of the log up to `index`.
+    pub(crate) fn purge_point(&self, index: u64, entries: u64, bytes: usize) -> Option<u64> {
+        let mut kept = 0;
+        let log = self.lock();
+        let mut newest_first = log.sizes.range(..=index).rev();
+        let found = newest_first.find(|(at, size)| {
+            kept += **size;
+            kept > bytes || index - **at >= entries
+        });
+        found.map(|(at, _)| *at)
     }
 
     /// Returns the last failure to read the log, and forgets it.
@@ -215,6 +273,7 @@ impl Log {
     fn insert(&mut self, entry: Entry, bytes: usize) {
         self.last = Some(entry.log_id());
         self.cached_bytes += bytes;
+        self.sizes.insert(entry.log_id().index(), bytes);
         self.cache
             .insert(entry.log_id().index(), Cached { entry, bytes });
     }
@@ -234,6 +293,7 @@ impl Log {
 
     fn forget(&mut self, keep: impl Fn(u64) -> bool) {
         self.cache.retain(|index, _| keep(*index));
+        self.sizes.retain(|index, _| keep(*index));
         self.cached_bytes = self.cache.values().map(|cached| cached.bytes).sum();
     }
 }
@@ -292,7 +352,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let op = set(VOTE_KEY, vote)?;
-        self.shared.writer.write(vec![op]).await?;
+        let save = self.shared.writer.write(vec![op]);
+        self.backoff().saving(vote.committed, save).await?;
         self.lock().vote = Some(*vote);
         Ok(())
     }
@@ -364,7 +425,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             set(PURGED_KEY, &log_id)?,
             WriteOp::PurgeThrough(log_id.index()),
         ];
-        self.shared.writer.write(ops).await?;
+        // Raft sends no heartbeats while it waits here. A crash that loses the purge only leaves more of the log, and
+        // a failure is reported by the next write.
+        self.shared.writer.submit(ops, |_| {}).await?;
         let mut log = self.lock();
         log.forget(|index| index > log_id.index());
         log.purged = Some(log_id).max(log.purged);

@@ -4,14 +4,17 @@
 //! address as soon as the member has announced it.
 //! [`RaftControlPlane`](crate::RaftControlPlane) receives the requests.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::planted::{self, Bug};
+use openraft::entry::RaftEntry;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -22,14 +25,17 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use tokio::time::Instant;
 
+use crate::clock;
 use crate::frames::Framed;
+use crate::log_store::LogStore;
 use crate::messages::SnapshotMessage;
-use crate::options::{REQUEST_LIMIT, SNAPSHOT_LIMIT};
+use crate::options::{DURABLE_TIMEOUT, REQUEST_LIMIT, SNAPSHOT_LIMIT};
 use crate::peers::{CallError, Peers};
 use crate::terms::Terms;
-use crate::transport::{RpcKind, TransportError};
-use crate::types::{Snapshot, TypeConfig, Vote};
+use crate::transport::{PeerAddress, RpcKind, TransportError};
+use crate::types::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
@@ -37,11 +43,44 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     peers: Arc<Peers>,
+    log: LogStore,
+    acks: Arc<Mutex<Acks>>,
+}
+
+/// What the members have acknowledged to the leader of `term`.
+#[derive(Debug, Default)]
+struct Acks {
+    term: u64,
+    /// For each member, the end of its durable log and the time of its last acknowledgement.
+    members: BTreeMap<u64, (Option<LogId>, Instant)>,
 }
 
 impl Network {
-    pub(crate) const fn new(peers: Arc<Peers>) -> Self {
-        Self { peers }
+    pub(crate) fn new(peers: Arc<Peers>, log: LogStore) -> Self {
+        let acks = Arc::default();
+        Self { peers, log, acks }
+    }
+
+    fn last_ack(&self, term: u64, member: u64) -> Option<(Option<LogId>, Instant)> {
+        let acks = self.lock_acks();
+        let ack = acks.members.get(&member).copied();
+        ack.filter(|_| acks.term == term)
+    }
+
+    fn record_ack(&self, term: u64, member: u64, end: Option<LogId>) {
+        let mut acks = self.lock_acks();
+        if acks.term < term {
+            acks.term = term;
+            acks.members.clear();
+        }
+        if acks.term == term {
+            let before = acks.members.get(&member).and_then(|(end, _)| *end);
+            acks.members.insert(member, (end.max(before), clock::now()));
+        }
+    }
+
+    fn lock_acks(&self) -> MutexGuard<'_, Acks> {
+        self.acks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -53,6 +92,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             network: self.clone(),
             target,
             address: node.addr.clone(),
+            sends_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &BasicNode) -> Link {
+        Link {
+            sends_heartbeats: true,
+            ..self.new_client(target, node).await
         }
     }
 }
@@ -63,9 +110,37 @@ pub(crate) struct Link {
     target: u64,
     /// The address in the membership. Used until this node has applied the join of the member.
     address: String,
+    sends_heartbeats: bool,
 }
 
 impl Link {
+    /// Sends entries. Waits longer than [`REQUEST_LIMIT`] only while the member acknowledges heartbeats: then its disk
+    /// is slow, and the connection is not lost.
+    async fn replicate(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        let silent = async {
+            loop {
+                let since = clock::now();
+                tokio::time::sleep(REQUEST_LIMIT).await;
+                let ack = self.network.last_ack(rpc.vote.leader_id.term, self.target);
+                if ack.is_none_or(|(_, at)| at <= since + REQUEST_LIMIT / 2) {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = self.call(RpcKind::Append, rpc, DURABLE_TIMEOUT) => response,
+            () = silent => {
+                let peer = PeerAddress::member(RaftId(self.target), &*self.address);
+                let timeout = CallError::Timeout { peer, after: REQUEST_LIMIT };
+                Err(self.translate(RpcKind::Append, timeout))
+            }
+        }
+    }
+
     async fn call<Q: Framed + Sync, A: Framed + Terms>(
         &self,
         kind: RpcKind,
@@ -131,22 +206,40 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        // The Raft library limits the time of heartbeats itself. Entries may take longer than a heartbeat.
-        let answer = self.call(RpcKind::Append, &rpc, REQUEST_LIMIT);
-        match answer.await {
-            Err(_) if planted::is_on(Bug::QuorumOffByOne) => Ok(AppendEntriesResponse::Success),
-            answer => answer,
+        let (term, prev) = (rpc.vote.leader_id.term, rpc.prev_log_id);
+        let acked = self.network.last_ack(term, self.target);
+        let acked = acked.and_then(|(end, _)| end);
+        let response = match self.sends_heartbeats {
+            true => self.call(RpcKind::Append, &rpc, option.hard_ttl()).await,
+            false => self.replicate(&rpc).await,
+        };
+        match (&response, acked) {
+            (Ok(AppendEntriesResponse::Success), _) => {
+                let end = rpc.entries.last().map(RaftEntry::log_id).or(prev);
+                self.network.record_ack(term, self.target, end);
+            }
+            // The member must not catch up as if nothing had happened: it may have lost votes and data, too.
+            (Ok(AppendEntriesResponse::Conflict), Some(acked)) if prev <= Some(acked) => {
+                self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_LIMIT)
+                    .await?;
+                return Err(withheld("the member has lost acknowledged entries"));
+            }
+            (Err(_), _) if planted::is_on(Bug::QuorumOffByOne) => {
+                return Ok(AppendEntriesResponse::Success);
+            }
+            _ => {}
         }
+        response
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.call(RpcKind::Vote, &rpc, option.hard_ttl()).await
+        self.call(RpcKind::Vote, &rpc, DURABLE_TIMEOUT).await
     }
 
     async fn pre_vote(
@@ -154,6 +247,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let log = &self.network.log;
+        if !log.backoff().may_campaign() || log.fsyncs().is_stalled() {
+            return Err(withheld("elections back off"));
+        }
         self.call(RpcKind::PreVote, &rpc, option.hard_ttl()).await
     }
 
@@ -179,4 +276,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         self.call(RpcKind::TransferLeader, &rpc, REQUEST_LIMIT)
             .await
     }
+}
+
+/// Returns the error for a request or response that the Raft library must treat as lost.
+fn withheld(reason: &str) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::new(&io::Error::other(reason)))
 }

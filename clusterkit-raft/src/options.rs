@@ -17,11 +17,18 @@ use crate::execution::Execution;
 /// The largest encoded command that the log accepts, in bytes (4 MiB).
 pub const COMMAND_MAX_BYTES: usize = 4 << 20;
 
+/// The largest total size of the keys and values of custom data, in bytes (64 MiB). The leader rejects a write that
+/// would grow the data beyond it.
+pub const DATA_TOTAL_MAX_BYTES: usize = 64 << 20;
+
 /// The largest number of standbys. Each one costs the leader as much as a voter.
 pub const STANDBYS_MAX: u32 = 2;
 
 /// Time limit for one request to a peer.
 pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(1);
+
+/// Timeout of a request whose response waits for the disk of the peer: an fsync that is running, and its own.
+pub(crate) const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for sending a whole snapshot.
 pub(crate) const SNAPSHOT_LIMIT: Duration = Duration::from_secs(30);
@@ -51,7 +58,7 @@ pub struct RaftOptions {
     pub heartbeat: Duration,
     /// Shortest time without a heartbeat after which a voter starts an election. Default 300 ms. Must be
     /// more than `heartbeat` plus half of `election_max`. The part above half of `election_max` is the
-    /// time that a vote may take, including disk and network. Short values replace a failed leader
+    /// time that a pre-vote may take; a slow disk extends elections by itself. Short values replace a failed leader
     /// sooner, but also replace a healthy leader on a loaded machine.
     pub election_min: Duration,
     /// Longest time without a heartbeat after which a voter starts an election. Default 360 ms; must be
@@ -62,9 +69,10 @@ pub struct RaftOptions {
     /// report unknown outcomes during an election.
     pub propose_timeout: Duration,
     /// Number of log entries between two snapshots. Default 5,000. Small values cost disk traffic,
-    /// large values cost memory and time at start.
+    /// large values cost memory and time at start. Large entries cause a snapshot sooner.
     pub snapshot_every: u64,
-    /// Number of entries that the log keeps behind a snapshot, for members that lag. Default 1,000.
+    /// Number of entries that the log keeps behind a snapshot, for members that lag. Default 1,000; at most
+    /// 4 MiB of them are kept.
     pub log_kept: u64,
     /// Largest number of voters: 1, 3, 5 or 7. Default 5. More voters survive more failures, but
     /// every commit waits for more disks.
@@ -175,7 +183,10 @@ impl RaftOptions {
             election_timeout_max: millis(election_max),
             install_snapshot_timeout: millis(SNAPSHOT_LIMIT),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            max_in_snapshot_log_to_keep: self.log_kept,
+            // `compaction.rs` purges the log, because the library counts only entries.
+            max_in_snapshot_log_to_keep: u64::MAX,
+            // `network.rs` handles a member that has lost entries. If it misses one, the leader must not panic.
+            allow_log_reversion: Some(true),
             replication_lag_threshold: self.snapshot_every + self.log_kept + 1,
             max_payload_entries: 1_024,
             enable_pre_vote: Some(true),

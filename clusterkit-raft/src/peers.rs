@@ -126,7 +126,11 @@ impl Peers {
         let malformed = |detail: String| PeerError::Malformed { kind, detail };
         let envelope: EnvelopeV1<Q::Frame> = codec::decode_frame(kind.as_str(), request)
             .map_err(|error| malformed(error.to_string()))?;
-        if envelope.to == ANY_NODE && !matches!(kind, RpcKind::Follow | RpcKind::FollowSnapshot) {
+        let only_reads = matches!(
+            kind,
+            RpcKind::Follow | RpcKind::FollowSnapshot | RpcKind::ReadBarrier
+        );
+        if envelope.to == ANY_NODE && !only_reads {
             let reason = format!("the `{kind}` request does not name its receiver");
             return Err(PeerError::Refused { reason });
         }

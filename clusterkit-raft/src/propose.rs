@@ -133,11 +133,16 @@ impl Local {
 
     /// Writes `command` as the leader of `term`, and waits until it is applied.
     async fn write(&self, command: CommandBytes, term: u64) -> ProposeAnswer {
+        let charged = match self.charge(&command, term).await {
+            Ok(charged) => charged,
+            Err(refused) => return refused,
+        };
         let (responder, completed) = ProgressResponder::complete_only();
         let write = self.raft.write(command).responder(responder);
         if let Err(stopped) = write.with_leader(term).await {
             return ProposeAnswer::Unknown(stopped.to_string());
         }
+        drop(charged);
         match completed.await {
             Ok(Ok(response)) => match response.data.0 {
                 Some(result) => ProposeAnswer::Done(result),
@@ -238,11 +243,16 @@ impl Local {
         }
     }
 
-    /// Returns the leader that Raft knows. The view shows a new leader a little later.
+    /// Returns the leader that Raft knows. The view shows a new leader a little later, but earlier while Raft waits for
+    /// the disk.
     pub(crate) fn leader(&self) -> Option<RaftId> {
         let metrics = self.raft.metrics();
-        let leader = metrics.borrow_watched().current_leader;
-        leader.map(RaftId)
+        let viewed = self.view.read(|view| view.leadership);
+        let metrics = metrics.borrow_watched();
+        match viewed.term > metrics.current_term {
+            true => viewed.leader,
+            false => metrics.current_leader.map(RaftId),
+        }
     }
 
     /// Waits until the view has applied `index`. Returns `false` if that takes longer than `deadline`.

@@ -154,10 +154,20 @@ pub fn recover(
         },
         snapshot: Bytes::from(encoded),
     };
-    let vote = Vote::new(term, me.0);
+    replace_log(storage, &snapshot, id, Vote::new(term, me.0))?;
+    Ok(Some((before, state)))
+}
+
+/// Replaces the log in `storage` by `snapshot`, which ends with the entry `id`. Withdraws the order of a recovery.
+pub(crate) fn replace_log(
+    storage: &dyn Storage,
+    snapshot: &Snapshot,
+    id: LogId,
+    vote: Vote,
+) -> Result<(), StorageError> {
     storage.write(&[
         WriteOp::TruncateFrom(0),
-        WriteOp::SaveSnapshot(frame(storage, "snapshot", &snapshot)?),
+        WriteOp::SaveSnapshot(frame(storage, "snapshot", snapshot)?),
         set(storage, VOTE_KEY, &vote)?,
         set(storage, COMMITTED_KEY, &id)?,
         set(storage, PURGED_KEY, &id)?,
@@ -165,8 +175,7 @@ pub fn recover(
             key: ORDER_KEY,
             value: Bytes::new(),
         },
-    ])?;
-    Ok(Some((before, state)))
+    ])
 }
 
 fn set<T: Framed>(

@@ -1,7 +1,10 @@
-//! The async runtime for the Raft library: tokio, with another random generator.
+//! The async runtime for the Raft library: tokio, with another random generator and longer timeouts.
 //!
 //! The library uses random numbers for the time after which a voter starts an election. They need not be
 //! secret, so they come from the `fastrand` generator of the thread, which a simulation can seed.
+//!
+//! The library limits a vote request to the election timeout, which is too short for a slow disk. So its timeouts are
+//! raised here, and `network.rs` sets the timeout of each request.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -12,7 +15,9 @@ use openraft::OptionalSend;
 use openraft::impls::TokioRuntime;
 use rand_core::TryRng;
 
-/// The same as [`TokioRuntime`], except for the random generator.
+use crate::options::DURABLE_TIMEOUT;
+
+/// The same as [`TokioRuntime`], except for the random generator and [`AsyncRuntime::timeout`].
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -73,7 +78,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(DURABLE_TIMEOUT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -33,6 +33,10 @@ use crate::writer::Writer;
 /// Most bytes of the log that are replayed at once.
 const REPLAY_BYTES: usize = 16 << 20;
 
+/// No snapshot is taken of more custom data, which only earlier releases accepted: a snapshot above 1 GiB cannot be
+/// sent to other nodes, and one above 3 GiB cannot be stored. The log then grows until data is deleted.
+const SNAPSHOT_DATA_MAX_BYTES: usize = 960 << 20;
+
 /// The state machine; the builder of snapshots shares it.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
@@ -86,6 +90,12 @@ pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogI
             }
         }
     }
+}
+
+/// Returns the total size of the keys and values of the custom data in `state`.
+pub(crate) fn data_bytes(state: &ClusterState) -> usize {
+    let entries = state.data_with_prefix("");
+    entries.map(|(key, it)| key.len() + it.value.len()).sum()
 }
 
 fn load(storage: &dyn Storage) -> Result<AppliedState, StorageError> {
@@ -227,6 +237,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             responder.send(reply);
         }
         Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
+        let bytes = data_bytes(&self.lock().state);
+        if bytes > SNAPSHOT_DATA_MAX_BYTES && !force {
+            let limit = SNAPSHOT_DATA_MAX_BYTES;
+            tracing::warn!(
+                bytes,
+                limit,
+                "too much custom data to compact the Raft log: delete some"
+            );
+            return None;
+        }
+        Some(self.get_snapshot_builder().await)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {

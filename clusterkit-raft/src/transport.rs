@@ -165,6 +165,8 @@ rpc_kinds! {
     Certificate = "certificate",
     /// A member asks for the key of the cluster's certificate authority.
     Authority = "authority",
+    /// Raft: the leader tells a member that its log lacks entries that it has acknowledged.
+    Reverted = "reverted",
 }
 
 impl RpcKind {
@@ -181,7 +183,8 @@ impl RpcKind {
             | Self::Propose
             | Self::ReadBarrier
             | Self::Follow
-            | Self::FollowSnapshot => true,
+            | Self::FollowSnapshot
+            | Self::Reverted => true,
             Self::Heartbeat
             | Self::Probe
             | Self::Join
@@ -322,7 +325,10 @@ mod tests {
             assert_eq!(RpcKind::parse(kind.as_str()), Some(kind));
         }
         assert_eq!(RpcKind::parse("Vote"), None);
-        assert_eq!(RpcKind::ALL.iter().filter(|kind| kind.is_raft()).count(), 9);
+        assert_eq!(
+            RpcKind::ALL.iter().filter(|kind| kind.is_raft()).count(),
+            10
+        );
     }
 
     #[test]

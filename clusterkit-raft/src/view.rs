@@ -1,6 +1,6 @@
 //! The view that this node publishes: the applied state and the current leader.
 //!
-//! The state machine updates the view after every batch, and `control_plane.rs` updates it when the metrics
+//! The state machine updates the view after every batch, and `supervise.rs` updates it when the metrics
 //! of Raft change. This module also decides when this node may act as the leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,8 @@ pub(crate) struct ViewCell {
     sender: watch::Sender<Arc<View>>,
     committed: AtomicU64,
     role: Mutex<Role>,
+    /// A leader that Raft does not report yet. Counts until `role` has caught up.
+    early: Mutex<Role>,
     clock: Arc<dyn WallClock>,
 }
 
@@ -55,6 +57,7 @@ impl ViewCell {
             sender: watch::Sender::new(view),
             committed: AtomicU64::new(0),
             role: Mutex::default(),
+            early: Mutex::default(),
             clock,
         }
     }
@@ -96,7 +99,27 @@ impl ViewCell {
     /// Publishes `role`, if the leadership changed.
     pub(crate) fn publish_role(&self, role: Role) {
         *self.lock_role() = role;
+        if role == Role::default() {
+            *self.lock_early() = role;
+        }
         self.publish(|_| false);
+    }
+
+    /// Publishes that another member leads in `term`. Raft reports that only after an fsync, which may hang.
+    pub(crate) fn publish_early(&self, leader: RaftId, term: u64) {
+        let known = self.read(|view| (view.leadership.term, view.leadership.leader.is_some()));
+        if known < (term, true) {
+            *self.lock_early() = Role {
+                leader: Some(leader),
+                term,
+                ready_at: None,
+            };
+            self.publish(|_| false);
+        }
+    }
+
+    fn lock_early(&self) -> MutexGuard<'_, Role> {
+        self.early.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that the log is committed up to `index`. The next view contains it.
@@ -112,7 +135,10 @@ impl ViewCell {
         self.sender.send_if_modified(|current| {
             let mut next = View::clone(current);
             let changed = change(&mut next);
-            let role = *self.lock_role();
+            let (role, early) = (*self.lock_role(), *self.lock_early());
+            let is_ahead =
+                (early.term, early.leader.is_some()) > (role.term, role.leader.is_some());
+            let role = if is_ahead { early } else { role };
             let is_leader = role.ready_at.is_some_and(|ready| next.applied.0 >= ready);
             let known = &mut next.leadership;
             let moved = known.leader != role.leader

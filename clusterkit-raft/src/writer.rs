@@ -14,6 +14,7 @@ use clusterkit_core::text::describe;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::execution::Execution;
+use crate::fsync::FsyncMonitor;
 use crate::storage::{Storage, WriteOp};
 use crate::tamper;
 use crate::tasks::{self, Worker};
@@ -40,24 +41,32 @@ pub(crate) struct Writer {
 struct Shared {
     jobs: Mutex<Option<mpsc::Sender<Job>>>,
     worker: Mutex<Option<Worker>>,
+    monitor: Arc<FsyncMonitor>,
 }
 
 impl Writer {
     /// Starts the thread or the task that writes.
     pub(crate) fn start(storage: Arc<dyn Storage>, execution: Execution) -> io::Result<Self> {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+        let monitor = Arc::new(FsyncMonitor::default());
+        let shared = Arc::clone(&monitor);
         let worker = match execution {
-            Execution::Threads => {
-                tasks::thread("clusterkit-log", move || write_here(&*storage, receiver))?
-            }
-            Execution::Inline => tasks::worker(write_in_turn(storage, receiver)),
+            Execution::Threads => tasks::thread("clusterkit-log", move || {
+                write_here(&*storage, receiver, &shared);
+            })?,
+            Execution::Inline => tasks::worker(write_in_turn(storage, receiver, shared)),
         };
         Ok(Self {
             shared: Arc::new(Shared {
                 jobs: Mutex::new(Some(sender)),
                 worker: Mutex::new(Some(worker)),
+                monitor,
             }),
         })
+    }
+
+    pub(crate) fn monitor(&self) -> &Arc<FsyncMonitor> {
+        &self.shared.monitor
     }
 
     /// Submits `ops` without waiting for the write. Calls `done` when they are durable or have failed.
@@ -141,11 +150,13 @@ fn closed() -> io::Error {
 }
 
 /// Writes until the last sender of `jobs` is dropped. Runs on a thread, because it blocks.
-fn write_here(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>) {
+fn write_here(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor: &FsyncMonitor) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.blocking_recv() {
         if batch.gather(job, &mut jobs) {
+            let begun = monitor.begin();
             batch.commit(storage);
+            monitor.end(begun);
             batch.answer();
         }
     }
@@ -154,15 +165,21 @@ fn write_here(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>) {
 
 /// Does the same in a task, for a simulated disk, which does not block. Before it reports a batch as durable,
 /// it waits for the time that the disk would have needed.
-async fn write_in_turn(storage: Arc<dyn Storage>, mut jobs: mpsc::Receiver<Job>) {
+async fn write_in_turn(
+    storage: Arc<dyn Storage>,
+    mut jobs: mpsc::Receiver<Job>,
+    monitor: Arc<FsyncMonitor>,
+) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.recv().await {
         if batch.gather(job, &mut jobs) && !tamper::is_answered_early(&mut batch) {
+            let begun = monitor.begin();
             batch.commit(&*storage);
             let late = storage.pending_latency();
             if !late.is_zero() {
                 tokio::time::sleep(late).await;
             }
+            monitor.end(begun);
             batch.answer();
         }
     }

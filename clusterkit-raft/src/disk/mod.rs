@@ -109,6 +109,13 @@ pub trait Directory: Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Makes the file `name` take up `bytes` of the disk, so that removing it frees them. After an error, the file does
+    /// not exist. Its content has no meaning and need not be durable. The default does nothing.
+    fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
+        let _ = (name, bytes);
+        Ok(())
+    }
+
     /// Returns the time that the caller must still wait for the operations since the last call.
     ///
     /// Only a simulated disk returns more than zero. It must not block the thread, so its callers wait for

@@ -119,6 +119,17 @@ impl Directory for OsDirectory {
         // Some network and FUSE file systems report no size at all.
         Ok((disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize)))
     }
+
+    fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
+        if fs::metadata(self.path.join(name)).is_ok_and(|found| found.len() == bytes as u64) {
+            return Ok(());
+        }
+        // A file system that compresses would keep no space for zeros.
+        let mut content = vec![0; bytes];
+        fastrand::Rng::with_seed(0).fill(&mut content);
+        let written = self.create(name).and_then(|file| file.write(0, &content));
+        written.inspect_err(|_| drop(self.remove(name)))
+    }
 }
 
 impl DirectoryLock for File {}

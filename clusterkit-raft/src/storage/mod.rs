@@ -106,6 +106,13 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     fn pending_latency(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// Returns a number that changes with each completed step of a write, such as an fsync. Must not block.
+    ///
+    /// The disk counts as stalled while a [`write`](Self::write) runs and this number stays the same for about 2.5 s.
+    fn progress(&self) -> u64 {
+        0
+    }
 }
 
 /// One record of the log.

@@ -10,6 +10,7 @@
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -36,6 +37,11 @@ const NEW_FILE: &str = "clusterkit.redb.new";
 /// The name of the file that is locked while the storage is open.
 const LOCK_FILE: &str = "clusterkit.lock";
 
+/// The name and size of a file that only holds space. It is deleted when the disk is full, so that the node can still
+/// start and commit. The next start with enough space creates it again.
+const BALLAST_FILE: &str = "clusterkit.ballast";
+const BALLAST_BYTES: usize = 1 << 20;
+
 /// The newest layout of the file that this build reads and writes.
 const FORMAT: u8 = 1;
 
@@ -58,6 +64,8 @@ pub struct RedbStorage {
     directory: Arc<dyn Directory>,
     path: PathBuf,
     open: RwLock<Option<Open>>,
+    /// Counts the completed writes and fsyncs of the file.
+    progress: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -98,13 +106,18 @@ impl RedbStorage {
         // A process that was killed may leave writes that it did not sync. They must be durable before the
         // database reads them and adds further writes that depend on them.
         file.sync().map_err(unusable)?;
+        let progress = Arc::<AtomicU64>::default();
         let database = guarded(&path, || {
             if made {
                 inspect(&path, Arc::clone(&file))?;
             }
             let database = Database::builder()
                 .set_cache_size(CACHE_BYTES)
-                .create_with_backend(Backend(file))
+                .create_with_backend(Backend {
+                    file,
+                    directory: Arc::clone(&directory),
+                    progress: Arc::clone(&progress),
+                })
                 .map_err(|error| opening(&path, error))?;
             prepare(&path, &database)?;
             Ok(database)
@@ -117,6 +130,7 @@ impl RedbStorage {
                 database,
                 _lock: Some(lock),
             })),
+            progress,
         };
         if !made {
             let renamed = storage.directory.rename(NEW_FILE, DATABASE_FILE);
@@ -124,6 +138,9 @@ impl RedbStorage {
         }
         // Needed for an existing file too: the process that renamed it may have stopped before this sync.
         storage.directory.sync().map_err(unusable)?;
+        if let Err(error) = storage.directory.reserve(BALLAST_FILE, BALLAST_BYTES) {
+            tracing::warn!(%error, "could not reserve disk space for the Raft log");
+        }
         Ok(storage)
     }
 
@@ -148,6 +165,7 @@ impl RedbStorage {
             directory,
             path,
             open,
+            progress: Arc::default(),
         }))
     }
 
@@ -301,6 +319,10 @@ impl Storage for RedbStorage {
     fn pending_latency(&self) -> Duration {
         self.directory.pending_latency()
     }
+
+    fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
+    }
 }
 
 impl Drop for RedbStorage {
@@ -311,27 +333,54 @@ impl Drop for RedbStorage {
 
 /// Gives redb access to a file. It needs no locks, because the directory is locked.
 #[derive(Debug)]
-struct Backend(Arc<dyn DiskFile>);
+struct Backend {
+    file: Arc<dyn DiskFile>,
+    directory: Arc<dyn Directory>,
+    progress: Arc<AtomicU64>,
+}
+
+impl Backend {
+    /// Runs `change`. If the disk is full, deletes the ballast and runs it again.
+    fn with_space(&self, change: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        let error = match change() {
+            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => error,
+            changed => return changed,
+        };
+        if !self.directory.remove(BALLAST_FILE).unwrap_or(false) {
+            return Err(error);
+        }
+        tracing::warn!(
+            path = %self.directory.path().display(),
+            "the disk is full: the Raft log uses its reserve, free some space"
+        );
+        change()
+    }
+}
 
 impl StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
-        self.0.len()
+        self.file.len()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+        self.file.read(offset, out)
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.0.set_len(length)
+        self.with_space(|| self.file.set_len(length))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        tamper::sync(|| self.0.sync())
+        tamper::sync(|| self.file.sync())?;
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
+        self.with_space(|| self.file.write(offset, data))?;
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 }
 

@@ -6,6 +6,7 @@
 )]
 
 mod cluster;
+mod disks;
 mod failing;
 mod golden;
 mod lab;

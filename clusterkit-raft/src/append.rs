@@ -1,0 +1,50 @@
+//! The follower's side of AppendEntries: what this member does before and besides the Raft library.
+//!
+//! `network.rs` is the leader's side.
+
+use clusterkit_core::id::RaftId;
+use openraft::entry::RaftEntry;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
+use crate::local::Local;
+use crate::transport::PeerError;
+use crate::types::TypeConfig;
+
+/// A heartbeat waits for the Raft library for the heartbeat interval divided by this.
+const WAIT_PART: u32 = 10;
+
+impl Local {
+    /// Passes `request` to Raft.
+    ///
+    /// The Raft library responds only when all earlier entries are durable. With a slow disk, no heartbeat would be
+    /// acknowledged in time, and all leases would expire during each commit. A heartbeat is therefore acknowledged
+    /// without the library if all that the acknowledgement claims is durable already, unless the disk is stalled.
+    pub(crate) async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, PeerError> {
+        let (vote, prev) = (request.vote, request.prev_log_id);
+        let entries = request.entries.iter().map(RaftEntry::log_id);
+        self.check_leader(vote, prev.into_iter().chain(entries))?;
+        self.schedule_audit(vote);
+        let fsyncs = self.log.fsyncs();
+        if vote.committed && fsyncs.is_writing() {
+            let leader = RaftId(vote.leader_id.voted_for);
+            self.view.publish_early(leader, vote.leader_id.term);
+        }
+        let is_heartbeat = request.entries.is_empty();
+        let waited = tokio::time::sleep(self.options.heartbeat / WAIT_PART);
+        let is_settled = is_heartbeat && !fsyncs.is_stalled() && self.log.is_durable(vote, prev);
+        let response = tokio::select! {
+            biased;
+            response = self.raft.append_entries(request) => {
+                response.map_err(|error| PeerError::Unavailable { detail: error.to_string() })?
+            }
+            () = waited, if is_settled => AppendEntriesResponse::Success,
+        };
+        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.hear();
+        }
+        Ok(response)
+    }
+}

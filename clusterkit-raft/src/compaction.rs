@@ -1,0 +1,59 @@
+//! Log compaction: keeps the log bounded in bytes and in entries.
+//!
+//! The Raft library takes a snapshot after a number of entries. This loop also takes one after a number of bytes, and
+//! purges the log behind each snapshot. `quota.rs` bounds the snapshot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::local::Local;
+use crate::state_machine::data_bytes;
+
+/// A snapshot is taken when it would free this many bytes. With more custom data, it must free as much as it writes.
+const SNAPSHOT_AFTER_BYTES: usize = 16 << 20;
+
+/// Most bytes of entries that the log keeps behind a snapshot.
+const KEPT_BYTES: usize = 4 << 20;
+
+/// Shortest time between two checks.
+const REST: Duration = Duration::from_millis(20);
+
+/// Compacts the log until Raft stops.
+pub(crate) async fn compact(local: Arc<Local>) {
+    let mut metrics = local.raft.metrics();
+    let mut checked = (None, None);
+    // The custom data in the stored snapshot, approximately.
+    let mut stored_bytes = local.view.read(|view| data_bytes(&view.state));
+    loop {
+        let (applied, snapshot) = {
+            let metrics = metrics.borrow_watched();
+            (metrics.last_applied, metrics.snapshot)
+        };
+        if checked != (applied, snapshot) {
+            let live_bytes = local.view.read(|view| data_bytes(&view.state));
+            let trigger = local.raft.trigger();
+            if let Some(snapshot) = snapshot.filter(|_| snapshot != checked.1) {
+                stored_bytes = live_bytes;
+                let (index, entries) = (snapshot.index(), local.options.log_kept);
+                if let Some(index) = local.log.purge_point(index, entries, KEPT_BYTES) {
+                    // An error means that Raft has stopped, which ends this loop below.
+                    let _ = trigger.purge_log(index).await;
+                }
+            }
+            let logged = local
+                .log
+                .bytes_from(snapshot.map_or(0, |id| id.index() + 1));
+            let freed = logged + stored_bytes.saturating_sub(live_bytes);
+            if applied > snapshot && freed > SNAPSHOT_AFTER_BYTES.max(live_bytes) {
+                let _ = trigger.snapshot().await;
+            }
+            checked = (applied, snapshot);
+            tokio::time::sleep(REST).await;
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}

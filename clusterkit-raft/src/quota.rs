@@ -1,0 +1,76 @@
+//! The limit on the total size of custom data, which bounds the snapshot.
+//!
+//! The leader checks it before it appends a write, so `apply` is the same in all releases. `propose.rs` calls it.
+
+use clusterkit_core::command::{Command, Rejected};
+use clusterkit_core::config::ConfigError;
+use openraft::LogIdOptionExt;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::MutexGuard;
+
+use crate::codec;
+use crate::local::{Headroom, Local};
+use crate::messages::ProposeAnswer;
+use crate::options::DATA_TOTAL_MAX_BYTES;
+use crate::state_machine::data_bytes;
+use crate::types::CommandBytes;
+
+impl Local {
+    /// Charges `command` to the quota if it writes custom data. The caller must hold the guard until it has submitted
+    /// the command to Raft, so that the next exact count includes it.
+    pub(crate) async fn charge(
+        &self,
+        command: &CommandBytes,
+        term: u64,
+    ) -> Result<Option<MutexGuard<'_, Headroom>>, ProposeAnswer> {
+        let Ok(Command::SetData { key, value, .. }) = codec::decode("command", &command.0) else {
+            return Ok(None);
+        };
+        let size = key.len() + value.len();
+        let mut headroom = self.headroom.lock().await;
+        if headroom.term != term || headroom.bytes < size {
+            self.apply_submitted(term).await?;
+            let view = self.view.current();
+            let before = data_bytes(&view.state);
+            let replaced = view.state.data(&key);
+            let after = before - replaced.map_or(0, |it| key.len() + it.value.len()) + size;
+            // Data that an earlier release accepted may be above the limit. It can still shrink.
+            if after > DATA_TOTAL_MAX_BYTES.max(before) {
+                return Err(ProposeAnswer::Done(Err(Rejected::Invalid(
+                    ConfigError::new(
+                        "custom data total",
+                        format_args!("{after} bytes"),
+                        format_args!("at most {DATA_TOTAL_MAX_BYTES} bytes"),
+                    ),
+                ))));
+            }
+            let bytes = DATA_TOTAL_MAX_BYTES.saturating_sub(before);
+            *headroom = Headroom { term, bytes };
+        }
+        headroom.bytes = headroom.bytes.saturating_sub(size);
+        Ok(Some(headroom))
+    }
+
+    /// Waits until everything that was submitted to Raft is applied. Fails if the leadership of `term` ends first.
+    async fn apply_submitted(&self, term: u64) -> Result<(), ProposeAnswer> {
+        let accepted = self.raft.with_raft_state(|state| {
+            let last = state.log_ids.last();
+            last.copied().next_index()
+        });
+        let end = accepted.await.map_err(|_| ProposeAnswer::NotLeader)?;
+        let mut metrics = self.raft.metrics();
+        loop {
+            {
+                let now = metrics.borrow_watched();
+                if now.current_term != term || !now.state.is_leader() {
+                    return Err(ProposeAnswer::NotLeader);
+                }
+                if now.last_applied.next_index() >= end {
+                    return Ok(());
+                }
+            }
+            let changed = metrics.changed().await;
+            changed.map_err(|_| ProposeAnswer::NotLeader)?;
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Log reversion: a member whose storage went back to an earlier state, for example to a backup.
+//!
+//! Such a member has forgotten votes and acknowledgements, so it must not take part again. The leader detects it
+//! (`network.rs`), or the member itself (`divergence.rs`), or the embedding crate. The member marks its storage and
+//! stops. Before its next start, [`find_rejoin`] decides how it returns.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clusterkit_core::id::{Incarnation, RaftId};
+use clusterkit_core::state::ClusterState;
+use futures_util::future::join_all;
+
+use crate::codec;
+use crate::local::Local;
+use crate::log_store;
+use crate::messages::{ReadAnswer, SnapshotMessage};
+use crate::options::{REQUEST_LIMIT, RaftOptions, SNAPSHOT_LIMIT};
+use crate::peers::{CallError, Peers};
+use crate::recovery;
+use crate::sources::ANY_NODE;
+use crate::storage::{Storage, StorageError, WriteOp};
+use crate::transport::{RpcKind, Transport, TransportError};
+use crate::types::LogId;
+use crate::view::ViewCell;
+
+/// The storage key of the id of the member whose log has reverted.
+pub(crate) const REVERTED_KEY: &str = "reverted";
+
+/// A log that is this far ahead of another one may belong to a later generation, which skips far more indexes.
+const GENERATION_GAP: u64 = 1 << 32;
+
+/// How a member whose log has reverted returns to its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_enums, reason = "the caller handles every case")]
+pub enum Rejoin {
+    /// Not yet: no leader has a quorum.
+    NoQuorum,
+    /// As a new member: the cluster works without this one.
+    NewMember,
+    /// As the same member. The cluster has begun a new generation, in which this member has promised nothing. Its
+    /// storage now has the leader's snapshot, which names this incarnation of the node.
+    SameMember(Incarnation),
+}
+
+/// Records in `storage` that the log of `member` has reverted.
+///
+/// # Errors
+/// [`StorageError`] when the storage fails.
+pub fn mark_reverted(storage: &dyn Storage, member: RaftId) -> Result<(), StorageError> {
+    storage.write(&[mark(member)])
+}
+
+/// Returns whether the log of `member` in `storage` is known to have reverted.
+///
+/// # Errors
+/// [`StorageError`] when the storage fails.
+pub fn is_reverted(storage: &dyn Storage, member: RaftId) -> Result<bool, StorageError> {
+    let marked = storage.meta(REVERTED_KEY)?;
+    Ok(marked.is_some_and(|id| *id == member.0.to_le_bytes()))
+}
+
+/// Removes the mark of [`mark_reverted`], after [`Rejoin::SameMember`].
+///
+/// # Errors
+/// [`StorageError`] when the storage fails.
+pub fn clear_reverted(storage: &dyn Storage) -> Result<(), StorageError> {
+    let (key, value) = (REVERTED_KEY, Bytes::new());
+    storage.write(&[WriteOp::SetMeta { key, value }])
+}
+
+pub(crate) fn mark(member: RaftId) -> WriteOp {
+    WriteOp::SetMeta {
+        key: REVERTED_KEY,
+        value: Bytes::copy_from_slice(&member.0.to_le_bytes()),
+    }
+}
+
+/// Asks the running members at `options.seeds` how the reverted member in `storage` can return. No control plane may have
+/// the storage open.
+///
+/// # Errors
+/// [`StorageError`] when the storage fails or is damaged.
+///
+/// # Cancel safety
+/// Dropping the future changes nothing.
+pub async fn find_rejoin(
+    storage: &dyn Storage,
+    transport: Arc<dyn Transport>,
+    options: &RaftOptions,
+) -> Result<Rejoin, StorageError> {
+    let clock = Arc::clone(&options.wall_clock);
+    let view = ViewCell::new(options.raft_id, Arc::default(), clock);
+    let peers = &Peers::new(options, transport, Arc::new(view));
+    let asked = options.seeds.iter().map(|address| async move {
+        let kind = RpcKind::ReadBarrier;
+        let response = peers.call(ANY_NODE, Some(address), kind, &(), REQUEST_LIMIT);
+        (address, response.await)
+    });
+    let mut otherwise = Rejoin::NoQuorum;
+    for (address, response) in join_all(asked).await {
+        match response {
+            Ok(ReadAnswer::Index(index)) => return rejoin_at(storage, peers, address, index).await,
+            // The cluster has replaced this member already, or runs a release that cannot tell.
+            Err(CallError::Transport(TransportError::Refused { .. })) => {
+                otherwise = Rejoin::NewMember
+            }
+            _ => {}
+        }
+    }
+    Ok(otherwise)
+}
+
+/// Decides with the help of the leader at `address`, which has committed the log up to `index`.
+async fn rejoin_at(
+    storage: &dyn Storage,
+    peers: &Peers,
+    address: &str,
+    index: u64,
+) -> Result<Rejoin, StorageError> {
+    let purged: Option<LogId> = log_store::load(storage, log_store::PURGED_KEY)?;
+    let last = storage.log_bounds()?.map(|(_, last)| last);
+    let last = last.max(purged.map(|id| id.index())).unwrap_or(0);
+    if index.saturating_sub(last) < GENERATION_GAP {
+        return Ok(Rejoin::NewMember);
+    }
+    let kind = RpcKind::FollowSnapshot;
+    let called = peers.call(ANY_NODE, Some(address), kind, &(), SNAPSHOT_LIMIT);
+    let Ok(SnapshotMessage { vote, snapshot }) = called.await else {
+        return Ok(Rejoin::NoQuorum);
+    };
+    let Ok(state) = codec::decode::<ClusterState>("snapshot state", &snapshot.snapshot) else {
+        return Ok(Rejoin::NewMember);
+    };
+    let this = peers.this();
+    let mut voters = snapshot.meta.last_membership.membership().voter_ids();
+    let is_unused = state.generation() > last && !voters.any(|id| id == this.0);
+    let known = state.node(this).filter(|_| is_unused);
+    let (Some(node), Some(id)) = (known, snapshot.meta.last_log_id) else {
+        return Ok(Rejoin::NewMember);
+    };
+    // The old log must go before it is opened: the reverted members may be a quorum of the old voters.
+    recovery::replace_log(storage, &snapshot, id, vote)?;
+    Ok(Rejoin::SameMember(node.incarnation))
+}
+
+impl Local {
+    /// Makes this member mark its storage and stop. The first reason counts.
+    pub(crate) fn report_reversion(&self, reason: String) {
+        self.reverted.send_if_modified(|known| {
+            let is_first = known.is_none();
+            known.get_or_insert(reason);
+            is_first
+        });
+    }
+}

@@ -1,0 +1,65 @@
+//! Watches the Raft library: publishes the current leader, and reports when this member fails.
+
+use std::sync::Arc;
+
+use clusterkit_core::id::RaftId;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::local::Local;
+use crate::reversion;
+use crate::view::Role;
+use crate::writer::Writer;
+
+/// Runs until this member has failed. A shutdown cancels it before it stops Raft.
+pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
+    let mut reverted = local.reverted.subscribe();
+    let found = async { reverted.wait_for(Option::is_some).await.ok()?.clone() };
+    let reason = tokio::select! {
+        biased;
+        Some(reason) = found => {
+            let _ = local.raft.shutdown().await;
+            match writer.write(vec![reversion::mark(local.options.raft_id)]).await {
+                Ok(()) => format!("{reason}; it rejoins the cluster at its next start"),
+                Err(error) => format!("{reason}; {error}"),
+            }
+        }
+        reason = publish_roles(&local) => reason,
+    };
+    tracing::error!(reason, "raft has failed, this node cannot apply commands");
+    local.view.publish_role(Role::default());
+    local.failure.send_replace(Some(reason));
+}
+
+/// Publishes each change of leadership. Returns the reason when Raft has failed.
+async fn publish_roles(local: &Local) -> String {
+    let mut metrics = local.raft.metrics();
+    let this = local.options.raft_id.0;
+    let mut role = Role::default();
+    loop {
+        let (next, committed) = {
+            let now = metrics.borrow_watched();
+            if let Err(error) = &now.running_state {
+                return error.to_string();
+            }
+            let leads = now.state.is_leader() && now.current_leader == Some(this);
+            let held = role.ready_at.filter(|_| role.term == now.current_term);
+            let next = Role {
+                leader: now.current_leader.map(RaftId),
+                term: now.current_term,
+                ready_at: leads.then(|| held.or(now.last_log_index).unwrap_or(0)),
+            };
+            (
+                next,
+                now.cluster_committed.as_ref().map_or(0, |id| id.index()),
+            )
+        };
+        local.view.note_committed(committed);
+        if next != role {
+            role = next;
+            local.view.publish_role(role);
+        }
+        if metrics.changed().await.is_err() {
+            return String::from("the Raft task has panicked");
+        }
+    }
+}
