@@ -2,7 +2,7 @@
 //!
 //! Every node can write; the log orders the writes. Reads return what this node has applied. Custom
 //! data is for configuration and coordination, not for the program's own data: at most 1 MiB a
-//! value and 4,096 keys.
+//! value, 4,096 keys, and 64 MiB in total.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ impl ClusterKit {
     ///
     /// # Errors
     /// [`NodeError::Propose`]: rejected with the field, value and limit when key or value are too
-    /// large; `Unknown` when the value may or may not have been written.
+    /// large, or all custom data would exceed 64 MiB; `Unknown` when the value may or may not have been written.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.

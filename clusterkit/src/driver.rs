@@ -40,6 +40,9 @@ use crate::tasks::{Ended, TaskSet};
 /// How many waiting messages are read before the next decision.
 const MESSAGES_PER_TURN: usize = 64;
 
+/// Timeout of one attempt to give up leadership because of a disk fault.
+const ABDICATE_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Drives `member` until the node stops or its log fails.
 pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
     tokio::select! {
@@ -49,8 +52,10 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
                 %reason,
                 "the control plane of this node has failed: the node stops serving"
             );
-            inner.set_phase(Phase::Stopped);
+            inner.fail(format!("the control plane has failed: {reason}"));
         }
+        () = inner.watch_raft_disk() => {}
+        () = inner.abdicate_on_disk_fault() => {}
         () = inner.stop.cancelled() => {}
     }
 }
@@ -150,6 +155,9 @@ impl<'a> Driver<'a> {
             return;
         }
         self.version = view.version;
+        if let Some(me) = view.state.node(self.inner.member_control().raft_id()) {
+            self.inner.check_incarnation(me.incarnation);
+        }
         let (state, leadership) = (Arc::clone(&view.state), view.leadership);
         let mut nodes = state.nodes();
         if leadership.is_leader && nodes.any(|node| state.hands_over_primaries(node.raft_id)) {
@@ -499,6 +507,37 @@ impl Inner {
             }
             Ok(Err(error)) => tracing::warn!(%error, "no other member took over leadership"),
             Err(_) => tracing::warn!(?limit, "no other member took over leadership in time"),
+        }
+    }
+
+    /// Keeps the health of this node up to date with stalls of the Raft store. Never returns.
+    async fn watch_raft_disk(&self) {
+        for is_stalled in [true, false].into_iter().cycle() {
+            self.member_control().wait_stalled(is_stalled).await;
+            self.health.send_modify(|it| it.raft_stalled = is_stalled);
+        }
+    }
+
+    /// Transfers Raft leadership to a healthy member while this node cannot write to its disk. Never returns.
+    ///
+    /// The member cannot decide that: it waits for its proposals, which may need this disk.
+    async fn abdicate_on_disk_fault(&self) {
+        let control = self.member_control();
+        let mut health = self.health.subscribe();
+        while health
+            .wait_for(|it| it.disk_fault().is_some())
+            .await
+            .is_ok()
+        {
+            let view = self.view();
+            let mut successors = control.successors().unwrap_or_default();
+            successors.retain(|node| view.state.may_be_primary(*node));
+            if view.leadership.leader == Some(control.raft_id()) && !successors.is_empty() {
+                tracing::warn!("transferring Raft leadership: this node cannot write to its disk");
+                self.transfer_leadership(&successors, ABDICATE_TIMEOUT)
+                    .await;
+            }
+            tokio::time::sleep(self.settings.timing.election.1).await;
         }
     }
 

@@ -3,13 +3,14 @@
 //! `start.rs` creates it. The loops in `driver.rs`, `feed.rs` and `seeds.rs` and the answers to peers
 //! and HTTP all hold one [`Inner`]. It makes no decisions.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::{ControlPlane, View};
-use clusterkit_core::id::{ClusterId, RaftId};
+use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::member::{Input, MemberView, PeerReply, PeerRequest};
 use clusterkit_core::node::NodeSpec;
@@ -57,6 +58,16 @@ pub(crate) enum Message {
     Ask(PeerRequest, oneshot::Sender<PeerReply>),
 }
 
+/// What a process knows for its return to the cluster: see `rejoin.rs`.
+#[derive(Debug)]
+pub(crate) struct Returning {
+    /// The last process that was a member on this data directory, `None` if this process joins.
+    pub(crate) last: Option<Incarnation>,
+    /// The addresses of the running members that were heard since the last decision.
+    pub(crate) members: BTreeSet<Arc<str>>,
+    pub(crate) warned_at: clusterkit_core::time::Instant,
+}
+
 /// The state that the parts of a running node share.
 pub(crate) struct Inner {
     pub(crate) settings: Settings,
@@ -97,6 +108,9 @@ pub(crate) struct Inner {
     control: OnceLock<Arc<RaftControlPlane>>,
     identity: Mutex<Identity>,
     joining: Mutex<ClusterSearch>,
+    pub(crate) returning: Mutex<Returning>,
+    /// The error that ended this process while it ran.
+    pub(crate) fatal: OnceLock<String>,
     /// The reason why this node is not a member yet.
     pub(crate) waits_for: Mutex<String>,
     pub(crate) guards: Arc<Guards>,
@@ -157,6 +171,12 @@ impl Inner {
             gives_up: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),
             control: OnceLock::new(),
+            returning: Mutex::new(Returning {
+                last: identity.raft_id.map(|_| identity.active),
+                members: BTreeSet::new(),
+                warned_at: started,
+            }),
+            fatal: OnceLock::new(),
             identity: Mutex::new(identity),
             joining: Mutex::new(joining),
             waits_for: Mutex::new(String::from("this node has not joined a cluster yet")),
@@ -183,6 +203,8 @@ impl Inner {
         if let Some(credentials) = &self.credentials {
             credentials.follow(Arc::clone(&control));
         }
+        let fsyncs = self.measured.fsyncs.clone();
+        control.observe_fsyncs(move |took| fsyncs.record(&[], took));
         let first = self.control.set(control).is_ok();
         assert!(first, "invariant: the control plane is opened once");
     }
@@ -227,6 +249,13 @@ impl Inner {
             }
             advances
         });
+    }
+
+    /// Ends this process with an error, which [`ClusterKit::run_until_signal`](crate::ClusterKit::run_until_signal) returns.
+    pub(crate) fn fail(&self, error: String) {
+        // The first error counts.
+        let _ = self.fatal.set(error);
+        self.set_phase(Phase::Stopped);
     }
 
     /// Returns whether this process is not a member any more. Takes no lock.

@@ -14,6 +14,7 @@ use clusterkit_http::Durations;
 use clusterkit_http::metrics::Metric;
 
 const COMMIT_BOUNDS: &[f64] = &[0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
+const FSYNC_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 const HEARTBEAT_BOUNDS: &[f64] = &[0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0];
 const FAILOVER_BOUNDS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0];
 const COPY_BOUNDS: &[f64] = &[0.01, 0.1, 1.0, 10.0, 60.0, 300.0, 1_800.0, 3_600.0];
@@ -23,6 +24,7 @@ const HOOK_BOUNDS: &[f64] = &[0.001, 0.01, 0.1, 1.0, 10.0, 60.0];
 #[derive(Debug)]
 pub(crate) struct Measured {
     pub(crate) commits: Durations,
+    pub(crate) fsyncs: Durations,
     heartbeats: Durations,
     failovers: Durations,
     copies: Durations,
@@ -51,6 +53,12 @@ impl Default for Measured {
                 "commit_duration",
                 "Time from a proposal of this node to its commit",
                 COMMIT_BOUNDS,
+            )
+            .with(&[]),
+            fsyncs: Durations::new(
+                "raft_fsync_duration",
+                "Time of a durable write of the Raft log, including its fsync",
+                FSYNC_BOUNDS,
             )
             .with(&[]),
             heartbeats: Durations::new(
@@ -86,6 +94,7 @@ impl Measured {
     pub(crate) fn durations(&self) -> Vec<Durations> {
         let all = [
             &self.commits,
+            &self.fsyncs,
             &self.heartbeats,
             &self.failovers,
             &self.copies,

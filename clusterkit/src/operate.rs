@@ -297,6 +297,12 @@ impl Inner {
             .map_err(|panic| failed(panic.into()))?
             .map_err(|error| failed(Box::new(error)))?;
         self.gives_up.store(true, Ordering::Relaxed);
+        if lost.is_empty() {
+            // The restored nodes wait for this one, and a supervisor can do the rest.
+            self.fail(String::from(
+                "a recovery was ordered: start this node again to complete it",
+            ));
+        }
         Ok(without)
     }
 

@@ -33,7 +33,11 @@ impl PeerHandler for Peers {
                 if let Some(question) = believed {
                     self.0.hear(question).await;
                 }
-                Ok(encode(kind, &self.0.greeting(None, question.as_ref())))
+                let mut response = self.0.greeting(None, question.as_ref());
+                if let Some(question) = &question {
+                    self.0.name_logged_process(&mut response, &question.from);
+                }
+                Ok(encode(kind, &response))
             }
             RpcKind::Heartbeat => {
                 let report: Report = decode(kind, &body)?;
@@ -47,6 +51,10 @@ impl PeerHandler for Peers {
                 }
             }
             RpcKind::Probe => {
+                // With a stalled disk, this node may not learn of a new leader. That one must be free to mark it down.
+                if self.0.health.borrow().raft_stalled {
+                    return Err(unavailable("the disk of this node is stalled"));
+                }
                 let probe = PeerRequest::Probe(decode(kind, &body)?);
                 match self.0.ask_member(probe).await {
                     Some(PeerReply::Probe(reply)) => Ok(encode(kind, &reply)),

@@ -70,7 +70,9 @@ impl ClusterKit {
     /// ```
     ///
     /// # Errors
-    /// When the process cannot listen for signals. The node continues to run.
+    /// - The node has failed and has stopped, for example because it cannot write its Raft log. The process should exit
+    ///   with an error, so that its supervisor starts it again.
+    /// - The process cannot listen for signals. The node continues to run.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the node as it is: running, or stopping in the background. The
@@ -102,7 +104,11 @@ impl ClusterKit {
             }
         };
         // On the runtime of the node, this works even while the program blocks its own runtime.
-        Ok(self.inner().runtimes.run(running).await)
+        let cause = self.inner().runtimes.run(running).await;
+        match self.inner().fatal.get() {
+            Some(error) => Err(std::io::Error::other(error.clone())),
+            None => Ok(cause),
+        }
     }
 }
 
