@@ -60,6 +60,7 @@ mod port;
 mod profile;
 mod propose;
 mod ready;
+mod rejoin;
 mod routes;
 mod routing;
 mod runtime;

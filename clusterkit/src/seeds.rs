@@ -203,6 +203,7 @@ impl Inner {
 
     /// Records the addresses at which members of this cluster answer.
     async fn learn(&self, greeting: &Greeting) {
+        self.check_greeting(greeting);
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
         let Some(control) = self.control() else {
             return;

@@ -26,7 +26,7 @@ use clusterkit_http::server::RunningServer;
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_raft::transport::Transport;
-use clusterkit_raft::{RaftControlPlane, RaftOptions, is_recovery_ordered, recover};
+use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
 use crate::address::{self, HostPort};
@@ -63,6 +63,8 @@ enum Ended {
     Failed(StartError),
     /// The node starts again and joins, after its directory has forgotten a part of its identity.
     Anew(Forget),
+    /// The node starts again on its directory as it is.
+    Again,
 }
 
 /// The part of its identity that a directory forgets, besides its membership.
@@ -122,6 +124,10 @@ async fn start_on(
             Ok(started) => return Ok(started),
             Err(Ended::Failed(error)) => return Err(error),
             Err(Ended::Anew(forget)) => forget,
+            Err(Ended::Again) => {
+                known = Vec::new();
+                continue;
+            }
         };
         let forgotten = forget_member(&**storage, forget);
         known = forgotten.map_err(|source| StartError::Storage {
@@ -359,7 +365,6 @@ async fn come_back(
         let now = inner.clock.now();
         let next = inner.joining().decide(false, now);
         match next {
-            Next::Return => break,
             Next::Copy(original) => return Err(copy_of(&*inner.storage, &original).into()),
             Next::Abandon => return Err(abandon(inner)),
             Next::GivenUp(member) => {
@@ -369,11 +374,15 @@ async fn come_back(
                 );
                 return Err(StartError::Join(JoinError::Removed { reason }).into());
             }
-            Next::Outdated => {
-                tracing::warn!("the data directory is an old copy: joining as a new node");
-                let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
-                return Err(Ended::Anew(Forget::Disk(disk)));
-            }
+            Next::Return | Next::Outdated => match inner.rejoin((cluster, raft_id), &next).await? {
+                None => break,
+                Some(Rejoin::NoQuorum) => {}
+                Some(Rejoin::SameMember(_)) => return Err(Ended::Again),
+                Some(Rejoin::NewMember) => {
+                    let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
+                    return Err(Ended::Anew(Forget::Disk(disk)));
+                }
+            },
             next => tracing::debug!(?next, "looking for another process of this node"),
         }
     }
@@ -577,6 +586,8 @@ async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended> {
         Ok(())
     };
     tokio::select! {
+        biased;
+        reverted = inner.until_reverted() => Err(reverted.map_or_else(Ended::Failed, |()| Ended::Again)),
         taken_part = taking_part => taken_part,
         () = inner.keep_in_touch() => Ok(()),
     }

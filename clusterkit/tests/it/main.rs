@@ -27,6 +27,7 @@ mod operations;
 mod overload;
 mod ownership;
 mod quorum_lost;
+mod raft_disk;
 mod ready;
 mod refusals;
 mod restart;
