@@ -264,6 +264,11 @@ pub(crate) async fn recover(
             false => format!("there are {}", losses.join(" and ")),
         };
         let (node, known_at) = (&it.node, local(&it.known_at));
+        if names.is_empty() {
+            return format!(
+                "the cluster continues from the Raft log of {node}, which last heard from it at {known_at}: later writes may be lost"
+            );
+        }
         format!(
             "without {names}, {left}. {node} last heard from the cluster at {known_at}: of later writes, more may be lost"
         )
@@ -272,7 +277,10 @@ pub(crate) async fn recover(
         cluster.show(&preview, cost);
         return Ok(Answer::Yes);
     }
-    let question = format!("{}. These nodes can never return.", cost(&preview.read));
+    let question = match names.is_empty() {
+        true => format!("{}.", cost(&preview.read)),
+        false => format!("{}. These nodes can never return.", cost(&preview.read)),
+    };
     if !confirm(&question, is_sure)? {
         return Ok(Answer::No);
     }
@@ -283,6 +291,12 @@ pub(crate) async fn recover(
         .change(Method::Post, "/v1/recovery", Some(&order))
         .await?;
     cluster.show(&ordered, |it| {
+        if names.is_empty() {
+            return format!(
+                "The process of {} exits: start it again, unless a supervisor does. The other nodes follow it by themselves.",
+                it.node
+            );
+        }
         format!(
             "The process of {} still runs: stop it, and start it again. The other survivors follow it by themselves.",
             it.node

@@ -90,8 +90,8 @@ pub(crate) enum Command {
     Remove(RemoveArgs),
     /// Go on after the majority of the nodes that vote is lost for good. Name the survivors with --connect.
     Recover {
-        /// The nodes that do not come back.
-        #[arg(required = true, value_parser = node_id())]
+        /// The nodes that do not come back. Name none if most nodes were restored from backups.
+        #[arg(value_parser = node_id())]
         lost: Vec<String>,
         /// Only show which data is lost.
         #[arg(long)]

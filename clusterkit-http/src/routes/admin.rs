@@ -146,9 +146,6 @@ impl ClusterApi {
     pub(super) async fn recovery(&self, request: &Request) -> Answer {
         let state = Arc::clone(&self.formed()?.view.state);
         let wanted: RecoveryRequest = params::json(request)?;
-        if wanted.lost.is_empty() {
-            return Err(Problem::invalid("lost", "[]", "at least one node"));
-        }
         let dry_run = params::flag(request, "dry_run")?;
         let partitions = self.backend.give_up(&wanted.lost, dry_run).await?;
         let is_lost = |node| {
