@@ -36,7 +36,7 @@ const FORMER: &str = "replica.redb";
 const BALLAST: &str = "replica.ballast";
 
 /// Its size, in bytes.
-const BALLAST_BYTES: u64 = 4 << 20;
+const BALLAST_BYTES: u32 = 4 << 20;
 
 /// With fewer available bytes, the ballast is deleted and no zeros are written.
 const SCARCE_BYTES: u64 = 1 << 20;
@@ -254,7 +254,7 @@ impl Journal {
         let is_scarce = matches!(directory.available_space(), Ok(Some(..SCARCE_BYTES)));
         let ballast = directory.open(BALLAST).ok().flatten();
         let has_ballast =
-            !is_scarce && ballast.is_some_and(|it| it.len().ok() == Some(BALLAST_BYTES));
+            !is_scarce && ballast.is_some_and(|it| it.len().ok() == Some(BALLAST_BYTES.into()));
         if !has_ballast {
             directory.remove(BALLAST).map_err(failed)?;
         }
@@ -390,10 +390,10 @@ impl Journal {
             files.is_scarce = bytes < SCARCE_BYTES;
             if files.has_ballast && files.is_scarce {
                 self.directory.remove(BALLAST)?;
-            } else if !files.has_ballast && bytes > 3 * BALLAST_BYTES + files.present.end {
-                if let Err(error) = write_ballast(&*self.directory) {
+            } else if !files.has_ballast && bytes > 3 * u64::from(BALLAST_BYTES) + files.present.end
+            {
+                if let Err(error) = self.directory.reserve(BALLAST, BALLAST_BYTES as usize) {
                     tracing::warn!(%error, "could not write {BALLAST}");
-                    self.directory.remove(BALLAST)?;
                 }
             } else {
                 return Ok(Some(bytes));
@@ -470,14 +470,6 @@ impl Journal {
 fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
-}
-
-fn write_ballast(directory: &dyn Directory) -> io::Result<()> {
-    // Zeros would take no space in a file system that compresses.
-    let block = (0..ZEROS as u64 / 8).flat_map(|seed| xxh3_64_with_seed(&[], seed).to_le_bytes());
-    let (block, file) = (block.collect::<Vec<u8>>(), directory.create(BALLAST)?);
-    let mut offsets = (0..BALLAST_BYTES).step_by(ZEROS);
-    offsets.try_for_each(|offset| file.write(offset, &block))
 }
 
 #[cfg(test)]

@@ -158,6 +158,10 @@ impl Directory for Faulty {
         self.real().sync()
     }
 
+    fn reserve(&self, name: &str, bytes: usize) -> io::Result<()> {
+        self.real().reserve(name, bytes)
+    }
+
     fn available_space(&self) -> io::Result<Option<u64>> {
         Ok(Some(self.0.available()))
     }
