@@ -130,6 +130,12 @@ impl Directory for Handle {
         Ok(())
     }
 
+    fn available_space(&self) -> io::Result<Option<u64>> {
+        let state = self.run.read()?;
+        let available = |capacity: u64| capacity.saturating_sub(state.used_bytes());
+        Ok(state.capacity_bytes.map(available))
+    }
+
     fn pending_latency(&self) -> Duration {
         match self.run.late.swap(0, Ordering::Relaxed) {
             0 => Duration::ZERO,
