@@ -188,7 +188,7 @@ impl Bench<'_> {
             let mut subject =
                 Subject::form(self.binary, self.manner, self.nodes, self.is_secured).await?;
             for _ in 0..RUNS_PER_CLUSTER.min(runs - self.runs.len()) {
-                let measured = self.kill_one(&mut subject).await;
+                let measured = Box::pin(self.kill_one(&mut subject)).await;
                 let run = measured.with_context(|| {
                     let kept = subject.cluster.keep_directory();
                     format!("run {}, logs in {}", self.runs.len() + 1, kept.display())
