@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::placement::Rendezvous;
 use clusterkit_replica::{Ack, Error, Options, PartitionId, Store};
 
 use crate::faulty::{
@@ -61,8 +62,11 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_peer_does_not_take_the_write_budget_of_other_partitions() {
     let machines = [(); 3].map(|()| Machine::large());
-    // No partition can go on without one of its replicas.
-    let adjust = |it: Options| it.partitions(96).replication_factor(2).min_in_sync(2);
+    // No partition can go on without one of its replicas. With this strategy, the primaries of a node use both peers.
+    let adjust = |it: Options| {
+        let options = it.partitions(96).replication_factor(2).min_in_sync(2);
+        options.strategy(Arc::new(Rendezvous::new()))
+    };
     let nodes = cluster(&machines, adjust).await;
     let (node, silent) = (&nodes[0], &nodes[2]);
     let primaries = |uses_silent: bool| {
