@@ -104,3 +104,11 @@ pub struct UnhealthyReport {
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub is_blocked: bool,
 }
+
+impl UnhealthyReport {
+    /// Returns whether the node refuses writes for lack of disk space: its reason starts with `disk full:`.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.reason.starts_with("disk full:")
+    }
+}

@@ -92,7 +92,7 @@ pub struct Status {
     pub short: usize,
     /// Number of partitions that no node serves.
     pub unserved: usize,
-    /// Number of partitions whose primary refuses writes, because fewer replicas are in sync than `min_in_sync`.
+    /// Number of partitions that refuse only writes: fewer replicas than `min_in_sync` are in sync, or have disk space.
     pub read_only: usize,
     /// How many nodes may fail, whichever they are, before some data cannot be used, or has fewer than `min_in_sync` copies.
     pub may_fail: usize,
@@ -139,8 +139,8 @@ impl Status {
             partitions: state.partitions().len(),
             wanted,
             short,
-            unserved: count(|outage| outage != Outage::BelowMinInSync),
-            read_only: count(|outage| outage == Outage::BelowMinInSync),
+            unserved: count(|outage| !outage.is_read_only()),
+            read_only: count(Outage::is_read_only),
             may_fail: spare_votes.min(spare_copies),
             is_limited_by_voters: !votes.have_majority || spare_votes < spare_copies,
         };

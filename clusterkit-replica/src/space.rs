@@ -10,11 +10,9 @@ use std::collections::BTreeMap;
 
 use clusterkit::{ClusterState, PartitionId};
 
-/// The reason that a node with a full disk reports. Other nodes recognise it by [`FULL_PREFIX`].
+/// The reason that a node with a full disk reports. Other nodes recognise it by `UnhealthyReport::is_disk_full`.
 pub(crate) const FULL_REASON: &str =
     "disk full: writes are refused until data is deleted or space is added";
-
-const FULL_PREFIX: &str = "disk full:";
 
 /// A WAL of this size is compacted only for lack of space, in bytes.
 const SMALL_WAL_BYTES: i64 = 8 << 20;
@@ -284,7 +282,7 @@ pub(crate) fn full_replicas(state: &ClusterState, partition: PartitionId) -> (u3
         .flat_map(|it| it.in_sync())
         .fold((0, 0), |(full, others), node| {
             match state.unhealthy_report(node) {
-                Some(report) if report.reason.starts_with(FULL_PREFIX) => (full + 1, others),
+                Some(report) if report.is_disk_full() => (full + 1, others),
                 _ => (full, others + 1),
             }
         })

@@ -22,18 +22,26 @@ pub(super) enum Outage {
     /// The primary does not reach a replica that it needs.
     BrokenLink,
     BelowMinInSync,
+    /// The primary has no disk space, or too few in-sync replicas have.
+    FullDisk,
 }
 
 /// Since when something is wrong, what, and what happens next.
 type Description = (Option<UnixMillis>, String, Option<String>);
 
 impl Outage {
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
         Self::NoPrimary,
         Self::BlockedPrimary,
         Self::BrokenLink,
         Self::BelowMinInSync,
+        Self::FullDisk,
     ];
+
+    /// Returns whether the partition still serves reads.
+    pub(super) const fn is_read_only(self) -> bool {
+        matches!(self, Self::BelowMinInSync | Self::FullDisk)
+    }
 
     /// Returns the partitions that refuse reads or writes. Before the first placement there are none.
     pub(super) fn of_all(state: &ClusterState) -> Vec<(Self, PartitionId)> {
@@ -56,9 +64,13 @@ impl Outage {
             Some(Self::BlockedPrimary)
         } else if state.blocking_links(partition).next().is_some() {
             Some(Self::BrokenLink)
+        } else if state.enforces_min_in_sync() && state.is_below_min_in_sync(partition) {
+            Some(Self::BelowMinInSync)
         } else {
-            let refuses = state.enforces_min_in_sync() && state.is_below_min_in_sync(partition);
-            refuses.then_some(Self::BelowMinInSync)
+            let full = partition.in_sync().filter(|&it| is_full(state, it)).count();
+            let lacks_space = full > 0
+                && partition.in_sync().count() - full < state.config().min_in_sync as usize;
+            (lacks_space || is_full(state, primary)).then_some(Self::FullDisk)
         }
     }
 
@@ -126,8 +138,24 @@ impl Outage {
                     + ". Until then, a partition whose primary failed during a write also refuses reads";
                 (since(&missing), text, Some(next))
             }
+            Self::FullDisk => {
+                let holds = |node| partitions.iter().any(|(_, it)| it.is_in_sync(node));
+                let full = state.nodes().filter(|it| is_full(state, it.raft_id));
+                let full: Vec<_> = full.filter(|it| holds(it.raft_id)).collect();
+                let reports = full
+                    .iter()
+                    .flat_map(|it| state.unhealthy_report(it.raft_id));
+                let text = format!("{count} cannot be written: disk full on {}", names(&full));
+                let next = "delete data or add disk space; reads and deletes go on".into();
+                (reports.map(|it| it.since).min(), text, Some(next))
+            }
         })
     }
+}
+
+fn is_full(state: &ClusterState, node: RaftId) -> bool {
+    let report = state.unhealthy_report(node);
+    report.is_some_and(|it| it.is_disk_full())
 }
 
 /// Describes all `outages`, and what follows from the worst.

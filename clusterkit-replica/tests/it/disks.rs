@@ -81,6 +81,11 @@ async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
     let machines = [24, 24, 24].map(Machine::with_disk);
     let nodes = cluster(&machines, |it| it).await;
     let count = fill(&nodes).await;
+    let is_reported = async || {
+        let status = get(&nodes[0], "/v1/status").await;
+        status.contains("unavailable") && status.contains("cannot be written: disk full on")
+    };
+    until("the status names the full disks", is_reported).await;
     delete_all(&nodes, count).await;
     until_recovered(&nodes).await;
     shutdown(nodes).await;
