@@ -28,7 +28,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "No node serves {{ $value }} partitions."
-          description: Their last complete copies are on nodes that are down. Start these nodes. To see which they are, run `clusterkit status`.
+          description: Their in-sync replicas are down, stalled or cut off from each other. To see the cause, run `clusterkit status`.
+      - alert: ClusterKitPartitionsReadOnly
+        expr: max by (cluster) (clusterkit_partitions_read_only) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value }} partitions refuse writes."
+          description: They are below min_in_sync, or disks are full. To see the cause, run `clusterkit status`.
       - alert: ClusterKitNodeDown
         expr: max by (cluster) (clusterkit_nodes{status="down"}) > 0
         for: 1m

@@ -68,7 +68,21 @@ tests:
           - exp_labels: { severity: page, cluster: main }
             exp_annotations:
               summary: No node serves 3 partitions.
-              description: Their last complete copies are on nodes that are down. Start these nodes. To see which they are, run `clusterkit status`.
+              description: Their in-sync replicas are down, stalled or cut off from each other. To see the cause, run `clusterkit status`.
+
+  - name: partitions refuse writes
+    interval: 10s
+    input_series:
+      - { series: 'clusterkit_partitions_read_only{cluster="main", instance="a"}', values: 3x60 }
+    alert_rule_test:
+      - { eval_time: 20s, alertname: ClusterKitPartitionsReadOnly }
+      - eval_time: 1m
+        alertname: ClusterKitPartitionsReadOnly
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: main }
+            exp_annotations:
+              summary: 3 partitions refuse writes.
+              description: They are below min_in_sync, or disks are full. To see the cause, run `clusterkit status`.
 
   - name: copies are missing for 15 minutes
     interval: 1m

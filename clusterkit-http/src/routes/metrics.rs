@@ -148,6 +148,12 @@ fn status_figures(registry: &mut Registry, status: &StatusDocument) {
     );
     gauge(
         registry,
+        "partitions_read_only",
+        "Partitions that serve reads and refuse writes",
+        status.partitions.read_only,
+    );
+    gauge(
+        registry,
         "partitions_short",
         "Partitions with fewer complete copies than the nodes of the cluster can hold",
         status.partitions.short,
