@@ -301,7 +301,12 @@ fn commands_look_at_a_cluster_and_change_it() {
     );
     dev.ask(0, &["handover", "node-1", "--wait"]);
     dev.ask(0, &["handover", "node-1", "--back"]);
-    assert!(dev.ask(2, &["drain", "node-3"]).contains("give --yes"));
+    let asked = dev.ask(2, &["drain", "node-3"]);
+    assert!(asked.contains("give --yes"), "{asked}");
+    assert!(
+        asked.contains("fewer replicas than the replication factor"),
+        "{asked}"
+    );
 
     // A plan is carried out as it was shown, or not at all.
     dev.ask(0, &["status", "--wait", "healthy"]);
@@ -338,6 +343,18 @@ fn commands_look_at_a_cluster_and_change_it() {
         dev.ask(3, &["status", "--connect", "127.0.0.1:1"])
             .contains("--connect")
     );
+}
+
+#[test]
+fn only_one_of_three_nodes_can_reserve_its_stop() {
+    let dev = Dev::start(7, 3, &[], None);
+    dev.hear("healthy");
+    wait_for_voters(|| dev.ask(0, &["status"]));
+    let reserved = dev.ask(0, &["may-stop", "node-2", "--reserve", "3m", "--wait"]);
+    assert!(reserved.contains("is reserved"), "{reserved}");
+    let refused = dev.ask(10, &["may-stop", "node-3", "--reserve", "3m"]);
+    assert!(refused.contains("majority"), "{refused}");
+    dev.ask(10, &["may-stop", "node-3"]);
 }
 
 /// A shell ends before the program that it has started. `dev` still waits for the program.
