@@ -361,9 +361,9 @@ impl ClusterKit {
     /// node is the primary of the partition. The cluster then counts them as behind, and asks these
     /// members to copy again. From then on, the program may acknowledge writes without them.
     ///
-    /// The report is ignored for a copy without which fewer than
-    /// [`min_in_sync`](Options::min_in_sync) live copies would be in sync, and for an earlier epoch. The
-    /// topology shows which copies are in sync.
+    /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is needed for
+    /// [`min_in_sync`](Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the report while
+    /// the link is broken: after 3 s, another node gets a replica if there is one.
     ///
     /// # Errors
     /// [`NodeError::Propose`] when the log cannot be reached: call it again.
