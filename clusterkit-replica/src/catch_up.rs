@@ -128,8 +128,9 @@ impl<S: Store> Engine<S> {
         let primary = self
             .primary(partition)
             .ok_or("the partition has no primary")?;
-        // Without space for entries, only a smaller snapshot can help.
-        let has_space = self.has_space_for_entries(partition, 1);
+        // Without space for the next entries, only a smaller snapshot can help.
+        let next_bytes = self.peek(partition, |held| held.refused_bytes);
+        let has_space = self.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
         let ends = self.with(partition, |held| {
             (has_space && !held.is_partial).then(|| held.copy.ends())
         });
@@ -397,13 +398,17 @@ impl<S: Store> Engine<S> {
         match request {
             Request::Append(appends) => {
                 let take = |append: Append| {
-                    // The primary then goes on without this replica.
-                    if !self.has_space_for_entries(append.partition, append.size()) {
-                        return Reply::Later;
-                    }
-                    let taken = self.with(append.partition, |held| match held.is_partial {
-                        true => Reply::Later,
-                        false => held.copy.handle_append(append),
+                    let bytes = append.size();
+                    let has_space = self.has_space_for_entries(append.partition, bytes);
+                    let taken = self.with(append.partition, |held| {
+                        if bytes > 0 {
+                            held.refused_bytes = if has_space { 0 } else { bytes };
+                        }
+                        // The primary goes on without a replica that has no space.
+                        match has_space && !held.is_partial {
+                            true => held.copy.handle_append(append),
+                            false => Reply::Later,
+                        }
                     });
                     taken.unwrap_or(Reply::Later)
                 };

@@ -122,6 +122,8 @@ pub(crate) struct Held<A> {
     pub(crate) newest: Option<(Instant, Position)>,
     /// Whether the data is incomplete, because a snapshot is being restored.
     pub(crate) is_partial: bool,
+    /// The size of the last entries from the primary, if the disk had no space for them. Otherwise 0.
+    pub(crate) refused_bytes: usize,
     /// Whether the partition is in [`Engine::watched`].
     pub(crate) is_watched: bool,
     /// Whether the partition is in [`Engine::uncheckpointed`].
@@ -191,6 +193,7 @@ impl<S: Store> Engine<S> {
                 waiting: BTreeMap::new(),
                 newest: None,
                 is_partial: false,
+                refused_bytes: 0,
                 is_watched: false,
                 awaits_checkpoint: false,
                 is_stalled: false,

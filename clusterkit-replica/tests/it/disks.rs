@@ -94,7 +94,8 @@ async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_go_on_without_one_full_replica_which_catches_up_after_deletes() {
     let machines = [Machine::large(), Machine::large(), Machine::with_disk(20)];
-    let nodes = cluster(&machines, |it| it).await;
+    // With few partitions, each must shrink: also one whose primary still has the missed entries in its log.
+    let nodes = cluster(&machines, |it| it.partitions(2)).await;
     for key in 0..100 {
         let is_written = async || write(&nodes, key, value(VALUE_BYTES)).await;
         until("the primary has moved to a node with space", is_written).await;
