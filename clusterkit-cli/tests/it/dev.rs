@@ -353,7 +353,7 @@ fn only_one_of_three_nodes_can_reserve_its_stop() {
     let reserved = dev.ask(0, &["may-stop", "node-2", "--reserve", "3m", "--wait"]);
     assert!(reserved.contains("is reserved"), "{reserved}");
     let refused = dev.ask(10, &["may-stop", "node-3", "--reserve", "3m"]);
-    assert!(refused.contains("majority"), "{refused}");
+    assert!(refused.contains("1 of 3 voters would be left"), "{refused}");
     dev.ask(10, &["may-stop", "node-3"]);
 }
 
