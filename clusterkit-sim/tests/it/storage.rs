@@ -50,7 +50,7 @@ async fn the_raft_library_s_suite_passes_on_a_simulated_disk() {
 /// Found at the full level by seed 81: after a failed write the store accepted no more writes, but
 /// its node stayed primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_full_disk_stops_and_serves_again_after_a_restart() {
+async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     let disk = disk(1);
     let start = || {
         let options = Options::new("node-1", "127.0.0.1:0");
@@ -74,9 +74,14 @@ async fn a_node_with_a_full_disk_stops_and_serves_again_after_a_restart() {
         full += 1;
         assert!(full < 1_000, "the disk is not full");
     }
-    let stopped = tokio::time::timeout(LIMIT, node.cluster().left()).await;
-    stopped.unwrap();
+    assert_eq!(set(&node, "refused").await, 507);
     disk.full(None);
+    let recovers = async {
+        while set(&node, "again").await != 200 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, recovers).await.unwrap();
     node.shutdown().await;
 
     let node = start().await.unwrap();
