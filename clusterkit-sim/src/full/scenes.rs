@@ -92,8 +92,9 @@ fn long_faults(rng: &mut Rng, [a, b, c]: [u32; 3], nodes: u32) -> Vec<(Duration,
     };
     let (first, second) = match rng.below(if nodes >= 5 { 7 } else { 4 }) {
         0 => (Fault::HungDisk { node: a, lasts }, None),
+        // A write may wait for three fsyncs in a row. They must fit into one attempt of a client, which has 500 ms.
         1 => {
-            let extra = millis(rng, 50, 300);
+            let extra = millis(rng, 50, 160);
             (
                 Fault::SlowDisk {
                     node: a,
