@@ -278,17 +278,17 @@ const TABLE: &[Row] = &[
     ),
     core(
         "prefer-live-replica",
-        500,
+        10_000,
         "a stale replica overwrites one with acknowledged writes",
     ),
     full(
         "prefer-live-replica",
-        500,
+        1_000,
         "a stale replica overwrites one with acknowledged writes",
     ),
     full(
         "commit-below-minimum",
-        500,
+        1_500,
         "one lost disk undoes a write that was read",
     ),
     full("certify-strangers", 50, "a stranger counts as a member"),
