@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::metrics::{Counters, Durations, Gauges, Metric};
+use clusterkit::Metric;
+use clusterkit::metrics::{Counters, Durations, Gauges};
 use clusterkit::{Instant, NodeId};
 
 use crate::error::Error;

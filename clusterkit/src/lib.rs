@@ -116,6 +116,8 @@ pub use clusterkit_core::state::ClusterState;
 pub use clusterkit_core::text::describe;
 pub use clusterkit_core::time::{Instant, UnixMillis};
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
+#[doc(hidden)]
+pub use clusterkit_http::metrics::Metric;
 pub use clusterkit_http::net;
 #[cfg(feature = "tower")]
 pub use clusterkit_http::tower::{Body, BodyError, Endpoints};

@@ -4,7 +4,9 @@
 use std::sync::PoisonError;
 
 pub use clusterkit_http::Durations;
-pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
+pub use clusterkit_http::metrics::{Counters, Gauges};
+
+use clusterkit_http::metrics::Metric;
 
 use crate::node::ClusterKit;
 
