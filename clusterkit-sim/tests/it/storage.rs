@@ -77,8 +77,9 @@ async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     assert_eq!(set(&node, "refused").await, 507);
     disk.full(None);
     let recovers = async {
+        let mut pace = tokio::time::interval(Duration::from_millis(50));
         while set(&node, "again").await != 200 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            pace.tick().await;
         }
     };
     tokio::time::timeout(LIMIT, recovers).await.unwrap();
