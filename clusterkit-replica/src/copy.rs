@@ -43,9 +43,8 @@ mod record;
 mod tests;
 
 pub(crate) use messages::{Append, NotFollowed, Reply, Sent};
-pub(crate) use minimum::Checkpoint;
 use planted::{Bug, is_on};
-pub(crate) use record::{Quorum, Record};
+pub(crate) use record::{Checkpoint, Quorum, Record};
 
 /// How long a required copy may stay behind before the cluster is told.
 const PATIENCE: Duration = Duration::from_millis(500);

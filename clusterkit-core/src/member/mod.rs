@@ -325,7 +325,7 @@ impl Member {
     }
 
     fn take_request(&mut self, id: RequestId, body: PeerRequest, time: Time) {
-        self.leading.reachability = reachability::Reachability::Decided;
+        self.leading.reachability = parts::Reachability::Decided;
         let body = match body {
             PeerRequest::Join(request) => return self.admit(id, *request, time),
             PeerRequest::Report(report) => PeerReply::Report(self.hear(&report, time)),

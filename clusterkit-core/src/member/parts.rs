@@ -115,7 +115,7 @@ pub(super) struct Leading {
     pub(super) places: bool,
     /// Whether a transfer of the leadership is in progress.
     pub(super) transfers: bool,
-    pub(super) reachability: super::reachability::Reachability,
+    pub(super) reachability: Reachability,
     /// The members that should lead instead, once the queue is empty.
     pub(super) successors: Vec<RaftId>,
     /// When to decide next at the latest.
@@ -235,4 +235,16 @@ impl Reporting {
         self.tried_at
             .is_none_or(|at| now.saturating_since(at) >= patience)
     }
+}
+
+/// What a leader knows about connections to it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Reachability {
+    /// No quorum has confirmed this leadership yet.
+    #[default]
+    Unknown,
+    /// A quorum has followed since this time, and no request has arrived.
+    Doubtful(Instant),
+    /// A request has arrived, or the transfer was tried.
+    Decided,
 }

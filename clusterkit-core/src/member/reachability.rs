@@ -6,20 +6,8 @@
 use alloc::vec::Vec;
 
 use super::Member;
+use super::parts::Reachability;
 use crate::lease::LeadershipProof;
-use crate::time::Instant;
-
-/// What a leader knows about connections to it.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Reachability {
-    /// No quorum has confirmed this leadership yet.
-    #[default]
-    Unknown,
-    /// A quorum has followed since this time, and no request has arrived.
-    Doubtful(Instant),
-    /// A request has arrived, or the transfer was tried.
-    Decided,
-}
 
 impl Member {
     /// Transfers the leadership, once per term, if a quorum has followed for half a lease without sending any request.

@@ -10,18 +10,7 @@
 //! 4. When the ISR has grown, the primary appends an entry and commits nothing before that one is durable. This makes its
 //!    checkpoint void.
 
-use serde::{Deserialize, Serialize};
-
-use super::Copy;
-use crate::position::Position;
-
-/// The commit index of a replica, for its next start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Checkpoint {
-    pub(super) committed: Position,
-    /// As long as the log ends here, nothing after `committed` has been acknowledged.
-    pub(super) held_back: Option<Position>,
-}
+use super::{Checkpoint, Copy};
 
 impl Copy {
     /// Tells whether the partition has too few in-sync replicas to commit an operation.

@@ -1,10 +1,13 @@
-//! What a copy must know about its partition: from the cluster ([`Record`]), and from its primary ([`Quorum`]).
+//! What a copy must know about its partition: from the cluster ([`Record`]), from its primary ([`Quorum`]), and from its last run
+//! ([`Checkpoint`]).
 
 use std::collections::BTreeMap;
 
 use clusterkit::{Epoch, RaftId, StageId};
 use clusterkit_core::partition::Partition;
 use serde::{Deserialize, Serialize};
+
+use crate::position::Position;
 
 /// What the log of the cluster says about the partition.
 #[derive(Clone, Debug, Default)]
@@ -64,4 +67,12 @@ pub(crate) struct Quorum {
     pub(super) version: u64,
     /// How many members may lack an acknowledged operation.
     pub(super) may_lack: usize,
+}
+
+/// The commit index of a replica, for its next start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    pub(super) committed: Position,
+    /// As long as the log ends here, nothing after `committed` has been acknowledged.
+    pub(super) held_back: Option<Position>,
 }

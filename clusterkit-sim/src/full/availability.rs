@@ -6,12 +6,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::durability::number;
+use super::scenes::LONG;
 use super::world::World;
 use crate::check::{ClientCall, Ending, History};
 use crate::{Fault, Side, Violation};
-
-/// The duration of a long fault. The cluster has all of it but [`WINDOW`] to recover.
-pub(super) const LONG: Duration = Duration::from_secs(13);
 
 /// The end of a long fault, in which writes must succeed.
 const WINDOW: Duration = Duration::from_secs(3);

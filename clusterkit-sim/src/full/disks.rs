@@ -5,24 +5,32 @@ use std::time::Duration;
 
 use clusterkit_core::id::RaftId;
 
-use super::faults::Change;
+use super::faults::{Change, Found};
 use super::world::{Node, World};
 use crate::Unsynced;
 
 /// Longest time until the members of a partition have found each other after a start.
 const REGROUPED: Duration = Duration::from_secs(4);
 
-/// The store that a process finds in place of its own.
-pub(super) enum Found {
-    /// No store.
-    Nothing,
-    /// The copy that was made at this time.
-    Copy(Duration),
-    /// A copy of the store of this node.
-    Other(u32),
-}
-
 impl World {
+    /// Shows the newest state to `durability`.
+    pub(super) fn watch_durability(&mut self) {
+        let Some(state) = self.judge.newest() else {
+            return;
+        };
+        self.durability.observe(state, self.now);
+        let is_announced = |number: u32| {
+            let mut nodes = self.nodes.iter().filter(|node| node.number == number);
+            nodes.any(|node| {
+                node.probe.cluster().is_some_and(|cluster| {
+                    let known = state.node_by_id(cluster.node_id().as_str());
+                    known.is_some_and(|it| it.incarnation == cluster.incarnation())
+                })
+            })
+        };
+        self.durability.destroyed.retain(|&it| !is_announced(it));
+    }
+
     /// Records that all data of node `number` is lost.
     pub(super) fn wiped(&mut self, number: u32) {
         self.durability.destroy(number);

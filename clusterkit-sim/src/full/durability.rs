@@ -14,7 +14,6 @@ use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::topology::Topology;
 
-use super::world::World;
 use crate::FaultKind;
 use crate::check::ClientOperation;
 
@@ -37,7 +36,7 @@ pub(super) struct Durability {
     is_known: bool,
     partitions: Vec<Holders>,
     /// The nodes that have lost their data, until the cluster has heard of their next process.
-    destroyed: BTreeSet<u32>,
+    pub(super) destroyed: BTreeSet<u32>,
     /// The nodes that an operator gives up, for one partition or for all, and until when the command may take effect.
     given_up: Vec<(u32, Option<PartitionId>, Duration)>,
     /// The store that each node has announced last.
@@ -80,7 +79,7 @@ impl Durability {
     }
 
     /// Follows the members of the partitions in `state`.
-    fn observe(&mut self, state: &ClusterState, now: Duration) {
+    pub(super) fn observe(&mut self, state: &ClusterState, now: Duration) {
         let numbers = state
             .nodes()
             .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
@@ -184,26 +183,6 @@ impl fmt::Display for Excuses {
 /// Returns the number of the node `id`.
 pub(super) fn number(id: &str) -> Option<u32> {
     id.strip_prefix("node-")?.parse().ok()
-}
-
-impl World {
-    /// Shows the newest state to [`Durability`].
-    pub(super) fn watch_durability(&mut self) {
-        let Some(state) = self.judge.newest() else {
-            return;
-        };
-        self.durability.observe(state, self.now);
-        let is_announced = |number: u32| {
-            let mut nodes = self.nodes.iter().filter(|node| node.number == number);
-            nodes.any(|node| {
-                node.probe.cluster().is_some_and(|cluster| {
-                    let known = state.node_by_id(cluster.node_id().as_str());
-                    known.is_some_and(|it| it.incarnation == cluster.incarnation())
-                })
-            })
-        };
-        self.durability.destroyed.retain(|&it| !is_announced(it));
-    }
 }
 
 #[cfg(test)]

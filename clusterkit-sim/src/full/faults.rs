@@ -9,10 +9,9 @@ use clusterkit::{ClusterKit, Health, NodeId};
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::LeaseTiming;
 
-use super::availability::LONG;
-use super::disks::Found;
 use super::fabric::Weather;
 use super::machine::TURN;
+use super::scenes::LONG;
 use super::world::{Node, World};
 use crate::standing::{Standing, deadlines};
 use crate::{Fault, Side, Unsynced};
@@ -34,6 +33,16 @@ const HANG_STEP: Duration = Duration::from_millis(50);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// Interval in which the operator of a secured cluster does what is left to do.
 const TEND_KEYS_EVERY: Duration = Duration::from_millis(700);
+
+/// The store that a process finds in place of its own.
+pub(super) enum Found {
+    /// No store.
+    Nothing,
+    /// The copy that was made at this time.
+    Copy(Duration),
+    /// A copy of the store of this node.
+    Other(u32),
+}
 
 /// Something that is planned for a certain time.
 #[derive(Clone, Debug)]

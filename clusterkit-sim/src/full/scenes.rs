@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use clusterkit_core::lease::LeaseTiming;
 
-use super::availability::LONG;
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side};
 
 /// Time span of independent faults, and begin of the first one.
 const FAULTS_LAST: Duration = Duration::from_secs(6);
 pub(super) const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
+
+/// The duration of a long fault. The cluster must serve during its last seconds.
+pub(super) const LONG: Duration = Duration::from_secs(13);
 
 /// Number of runs in a thousand with a cascade of failures, of those with enough nodes for one.
 const CASCADE_PERMILLE: u32 = 250;
