@@ -113,6 +113,7 @@ pub(super) fn build(seed: u64, options: &RunOptions) -> World {
             drift_margin_ppm: tolerated,
         };
         FaultSchedule::duel(&mut root.split("faults"), &config)
+            .then_isolate_each(&mut root.split("isolations"), &config)
     } else {
         let faults = options.hours.map(|hours| hours * FAULTS_AN_HOUR);
         let faults = faults.unwrap_or_else(|| u32::try_from(sizes.within(0..=14)).unwrap_or(5));

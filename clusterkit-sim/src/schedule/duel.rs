@@ -57,6 +57,29 @@ impl FaultSchedule {
         }
         Self::new(drawing.faults)
     }
+
+    /// Adds a round after the end of `config`, in which one node after the other is cut off. This hits the leader, too: long
+    /// enough that it hears no node for a lease, and often not until another one is elected.
+    pub(crate) fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
+        let mut leases =
+            |from, to| rng.duration(config.lease * from / 100..=config.lease * to / 100);
+        let (mut faults, mut at) = (self.faults().to_vec(), config.duration);
+        for victim in 1..=config.nodes {
+            at += leases(50, 150);
+            let lasts = leases(110, 145);
+            for other in (1..=config.nodes).filter(|&other| other != victim) {
+                let fault = Fault::Cut {
+                    from: Side::Node(victim),
+                    to: Side::Node(other),
+                    both: true,
+                    lasts,
+                };
+                faults.push(ScheduledFault { at, fault });
+            }
+            at += lasts;
+        }
+        Self::new(faults)
+    }
 }
 
 struct Drawing<'a> {
