@@ -71,22 +71,23 @@ async fn a_silent_peer_does_not_take_the_write_budget_of_other_partitions() {
     let (node, silent) = (&nodes[0], &nodes[2]);
     let primaries = |uses_silent: bool| {
         let all = node.cluster().topology().partitions();
-        all.filter(move |it| node.cluster().is_primary(*it) && holds(silent, *it) == uses_silent)
+        all.filter(|it| node.cluster().is_primary(*it) && holds(silent, *it) == uses_silent)
+            .collect::<Vec<_>>()
     };
+    // These lists would change when the silent node gives up its primaries.
+    let (stalled, others) = (primaries(true), primaries(false));
     machines[2].wal_fsync.set_closed(true);
     // Eight of these operations leave less than 1 MiB of a budget.
     let mut in_flight = 0;
     until("the budget is taken", async || {
-        let partition = primaries(true).nth(in_flight).unwrap();
         let op = (0, value((8 << 20) - 1_000));
-        let written = node.write_with(partition, op, Ack::Primary).await;
+        let written = node.write_with(stalled[in_flight], op, Ack::Primary).await;
         in_flight += usize::from(matches!(written, Ok(_) | Err(Error::Unknown { .. })));
         in_flight == 8
     })
     .await;
     until("another partition takes a write", async || {
-        let partition = primaries(false).next().unwrap();
-        match node.write(partition, (0, value(1 << 20))).await {
+        match node.write(others[0], (0, value(1 << 20))).await {
             Err(error @ Error::Busy { .. }) => panic!("{error}"),
             written => written.is_ok(),
         }
