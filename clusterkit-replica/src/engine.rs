@@ -27,7 +27,7 @@ use crate::metrics::Metrics;
 use crate::outgoing::{Outbox, Sending};
 use crate::position::{Position, Write, Written};
 use crate::relay::Routes;
-use crate::space::{Admission, full_replicas};
+use crate::space::Admission;
 use crate::store::{Store, StoreError};
 use crate::tasks::Tasks;
 
@@ -475,7 +475,7 @@ impl<S: Store> Engine<S> {
                     need,
                 });
             }
-            let (full, others) = full_replicas(&view.state, partition);
+            let (full, others) = view.state.full_replicas(partition);
             if !op.is_delete && full > 0 && others < need.max(held.min_in_sync) {
                 return Err(Error::DiskFull { partition });
             }

@@ -275,20 +275,7 @@ impl Space {
     }
 }
 
-/// Returns how many in-sync replicas of `partition` have reported a full disk, and how many have not.
-pub(crate) fn full_replicas(state: &ClusterState, partition: PartitionId) -> (u32, u32) {
-    let in_sync = state.partition(partition).into_iter();
-    in_sync
-        .flat_map(|it| it.in_sync())
-        .fold((0, 0), |(full, others), node| {
-            match state.unhealthy_report(node) {
-                Some(report) if report.is_disk_full() => (full + 1, others),
-                _ => (full, others + 1),
-            }
-        })
-}
-
 /// Returns whether `partition` has too few in-sync replicas with space to go on without one whose disk is full.
 pub(crate) fn needs_full_replicas(state: &ClusterState, partition: PartitionId) -> bool {
-    full_replicas(state, partition).1 < state.config().min_in_sync
+    state.full_replicas(partition).1 < state.config().min_in_sync
 }

@@ -30,6 +30,20 @@ impl ClusterState {
         self.unhealthy.get(&node)
     }
 
+    /// Returns how many in-sync replicas of `partition` have reported a full disk, and how many have not.
+    #[must_use]
+    pub fn full_replicas(&self, partition: PartitionId) -> (u32, u32) {
+        let in_sync = self.partition(partition).into_iter();
+        in_sync
+            .flat_map(|it| it.in_sync())
+            .fold((0, 0), |(full, others), node| {
+                match self.unhealthy_report(node) {
+                    Some(report) if report.is_disk_full() => (full + 1, others),
+                    _ => (full, others + 1),
+                }
+            })
+    }
+
     /// Returns the recorded outages of `node`, `None` if it never went down unexpectedly.
     #[must_use]
     pub fn outages(&self, node: RaftId) -> Option<Outages> {

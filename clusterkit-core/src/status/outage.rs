@@ -46,14 +46,14 @@ impl Outage {
     /// Returns the partitions that refuse reads or writes. Before the first placement there are none.
     pub(super) fn of_all(state: &ClusterState) -> Vec<(Self, PartitionId)> {
         let all = state.partitions_by_id();
-        let found = all.filter_map(|(id, partition)| Some((Self::of(state, partition)?, id)));
+        let found = all.filter_map(|(id, partition)| Some((Self::of(state, id, partition)?, id)));
         match state.is_placed() {
             true => found.collect(),
             false => Vec::new(),
         }
     }
 
-    fn of(state: &ClusterState, partition: &Partition) -> Option<Self> {
+    fn of(state: &ClusterState, id: PartitionId, partition: &Partition) -> Option<Self> {
         let Some(primary) = partition.primary else {
             return Some(Self::NoPrimary);
         };
@@ -67,9 +67,8 @@ impl Outage {
         } else if state.enforces_min_in_sync() && state.is_below_min_in_sync(partition) {
             Some(Self::BelowMinInSync)
         } else {
-            let full = partition.in_sync().filter(|&it| is_full(state, it)).count();
-            let lacks_space = full > 0
-                && partition.in_sync().count() - full < state.config().min_in_sync as usize;
+            let (full, others) = state.full_replicas(id);
+            let lacks_space = full > 0 && others < state.config().min_in_sync;
             (lacks_space || is_full(state, primary)).then_some(Self::FullDisk)
         }
     }
