@@ -363,7 +363,7 @@ impl ClusterKit {
     ///
     /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is needed for
     /// [`min_in_sync`](Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the report while
-    /// the link is broken: after 3 s, another node gets a replica if there is one.
+    /// the link is broken. After 3 s, a replica of the partition on a node that is down is replaced without the repair delay.
     ///
     /// # Errors
     /// [`NodeError::Propose`] when the log cannot be reached: call it again.
