@@ -11,8 +11,8 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::time::UnixMillis;
 
-use crate::clock::SystemWallClock;
-use crate::execution::Execution;
+use crate::rt::clock::SystemWallClock;
+use crate::rt::execution::Execution;
 
 /// The largest encoded command that the log accepts, in bytes (4 MiB).
 pub const COMMAND_MAX_BYTES: usize = 4 << 20;

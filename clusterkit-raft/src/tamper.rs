@@ -5,8 +5,8 @@ use std::io;
 use clusterkit_core::planted::{self, Bug};
 use openraft::raft::AppendEntriesRequest;
 
+use crate::log::writer::Batch;
 use crate::types::TypeConfig;
-use crate::writer::Batch;
 
 /// [`Bug::ApplyUncommitted`]: treats all received entries as committed.
 pub(crate) fn commit_all(request: &mut AppendEntriesRequest<TypeConfig>) {

@@ -19,14 +19,14 @@ pub use self::damage::damaged;
 pub use self::golden::check_golden;
 #[cfg(test)]
 pub(crate) use self::golden::compare;
-use crate::clock::SystemWallClock;
-use crate::execution::Execution;
-use crate::log_store::LogStore;
-use crate::state_machine::StateMachine;
+use crate::log::state_machine::StateMachine;
+use crate::log::store::LogStore;
+use crate::log::writer::Writer;
+use crate::member::view::ViewCell;
+use crate::rt::clock::SystemWallClock;
+use crate::rt::execution::Execution;
 use crate::storage::{LogRecord, Storage, StorageError, WriteOp};
 use crate::types::TypeConfig;
-use crate::view::ViewCell;
-use crate::writer::Writer;
 
 /// A violation of the contract of [`Storage`], or of a file format.
 #[derive(Debug, thiserror::Error)]

@@ -29,7 +29,7 @@ use self::v1::{
     TransferAnswerV1, TransferV1, VoteAnswerV1, VoteRequestV1, VoteV1,
 };
 use crate::codec::{self, CodecError};
-use crate::messages::{
+use crate::rpc::messages::{
     FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
 };
 use crate::types::{

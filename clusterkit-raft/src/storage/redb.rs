@@ -25,7 +25,7 @@ use super::identity::{IDENTITY_KEY, refuse_format_1};
 use super::verify::open_if_intact;
 use super::{LogRecord, Storage, StorageError, WriteOp, lock};
 use crate::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
-use crate::panics::panic_text;
+use crate::rt::panics::panic_text;
 use crate::tamper;
 
 /// The name of the file within the data directory.

@@ -3,8 +3,8 @@
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::panics::panic_text;
-use crate::tasks;
+use crate::rt::panics::panic_text;
+use crate::rt::tasks;
 
 /// The place where work that blocks, or computes for long, is done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::clock;
+use crate::rt::clock;
 
 /// The longest save that the backoff follows. A longer one was a stall, and says nothing about the next save.
 const SAVE_MAX: Duration = Duration::from_secs(2);

@@ -19,14 +19,14 @@ use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use tokio::time::Instant;
 
-use crate::clock;
 use crate::frames::Framed;
-use crate::local::Local;
-use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
+use crate::member::shared::Local;
+use crate::observer::serve;
+use crate::observer::sources::{ANY_NODE, Candidate, Source, Sources};
 use crate::options::{REQUEST_LIMIT, SNAPSHOT_LIMIT};
-use crate::relay;
-use crate::sources::{ANY_NODE, Candidate, Source, Sources};
-use crate::terms::Terms;
+use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
+use crate::rpc::terms::Terms;
+use crate::rt::clock;
 use crate::transport::RpcKind;
 use crate::types::{Entry, LogId, Vote};
 
@@ -276,7 +276,7 @@ impl Follower {
             return Ok(false);
         }
         self.check(theirs, ours)?;
-        if !relay::fits(after, &entries, theirs) {
+        if !serve::fits(after, &entries, theirs) {
             return Err(Useless::Unfit);
         }
         let last = entries.last().map_or(after, |entry| Some(entry.log_id()));

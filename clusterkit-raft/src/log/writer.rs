@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use clusterkit_core::text::describe;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::execution::Execution;
-use crate::fsync::FsyncMonitor;
+use crate::log::fsync::FsyncMonitor;
+use crate::rt::execution::Execution;
+use crate::rt::tasks::{self, Worker};
 use crate::storage::{Storage, WriteOp};
 use crate::tamper;
-use crate::tasks::{self, Worker};
 
 /// Most submissions in the queue. If it is full, [`Writer::submit`] waits.
 const QUEUE_MAX: usize = 4_096;
@@ -249,7 +249,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::clock;
+    use crate::rt::clock;
     use crate::storage::{LogRecord, MemoryStorage, StorageError};
 
     /// Counts batches. The first write waits at `gate`; writes fail while `fail` is set.

@@ -16,12 +16,12 @@ use clusterkit_core::text::describe;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
-use crate::election::ElectionBackoff;
 use crate::frames::{self, Framed};
-use crate::fsync::FsyncMonitor;
+use crate::log::fsync::FsyncMonitor;
+use crate::log::writer::Writer;
+use crate::member::election::ElectionBackoff;
 use crate::storage::{LogRecord, Storage, StorageError, WriteOp};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
-use crate::writer::Writer;
 
 pub(crate) const VOTE_KEY: &str = "vote";
 pub(crate) const COMMITTED_KEY: &str = "committed";

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::clock;
+use crate::rt::clock;
 use crate::storage::Storage;
 
 /// Writes that take this long are slow. [`SLOW_STREAK`] of them in a row cause a warning.

@@ -9,10 +9,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::MutexGuard;
 
 use crate::codec;
-use crate::local::{Headroom, Local};
-use crate::messages::ProposeAnswer;
+use crate::log::state_machine::data_bytes;
+use crate::member::shared::{Headroom, Local};
 use crate::options::DATA_TOTAL_MAX_BYTES;
-use crate::state_machine::data_bytes;
+use crate::rpc::messages::ProposeAnswer;
 use crate::types::CommandBytes;
 
 impl Local {

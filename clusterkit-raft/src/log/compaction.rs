@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::local::Local;
-use crate::state_machine::data_bytes;
+use crate::log::state_machine::data_bytes;
+use crate::member::shared::Local;
 
 /// A snapshot is taken when it would free this many bytes. With more custom data, it must free as much as it writes.
 const SNAPSHOT_AFTER_BYTES: usize = 16 << 20;

@@ -6,7 +6,7 @@ use clusterkit_core::id::RaftId;
 use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
-use crate::local::Local;
+use crate::member::shared::Local;
 use crate::transport::PeerError;
 use crate::types::TypeConfig;
 

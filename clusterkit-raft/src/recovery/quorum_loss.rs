@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec;
 use crate::frames::{self, Framed};
-use crate::log_store::{COMMITTED_KEY, PURGED_KEY, VOTE_KEY, load};
-use crate::state_machine;
+use crate::log::state_machine;
+use crate::log::store::{COMMITTED_KEY, PURGED_KEY, VOTE_KEY, load};
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, Vote};
 

@@ -10,12 +10,13 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 
-use crate::local::Local;
-use crate::messages::{FollowAnswer, FollowRequest, News};
+use crate::frames;
+use crate::member::shared::Local;
 use crate::options::REQUEST_LIMIT;
+use crate::rpc::messages::{FollowAnswer, FollowRequest, News};
+use crate::rt::clock;
 use crate::transport::{PeerError, RpcKind};
 use crate::types::{Entry, LogId, Vote};
-use crate::{clock, frames};
 
 /// How many entries an audit compares. Most commands contain a timestamp, so a few tell two histories apart.
 const AUDITED: u64 = 4;

@@ -12,9 +12,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 use tokio::sync::{Semaphore, watch};
 
-use crate::clock;
-use crate::local::Local;
-use crate::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
+use crate::member::shared::Local;
+use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
+use crate::rt::clock;
 use crate::transport::PeerError;
 use crate::types::{Entry, LogId, Vote};
 

@@ -21,14 +21,14 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
 use crate::codec;
 use crate::frames;
-use crate::log_store::decode_entry;
-use crate::panics::panic_text;
+use crate::log::store::decode_entry;
+use crate::log::writer::Writer;
+use crate::member::view::ViewCell;
+use crate::rt::panics::panic_text;
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{
     CommandBytes, LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::view::ViewCell;
-use crate::writer::Writer;
 
 /// Most bytes of the log that are replayed at once.
 const REPLAY_BYTES: usize = 16 << 20;

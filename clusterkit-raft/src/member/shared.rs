@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::clock;
-use crate::log_store::LogStore;
+use crate::log::state_machine::StateMachine;
+use crate::log::store::LogStore;
+use crate::member::view::ViewCell;
+use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
-use crate::peers::Peers;
-use crate::relay::Relay;
-use crate::state_machine::StateMachine;
+use crate::rpc::peers::Peers;
+use crate::rt::clock;
 use crate::types::TypeConfig;
-use crate::view::ViewCell;
 
 /// The Raft library with the state machine of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;

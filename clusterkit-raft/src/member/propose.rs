@@ -15,13 +15,14 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use tokio::time::Instant;
 
-use crate::local::Local;
-use crate::messages::{ProposeAnswer, ReadAnswer};
+use crate::codec;
+use crate::member::shared::Local;
 use crate::options::{COMMAND_MAX_BYTES, REQUEST_LIMIT};
-use crate::peers::CallError;
+use crate::rpc::messages::{ProposeAnswer, ReadAnswer};
+use crate::rpc::peers::CallError;
+use crate::rt::clock;
 use crate::transport::RpcKind;
 use crate::types::CommandBytes;
-use crate::{clock, codec};
 
 /// Pause before the next search for a leader.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -5,6 +5,9 @@
 //! members whose node was removed. It makes one change at a time, and each change is based on the
 //! membership that it changes. Nodes outside of the log are observers (`follow.rs`).
 
+pub(crate) mod standbys;
+pub(crate) mod voters;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +19,11 @@ use openraft::impls::BasicNode;
 use openraft::{ChangeMembers, Precondition, RaftMetrics};
 use tokio::time::Instant;
 
-use crate::clock;
-use crate::local::Local;
-use crate::standbys::{StandbyCandidate, choose_standbys};
+use crate::member::shared::Local;
+use crate::membership::standbys::{StandbyCandidate, choose_standbys};
+use crate::membership::voters::{VoterCandidate, choose_voters};
+use crate::rt::clock;
 use crate::types::{LogId, TypeConfig};
-use crate::voters::{VoterCandidate, choose_voters};
 
 /// Longest time between two checks. A member that falls silent, for example, does not cause a new view.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

@@ -159,7 +159,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::clock;
+    use crate::rt::clock;
 
     const PATIENCE: Duration = Duration::from_secs(3);
 

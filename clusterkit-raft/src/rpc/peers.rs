@@ -15,11 +15,11 @@ use clusterkit_core::state::ClusterState;
 
 use crate::codec::{self, CodecError};
 use crate::frames::{self, EnvelopeV1, Framed};
+use crate::member::view::ViewCell;
+use crate::observer::sources::ANY_NODE;
 use crate::options::RaftOptions;
-use crate::sources::ANY_NODE;
-use crate::terms::{self, TermLeap, Terms};
+use crate::rpc::terms::{self, TermLeap, Terms};
 use crate::transport::{PeerAddress, PeerError, RpcKind, Transport, TransportError};
-use crate::view::ViewCell;
 
 /// Sends the requests of this member, and checks the requests of other members.
 #[derive(Debug)]

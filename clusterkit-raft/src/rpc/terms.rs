@@ -11,7 +11,7 @@ use openraft::raft::{
     TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use crate::messages::{
+use crate::rpc::messages::{
     FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
 };
 use crate::types::{CommandBytes, LogId, TypeConfig, Vote};
@@ -179,13 +179,13 @@ mod tests {
 
     use super::*;
     use crate::channel::ChannelNetwork;
-    use crate::clock::SystemWallClock;
     use crate::frames::Framed;
-    use crate::peers::{CallError, Peers};
+    use crate::member::view::ViewCell;
+    use crate::rpc::peers::{CallError, Peers};
+    use crate::rt::clock::SystemWallClock;
     use crate::storage::MemoryStorage;
     use crate::transport::{PeerError, PeerHandler, RpcKind, TransportError};
     use crate::types::{Snapshot, SnapshotMeta};
-    use crate::view::ViewCell;
     use crate::{RaftControlPlane, RaftOptions};
 
     const LIMIT: Duration = Duration::from_secs(20);

@@ -12,17 +12,17 @@ use clusterkit_core::state::ClusterState;
 use futures_util::future::join_all;
 
 use crate::codec;
-use crate::local::Local;
-use crate::log_store;
-use crate::messages::{ReadAnswer, SnapshotMessage};
+use crate::log::store;
+use crate::member::shared::Local;
+use crate::member::view::ViewCell;
+use crate::observer::sources::ANY_NODE;
 use crate::options::{REQUEST_LIMIT, RaftOptions, SNAPSHOT_LIMIT};
-use crate::peers::{CallError, Peers};
-use crate::recovery;
-use crate::sources::ANY_NODE;
+use crate::recovery::quorum_loss;
+use crate::rpc::messages::{ReadAnswer, SnapshotMessage};
+use crate::rpc::peers::{CallError, Peers};
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::transport::{RpcKind, Transport, TransportError};
 use crate::types::LogId;
-use crate::view::ViewCell;
 
 /// The storage key of the id of the member whose log has reverted.
 pub(crate) const REVERTED_KEY: &str = "reverted";
@@ -118,7 +118,7 @@ async fn rejoin_at(
     address: &str,
     index: u64,
 ) -> Result<Rejoin, StorageError> {
-    let purged: Option<LogId> = log_store::load(storage, log_store::PURGED_KEY)?;
+    let purged: Option<LogId> = store::load(storage, store::PURGED_KEY)?;
     let last = storage.log_bounds()?.map(|(_, last)| last);
     let last = last.max(purged.map(|id| id.index())).unwrap_or(0);
     if index.saturating_sub(last) < GENERATION_GAP {
@@ -140,7 +140,7 @@ async fn rejoin_at(
         return Ok(Rejoin::NewMember);
     };
     // The old log must go before it is opened: the reverted members may be a quorum of the old voters.
-    recovery::replace_log(storage, &snapshot, id, vote)?;
+    quorum_loss::replace_log(storage, &snapshot, id, vote)?;
     Ok(Rejoin::SameMember(node.incarnation))
 }
 

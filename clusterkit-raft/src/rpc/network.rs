@@ -27,13 +27,13 @@ use openraft::raft::{
 };
 use tokio::time::Instant;
 
-use crate::clock;
 use crate::frames::Framed;
-use crate::log_store::LogStore;
-use crate::messages::SnapshotMessage;
+use crate::log::store::LogStore;
 use crate::options::{DURABLE_TIMEOUT, REQUEST_LIMIT, SNAPSHOT_LIMIT};
-use crate::peers::{CallError, Peers};
-use crate::terms::Terms;
+use crate::rpc::messages::SnapshotMessage;
+use crate::rpc::peers::{CallError, Peers};
+use crate::rpc::terms::Terms;
+use crate::rt::clock;
 use crate::transport::{PeerAddress, RpcKind, TransportError};
 use crate::types::{LogId, Snapshot, TypeConfig, Vote};
 

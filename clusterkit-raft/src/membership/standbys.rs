@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use clusterkit_core::id::RaftId;
 
-use crate::voters::{VoterCandidate, choose_voters};
+use crate::membership::voters::{VoterCandidate, choose_voters};
 
 /// One node of the cluster, as input for [`choose_standbys`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::local::Local;
-use crate::reversion;
-use crate::view::Role;
-use crate::writer::Writer;
+use crate::log::writer::Writer;
+use crate::member::shared::Local;
+use crate::member::view::Role;
+use crate::recovery::reversion;
 
 /// Runs until this member has failed. A shutdown cancels it before it stops Raft.
 pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {

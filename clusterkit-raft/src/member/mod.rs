@@ -1,0 +1,7 @@
+//! The running Raft member: its shared state, proposals, elections and published view.
+
+pub(crate) mod election;
+pub(crate) mod propose;
+pub(crate) mod shared;
+pub(crate) mod supervise;
+pub(crate) mod view;

@@ -1,0 +1,6 @@
+//! Raft RPCs between members, and the validation of those that arrive.
+
+pub(crate) mod messages;
+pub(crate) mod network;
+pub(crate) mod peers;
+pub(crate) mod terms;
