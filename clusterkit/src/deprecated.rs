@@ -13,10 +13,10 @@ use clusterkit_core::intent::DeclaredIntent;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::pause::{Pause, Work};
 
+use crate::admin::placement::{Explained, RebalanceReport};
+use crate::config::options::Options;
 use crate::error::NodeError;
 use crate::node::ClusterKit;
-use crate::operate::{Explained, RebalanceReport};
-use crate::options::Options;
 
 #[doc(hidden)]
 #[deprecated(note = "use `CopyState`")]

@@ -22,68 +22,27 @@
 //! in `clusterkit-core`, the replicated log in `clusterkit-raft`, the HTTP endpoints in
 //! `clusterkit-http`, and the client for programs outside the cluster in `clusterkit-client`.
 
-mod address;
 mod admin;
-mod answerers;
-mod authority;
-mod backend;
-mod certificate;
-mod clock;
-mod credentials;
-mod data;
+mod config;
 mod deprecated;
-mod driver;
-mod environment;
 mod error;
-mod feed;
-mod guards;
-mod health;
 mod hooks;
-mod inner;
-mod isr;
-mod join;
-mod label;
-mod listen;
-mod logging;
-mod mail;
-mod measured;
-mod messages;
+mod lifecycle;
+mod member;
 #[doc(hidden)]
 pub mod metrics;
 mod node;
-mod operate;
-mod operations;
-mod options;
 mod ownership;
-mod peer;
-mod port;
-mod profile;
-mod propose;
-mod ready;
-mod rejoin;
-mod routes;
-mod routing;
-mod runtime;
-mod securing;
-mod seeded;
-mod seeds;
-mod signals;
-mod start;
-mod steps;
-mod stopping;
-mod store;
-mod tasks;
+mod rt;
+mod security;
+mod service;
+mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(feature = "tower")]
-mod tower;
-mod watchdog;
-mod work;
 
 pub use admin::Admin;
-pub use answerers::Answerer;
-pub use authority::Overlap;
-pub use clock::{Clock, SystemClock};
+pub use admin::custom_data::{Cas, DataValue};
+pub use admin::placement::{Explained, RebalanceReport};
 pub use clusterkit_client as client;
 pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
 pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
@@ -123,24 +82,25 @@ pub use clusterkit_http::net;
 pub use clusterkit_http::tower::{Body, BodyError, Endpoints};
 pub use clusterkit_raft::{Execution, disk, storage};
 pub use clusterkit_tls::{Token, TokenError};
-pub use data::{Cas, DataValue};
+pub use config::environment::{Entropy, Environment};
+#[cfg(feature = "clap")]
+pub use config::options::NodeArgs;
+pub use config::options::{Options, Settings};
+pub use config::profile::{Profile, STOP_LIMIT};
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::{Intended, Verdict, Veto};
-pub use environment::{Entropy, Environment};
 pub use error::{GuardError, JoinError, NodeError, StartError};
 pub use hooks::{
     ClusterEvent, CopyError, Copying, EventStream, HealthChange, HookError, HookFigures,
     HookResult, Hooks, PartitionChange, Subscriber,
 };
-pub use mail::AskError;
+pub use lifecycle::shutdown::StopCause;
 pub use node::{ClusterInfo, ClusterKit, Located, NodeMetrics};
-pub use operate::{Explained, RebalanceReport};
-#[cfg(feature = "clap")]
-pub use options::NodeArgs;
-pub use options::{Options, Settings};
-pub use profile::{Profile, STOP_LIMIT};
-pub use stopping::StopCause;
-pub use store::{ProgramStore, Volatile};
+pub use ownership::program_store::{ProgramStore, Volatile};
+pub use ownership::work::Owned;
+pub use rt::clock::{Clock, SystemClock};
+pub use security::ca::Overlap;
+pub use service::handlers::Answerer;
+pub use service::messaging::AskError;
 #[cfg(feature = "tower")]
-pub use tower::{ByOwner, OwnedKey, OwnerLayer};
-pub use work::Owned;
+pub use service::tower::{ByOwner, OwnedKey, OwnerLayer};

@@ -20,14 +20,18 @@ use clusterkit_tls::Token;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 
+use crate::config::options::Options;
 use crate::error::{NodeError, StartError};
-use crate::feed;
+use crate::hooks::feed;
 use crate::hooks::{EventStream, HookFigures};
-use crate::inner::{Inner, Phase};
-use crate::options::Options;
-use crate::runtime::{OwnRuntime, Runtimes};
-use crate::tasks::{Ended, Task};
-use crate::{certificate, securing, seeds, start, watchdog};
+use crate::lifecycle::discovery;
+use crate::lifecycle::start;
+use crate::member::inner::{Inner, Phase};
+use crate::rt::runtime::{OwnRuntime, Runtimes};
+use crate::rt::tasks::{Ended, Task};
+use crate::rt::watchdog;
+use crate::security::external_cert;
+use crate::security::renewal;
 
 /// A running node of a cluster. Clones share it; call [`shutdown`](Self::shutdown) to stop it.
 ///
@@ -164,7 +168,7 @@ impl ClusterKit {
         let (inner, server, driver) = runtimes.run(starting).await?;
         if let Some(credentials) = &inner.credentials {
             // Each process has its own token for operators. A program may read it as soon as the node has started.
-            securing::write_files(credentials);
+            renewal::write_files(credentials);
         }
         let life = Arc::new_cyclic(|life| {
             let run = |task| Task::spawn_on(&runtimes.node, task);
@@ -178,9 +182,9 @@ impl ClusterKit {
             let loops = vec![
                 driver,
                 run(feed::run(Arc::clone(&inner)).boxed()),
-                run(seeds::run(Arc::clone(&inner)).boxed()),
-                run(securing::run(Arc::clone(&inner)).boxed()),
-                run(certificate::run(Arc::clone(&inner)).boxed()),
+                run(discovery::run(Arc::clone(&inner)).boxed()),
+                run(renewal::run(Arc::clone(&inner)).boxed()),
+                run(external_cert::run(Arc::clone(&inner)).boxed()),
                 run(watchdog::run(Arc::clone(&inner), stop).boxed()),
             ];
             Life {

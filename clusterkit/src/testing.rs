@@ -19,11 +19,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpSocket;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::environment::Environment;
+use crate::config::environment::Environment;
+use crate::config::options::Options;
+use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
-use crate::options::Options;
-use crate::profile::Profile;
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -25,7 +25,7 @@ use super::copying::AwaitedCopy;
 use super::host::{HookSettings, Host};
 use super::payload::{ClusterEvent, PartitionChange};
 use super::{HookResult, Subscriber};
-use crate::tasks::panic_message;
+use crate::rt::tasks::panic_message;
 
 /// How long a hook about nodes or the cluster may take: the next one waits for it.
 const NODE_HOOK_LIMIT: Duration = Duration::from_secs(60);

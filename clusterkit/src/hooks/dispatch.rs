@@ -19,9 +19,9 @@ use tracing::Instrument as _;
 
 use super::call::{Called, Context, HookCall};
 use super::payload::ClusterEvent;
-use crate::clock::SLEEP_MAX;
-use crate::logging;
-use crate::tasks::{Ended, TaskSet, panic_message};
+use crate::rt::clock::SLEEP_MAX;
+use crate::rt::tasks::{Ended, TaskSet, panic_message};
+use crate::telemetry::logging;
 
 pub(super) struct Dispatcher {
     context: Arc<Context>,

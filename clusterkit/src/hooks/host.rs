@@ -8,9 +8,9 @@ use clusterkit_core::hooks::Figures;
 use tokio::runtime::Handle;
 
 use super::copying::Copies;
-use crate::clock::Clock;
-use crate::guards::Guards;
-use crate::measured::Measured;
+use crate::ownership::guards::Guards;
+use crate::rt::clock::Clock;
+use crate::telemetry::metrics::Measured;
 
 /// The limits of running hooks.
 #[derive(Clone, Debug)]

@@ -10,6 +10,7 @@
 mod call;
 mod copying;
 mod dispatch;
+pub(crate) mod feed;
 mod host;
 mod payload;
 mod runner;

@@ -16,7 +16,7 @@ use super::Subscriber;
 use super::call::Context;
 use super::dispatch::Dispatcher;
 use super::host::{HookSettings, Host};
-use crate::tasks::{Ended, Task};
+use crate::rt::tasks::{Ended, Task};
 
 /// How many batches of answers may wait to be proposed. More would only be merged later.
 const ACK_BATCHES: usize = 2;

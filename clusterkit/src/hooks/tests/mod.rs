@@ -32,7 +32,7 @@ use super::{
     Copies, HookCounters, HookResult, HookRunner, HookSettings, Hooks, Host, PartitionChange,
     Subscriber,
 };
-use crate::clock::Clock;
+use crate::rt::clock::Clock;
 
 /// Much longer than any wait in these tests. In paused time, it costs nothing.
 const LIMIT: Duration = Duration::from_secs(300);

@@ -1,0 +1,350 @@
+//! [`Admin`]: the operator commands of a node. `operate.rs` and `operations.rs` carry them out.
+
+pub(crate) mod custom_data;
+pub(crate) mod operations;
+pub(crate) mod placement;
+
+use crate::admin::placement::{Explained, RebalanceReport};
+use crate::error::NodeError;
+use crate::node::ClusterKit;
+use crate::security::ca::Overlap;
+use clusterkit_core::adjust::{Adjustment, MayStop};
+use clusterkit_core::config::ConfigChange;
+use clusterkit_core::explain::{PlanRecord, PreviewId};
+use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::security::Grant;
+use clusterkit_core::time::UnixMillis;
+use clusterkit_tls::Token;
+use std::sync::Arc;
+
+/// Operator commands for a running cluster, returned by [`ClusterKit::admin`].
+///
+/// Every node accepts every command, and passes changes on to the leader. The HTTP endpoints under `/v1`
+/// offer the same commands.
+#[derive(Clone, Copy, Debug)]
+pub struct Admin<'a> {
+    pub(crate) node: &'a ClusterKit,
+    pub(crate) operator: Option<&'a str>,
+}
+
+impl ClusterKit {
+    /// Returns the operator commands: drain, remove and weigh nodes, rebalance, explain, pause.
+    #[must_use]
+    pub const fn admin(&self) -> Admin<'_> {
+        Admin {
+            node: self,
+            operator: None,
+        }
+    }
+}
+
+impl<'a> Admin<'a> {
+    /// Names the operator who asks for the changes that follow, at most 128 bytes. The log keeps the name, and events have
+    /// it in [`Event::by`](crate::Event::by).
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # use clusterkit::{ClusterKit, Options, Work};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let options = Options::new("node-1", "127.0.0.1:0").data_dir(dir.path());
+    /// # let node = ClusterKit::start(options).await?;
+    /// # node.wait_ready(Duration::from_secs(10)).await?;
+    /// node.admin().by("ada").pause(Work::Balance, "peak hours").await?;
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub const fn by(mut self, operator: &'a str) -> Self {
+        self.operator = Some(operator);
+        self
+    }
+}
+
+impl Admin<'_> {
+    /// Moves the data of `node` to other nodes. It stays a member. [`undrain`](Self::undrain)
+    /// cancels the drain.
+    ///
+    /// # Errors
+    /// [`NodeError`] when there is no such node, or it is the last node that takes data.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn drain(self, node: &NodeId) -> Result<(), NodeError> {
+        let drained = self.node.inner().drain(node, true, false, self.operator);
+        drained.await.map(|_| ())
+    }
+
+    /// Cancels a drain: `node` takes data again.
+    ///
+    /// # Errors
+    /// [`NodeError`] when there is no such node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn undrain(self, node: &NodeId) -> Result<(), NodeError> {
+        self.node
+            .inner()
+            .drain(node, false, false, self.operator)
+            .await
+            .map(|_| ())
+    }
+
+    /// Removes a node from the cluster for good. Refused while the node holds data, unless `force`
+    /// is set. With `force`, the last copy of that data may be lost.
+    ///
+    /// # Errors
+    /// [`NodeError`] when there is no such node, or it still holds data.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn remove(self, node: &NodeId, force: bool) -> Result<(), NodeError> {
+        let removed = self.node.inner().remove(node, force, self.operator);
+        removed.await.map(|_| ())
+    }
+
+    /// Previews a rebalance: computes the plan without proposing it.
+    ///
+    /// # Errors
+    /// [`NodeError::Placement`] when no placement can be computed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn preview_rebalance(self) -> Result<RebalanceReport, NodeError> {
+        self.node
+            .inner()
+            .rebalance(true, self.operator)
+            .await
+            .map(|done| done.report)
+    }
+
+    /// Rebalances now: computes a placement and proposes it as the plan.
+    ///
+    /// # Errors
+    /// [`NodeError`]. If the plan was refused because the topology has changed, a retry can help.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn rebalance(self) -> Result<RebalanceReport, NodeError> {
+        self.node
+            .inner()
+            .rebalance(false, self.operator)
+            .await
+            .map(|done| done.report)
+    }
+
+    /// Carries out exactly the rebalance that was previewed as `id`, on this node or another one.
+    ///
+    /// # Errors
+    /// [`NodeError::StalePreview`] when the topology has changed since the preview, so that the
+    /// plan would be a different one. Nothing was changed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn apply_rebalance(self, id: PreviewId) -> Result<RebalanceReport, NodeError> {
+        let done = self.node.inner().apply_rebalance(id, self.operator).await?;
+        Ok(done.report)
+    }
+
+    /// Previews `adjustment`: returns what it would move, without carrying it out.
+    ///
+    /// # Errors
+    /// [`NodeError`], the same that the change itself would return.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn preview(self, adjustment: &Adjustment) -> Result<RebalanceReport, NodeError> {
+        let done = self.node.inner().preview(adjustment).await?;
+        Ok(done.report)
+    }
+
+    /// Changes the share of the data that `node` holds relative to other nodes; 0 moves all its
+    /// data away. The cluster then moves the data.
+    ///
+    /// # Errors
+    /// [`NodeError`] when there is no such node, or no other node could take the data.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn set_weight(self, node: &NodeId, weight: u32) -> Result<(), NodeError> {
+        let adjustment = Adjustment::Node {
+            node: node.clone(),
+            weight: Some(weight),
+            zone: None,
+        };
+        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        adjusted.await.map(|_| ())
+    }
+
+    /// Changes the failure domain of `node`, at most 256 bytes; an empty text removes it. The
+    /// cluster then moves data where the new zone requires it.
+    ///
+    /// # Errors
+    /// [`NodeError`] when there is no such node, or the text is too long.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn set_zone(self, node: &NodeId, zone: &str) -> Result<(), NodeError> {
+        let adjustment = Adjustment::Node {
+            node: node.clone(),
+            weight: None,
+            zone: Some(Arc::from(zone)),
+        };
+        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        adjusted.await.map(|_| ())
+    }
+
+    /// Changes the number of copies of every partition, 1 to 7, including the primary. The cluster
+    /// then makes or removes copies.
+    ///
+    /// # Errors
+    /// [`NodeError`] when the number is out of bounds.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn set_replication_factor(self, copies: u32) -> Result<(), NodeError> {
+        let change = ConfigChange {
+            replication_factor: Some(copies),
+            ..ConfigChange::default()
+        };
+        self.configure(change).await
+    }
+
+    /// Changes settings that all nodes share. Either all settings in `change` take effect, or none.
+    ///
+    /// # Errors
+    /// [`NodeError`] with the field that would be out of bounds.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn configure(self, change: ConfigChange) -> Result<(), NodeError> {
+        let adjustment = Adjustment::Config(change);
+        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        adjusted.await.map(|_| ())
+    }
+
+    /// Makes a token, records its public half in the log, and returns it. The cluster does not keep the secret. A token to
+    /// join ends after one day, others when they are revoked.
+    ///
+    /// # Errors
+    /// [`NodeError::NotSecured`], [`NodeError::NoAuthority`], or the reason why the log refuses the name.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn create_token(self, grant: Grant, name: &str) -> Result<Token, NodeError> {
+        let made = self
+            .node
+            .inner()
+            .create_token(grant, name, None, None, self.operator);
+        made.await
+    }
+
+    /// Revokes the token `name`. Nodes that have joined with it stay members.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] if there is no such token.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn revoke_token(self, name: &str) -> Result<(), NodeError> {
+        let revoked = self.node.inner().revoke_token(name, self.operator);
+        revoked.await.map(|_| ())
+    }
+
+    /// Replaces the authority of the cluster, which signs the certificates of its nodes. Running nodes get new certificates
+    /// without a restart, and no request fails. Returns until when clients accept the former authority, too.
+    ///
+    /// Returns `None` if the former authority does not count any more: after [`Overlap::None`], or if every copy of its key
+    /// was lost. Then make new tokens for joining and for Rust clients.
+    ///
+    /// # Errors
+    /// [`NodeError::NotSecured`], [`NodeError::Invalid`] with the limits of an overlap, [`NodeError::Authority`] if a node
+    /// that may have the key of the former authority does not answer, or [`NodeError::Propose`] while an earlier change is
+    /// still in its overlap.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn rotate_authority(self, overlap: Overlap) -> Result<Option<UnixMillis>, NodeError> {
+        self.node.inner().rotate_authority(overlap).await
+    }
+
+    /// Returns whether `nodes` may be stopped together. If not, the answer says what would be lost:
+    /// the last live copy of a partition, copies below
+    /// [`min_in_sync`](crate::ClusterConfig::min_in_sync), or the majority of the voters.
+    ///
+    /// The answer includes everything that was committed before the call, but not nodes that stop
+    /// later.
+    ///
+    /// # Errors
+    /// [`NodeError::UnknownNode`] with the first node that is not a member. [`NodeError::Propose`]
+    /// when the log cannot be reached: do not stop any node then.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// use clusterkit::{ClusterKit, Options};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let options = Options::new("node-1", "127.0.0.1:0").data_dir(dir.path());
+    /// # let node = ClusterKit::start(options).await?;
+    /// # node.wait_ready(Duration::from_secs(10)).await?;
+    /// let alone = node.admin().may_stop(&[node.node_id().clone()]).await?;
+    /// assert!(!alone.is_yes(), "it holds the only copies");
+    /// # node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn may_stop(self, nodes: &[NodeId]) -> Result<MayStop, NodeError> {
+        self.node.inner().may_stop(nodes).await
+    }
+
+    /// Explains why `partition` is where it is. With `node`, explains why the partition is, or is
+    /// not, on that node.
+    ///
+    /// Works on every node: the node computes a plan from the state that it knows.
+    ///
+    /// # Errors
+    /// [`NodeError::Invalid`] when there is no such partition, [`NodeError::UnknownNode`] when
+    /// there is no such node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn explain(
+        self,
+        partition: PartitionId,
+        node: Option<&NodeId>,
+    ) -> Result<Explained, NodeError> {
+        self.node.inner().explain(Some(partition), node).await
+    }
+
+    /// Explains why `node` holds the partitions that it holds, or holds none.
+    ///
+    /// # Errors
+    /// [`NodeError::UnknownNode`] when there is no such node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn explain_node(self, node: &NodeId) -> Result<Explained, NodeError> {
+        self.node.inner().explain(None, Some(node)).await
+    }
+
+    /// Returns the last plans in the log that changed something, newest first, as far as this node
+    /// remembers them. Each has its proof, if the strategy of this node can compute one.
+    ///
+    /// # Errors
+    /// [`NodeError::Placement`] when a proof cannot be computed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn plans(self) -> Result<Vec<PlanRecord>, NodeError> {
+        self.node.inner().plans().await
+    }
+}

@@ -1,0 +1,771 @@
+//! The configuration of one node: two required options, defaults for the rest.
+//!
+//! [`Options`] collects the values. [`Options::validate`] checks them once and returns `Settings`,
+//! before the node opens a file or a port. Settings that all nodes share are in [`ClusterConfig`].
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::config::{ClusterConfig, ConfigError, NODES_MAX};
+use clusterkit_core::hash::HashAlgorithm;
+use clusterkit_core::id::NodeId;
+use clusterkit_core::level::FEATURE_LEVEL;
+use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
+use clusterkit_core::text::clean;
+use clusterkit_http::net::{DnsCache, Network};
+use clusterkit_raft::disk::{Directory, OsDirectory};
+use clusterkit_raft::storage::Storage;
+use clusterkit_raft::{Execution, STANDBYS_MAX};
+
+use crate::config::address::HostPort;
+use crate::config::environment::Environment;
+use crate::config::profile::{
+    BLOCKED_LIMITS, Profile, STOP_LIMIT, STOP_LIMITS, Timing, check_time, grace,
+};
+use crate::hooks::{HookSettings, Hooks, Subscriber};
+use crate::ownership::program_store::ProgramStore;
+use crate::service::handlers::{Answerer, Answerers, Program};
+
+#[cfg(feature = "clap")]
+mod flags;
+mod protection;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+#[cfg(feature = "clap")]
+pub use flags::NodeArgs;
+pub(crate) use protection::{KEYS, Protection, Reception, has_keys, read_file};
+
+/// The most hooks that may run at once.
+const HOOKS_AT_ONCE_MAX: usize = 10_000;
+
+/// The options of one node.
+///
+/// # Examples
+/// ```
+/// use clusterkit::Options;
+///
+/// let options = Options::new("node-2", "127.0.0.1:8081")
+///     .join("127.0.0.1:8080")
+///     .service("kv", "127.0.0.1:9081");
+/// assert!(options.validate().is_ok());
+/// assert!(Options::new("node-2", "127.0.0.1").validate().is_err());
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Options {
+    id: String,
+    address: String,
+    advertise: Option<String>,
+    peer_address: Option<String>,
+    name: Option<String>,
+    seeds: Vec<String>,
+    bootstrap: Option<bool>,
+    expect: usize,
+    data_dir: PathBuf,
+    directory: Option<Arc<dyn Directory>>,
+    config: ClusterConfig,
+    is_min_in_sync_set: bool,
+    fixed: Fixed,
+    services: BTreeMap<String, String>,
+    zone: String,
+    weight: u32,
+    feature_level: u32,
+    max_voters: u32,
+    standbys: u32,
+    profile: Profile,
+    join_timeout: Duration,
+    leave_timeout: Duration,
+    pub(crate) leave_on_shutdown: bool,
+    pub(crate) hook_grace: Option<Duration>,
+    catch_signals: bool,
+    stop_limit: Duration,
+    blocked_limit: Duration,
+    legacy_addresses: bool,
+    hooks: Arc<dyn Subscriber>,
+    hook_settings: HookSettings,
+    strategy: Arc<dyn PlacementStrategy>,
+    storage: Option<Arc<dyn Storage>>,
+    store: Option<Arc<dyn ProgramStore>>,
+    answerers: Answerers,
+    pub(crate) program: Option<Program>,
+    environment: Environment,
+    token: Option<String>,
+    is_secure: bool,
+    is_guarded: bool,
+    reception: Reception,
+}
+
+/// Validated options.
+#[derive(Clone)]
+pub struct Settings {
+    pub(crate) id: NodeId,
+    pub(crate) listen: HostPort,
+    pub(crate) advertise: Option<HostPort>,
+    pub(crate) peer_address: Option<HostPort>,
+    pub(crate) name: String,
+    pub(crate) seeds: Vec<HostPort>,
+    pub(crate) bootstrap: Option<bool>,
+    pub(crate) expect: usize,
+    pub(crate) directory: Arc<dyn Directory>,
+    pub(crate) config: ClusterConfig,
+    pub(crate) fixed: Fixed,
+    pub(crate) services: BTreeMap<String, HostPort>,
+    pub(crate) zone: String,
+    pub(crate) weight: u32,
+    pub(crate) feature_level: u32,
+    pub(crate) max_voters: u32,
+    pub(crate) standbys: u32,
+    pub(crate) timing: Timing,
+    pub(crate) join_timeout: Duration,
+    pub(crate) leave_timeout: Duration,
+    pub(crate) leave_on_shutdown: bool,
+    pub(crate) hook_grace: Option<Duration>,
+    pub(crate) catch_signals: bool,
+    pub(crate) stop_limit: Duration,
+    pub(crate) blocked_limit: Duration,
+    pub(crate) legacy_addresses: bool,
+    pub(crate) hooks: Arc<dyn Subscriber>,
+    pub(crate) hook_settings: HookSettings,
+    pub(crate) strategy: Arc<dyn PlacementStrategy>,
+    pub(crate) storage: Option<Arc<dyn Storage>>,
+    pub(crate) store: Option<Arc<dyn ProgramStore>>,
+    pub(crate) answerers: Answerers,
+    pub(crate) program: Option<Program>,
+    pub(crate) environment: Environment,
+    /// The network without the protection of the cluster, for ports of the program.
+    #[cfg(feature = "tower")]
+    pub(crate) open_network: Arc<dyn Network>,
+    pub(crate) protection: Protection,
+    is_secured: bool,
+    pub(crate) reception: Reception,
+}
+
+/// Cluster settings that the program set explicitly. A cluster with other values refuses the node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fixed {
+    pub(crate) cluster_name: Option<String>,
+    pub(crate) partition_count: Option<u32>,
+    pub(crate) hash: Option<HashAlgorithm>,
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("id", &self.id)
+            .field("address", &self.address)
+            .field("seeds", &self.seeds)
+            .field("data_dir", &self.data_dir)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings")
+            .field("id", &self.id)
+            .field("listen", &self.listen)
+            .field("seeds", &self.seeds)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Settings {
+    /// Returns the number of partitions of a cluster that this node forms.
+    #[must_use]
+    pub const fn partitions(&self) -> u32 {
+        self.config.partition_count
+    }
+
+    /// Returns the directory of the node's files. The program may keep files of its own there.
+    #[must_use]
+    pub fn directory(&self) -> Arc<dyn Directory> {
+        Arc::clone(&self.directory)
+    }
+
+    /// Returns the network of the node. The program may listen on ports of its own there.
+    #[must_use]
+    pub fn network(&self) -> Arc<dyn Network> {
+        Arc::clone(&self.environment.network)
+    }
+
+    /// Returns whether the node takes part only in a secured cluster: because of [`Options::secure`] or [`Options::token`], or
+    /// because its data directory belongs to one. A directory that cannot be read counts as secured.
+    #[must_use]
+    pub const fn is_secured(&self) -> bool {
+        self.is_secured
+    }
+
+    /// Returns where the node does work that blocks.
+    #[must_use]
+    pub fn execution(&self) -> Execution {
+        self.environment.execution
+    }
+}
+
+impl Options {
+    /// Returns the options of the node `id`, which listens on `address` (`host:port`, or `:port`
+    /// for every interface). With an empty data directory and without [`join`](Self::join), the
+    /// node forms a new cluster.
+    pub fn new(id: impl Into<String>, address: impl Into<String>) -> Self {
+        Self {
+            id: id.into(),
+            address: address.into(),
+            advertise: None,
+            peer_address: None,
+            name: None,
+            seeds: Vec::new(),
+            bootstrap: None,
+            expect: 1,
+            data_dir: PathBuf::from("./clusterkit-data"),
+            directory: None,
+            config: ClusterConfig::default(),
+            is_min_in_sync_set: false,
+            fixed: Fixed::default(),
+            services: BTreeMap::new(),
+            zone: String::new(),
+            weight: 1,
+            feature_level: FEATURE_LEVEL,
+            max_voters: 5,
+            standbys: STANDBYS_MAX,
+            profile: Profile::default(),
+            join_timeout: Duration::from_secs(30),
+            leave_timeout: Duration::from_secs(30),
+            leave_on_shutdown: false,
+            hook_grace: None,
+            catch_signals: false,
+            stop_limit: STOP_LIMIT,
+            blocked_limit: Duration::from_secs(10),
+            legacy_addresses: false,
+            hooks: Arc::new(Hooks::default()),
+            hook_settings: HookSettings::default(),
+            strategy: Arc::new(MinimalMove::default()),
+            storage: None,
+            store: None,
+            answerers: Answerers::default(),
+            program: None,
+            environment: Environment::default(),
+            token: None,
+            is_secure: false,
+            is_guarded: false,
+            reception: Reception::default(),
+        }
+    }
+
+    /// Returns the host of the address on which the node listens, for other ports of the program. Empty for every interface.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        let parts = self.address.rsplit_once(':');
+        parts.map_or(&self.address, |(host, _)| host)
+    }
+
+    /// Adds a seed: the address of another node, or a host name that resolves to several nodes. All
+    /// nodes may have the same list, in any order, and the list may include the node itself.
+    ///
+    /// The node asks its seeds for a cluster to join. If no seed knows a cluster, the nodes that
+    /// have found each other agree on one node that forms it: at once when all seeds have answered,
+    /// otherwise after 3 s. With [`expect`](Self::expect), they agree as soon as more than half of
+    /// the expected nodes are present. A node that is in no list of seeds never forms a cluster; it
+    /// only joins one.
+    pub fn join(mut self, seed: impl Into<String>) -> Self {
+        self.seeds.push(seed.into());
+        self
+    }
+
+    /// Sets the address that other nodes and clients use for this node, if it differs from the
+    /// address that the node listens on.
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.advertise = Some(address.into());
+        self
+    }
+
+    /// Sets a separate address for requests from other nodes. The node listens there too if it can;
+    /// otherwise a proxy or NAT must forward the address to this node's port.
+    /// With `:port`, the host is that of the address that the node announces.
+    pub fn peer_address(mut self, address: impl Into<String>) -> Self {
+        self.peer_address = Some(address.into());
+        self
+    }
+
+    /// Sets the display name. Default: derived from the id (`node-7` becomes `Server-7`).
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Sets whether this node may form the cluster. Default: the nodes agree which one does, see
+    /// [`join`](Self::join).
+    ///
+    /// With `false`, the node only joins a cluster. With `true`, it forms one if its seeds know
+    /// none: it does not wait for [`expect`](Self::expect), and waits at most 3 s for seeds that do
+    /// not answer. A data directory that belonged to a cluster never forms another one.
+    pub fn bootstrap(mut self, bootstrap: bool) -> Self {
+        self.bootstrap = Some(bootstrap);
+        self
+    }
+
+    /// Sets the number of nodes that the cluster starts with. Default 1.
+    ///
+    /// With seeds, a cluster forms only when more than half of these nodes agree. So two halves
+    /// that cannot reach each other never form two clusters. A smaller number than that of the nodes
+    /// that start does not protect from that. Until enough nodes agree, a node waits without a time
+    /// limit. A cluster also does not form while so many seeds are silent that they can have formed
+    /// one, so name all these nodes as seeds. If half of `nodes` or fewer are left in an old cluster and all of them are down, that does not
+    /// protect it: then start new nodes with `bootstrap(false)`. The leader places the first data when `nodes` nodes have become active, so that
+    /// no partition is copied again while the cluster forms. A node that was active and has been
+    /// removed also counts.
+    pub fn expect(mut self, nodes: usize) -> Self {
+        self.expect = nodes;
+        self
+    }
+
+    /// Sets the directory that holds the node's identity and log. Default `./clusterkit-data`.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = dir.into();
+        self
+    }
+
+    /// Sets the storage for the node's files, in place of a directory of the operating system.
+    /// [`data_dir`](Self::data_dir) then has no effect. Used for simulated disks.
+    pub fn directory(mut self, directory: Arc<dyn Directory>) -> Self {
+        self.directory = Some(directory);
+        self
+    }
+
+    /// Sets the cluster's name. Default `clusterkit-cluster`.
+    pub fn cluster_name(mut self, name: impl Into<String>) -> Self {
+        self.config.name = name.into();
+        self.fixed.cluster_name = Some(self.config.name.clone());
+        self
+    }
+
+    /// Sets the number of partitions, 1 to 65,536. Default 256. A cluster with another number
+    /// refuses the node.
+    pub fn partitions(mut self, count: u32) -> Self {
+        self.config.partition_count = count;
+        self.fixed.partition_count = Some(count);
+        self
+    }
+
+    /// Sets the number of copies of each partition, 1 to 7. Default 3. Applies when the cluster is
+    /// formed; a node that joins uses the value of the cluster.
+    /// [`Admin::set_replication_factor`](crate::Admin::set_replication_factor) changes it
+    /// later.
+    pub fn replication_factor(mut self, factor: u32) -> Self {
+        self.config.replication_factor = factor;
+        self
+    }
+
+    /// Sets the hash function that maps keys to partitions. Default [`HashAlgorithm::Xxh3_64`]. A
+    /// cluster with another function refuses the node.
+    pub fn hash(mut self, algorithm: HashAlgorithm) -> Self {
+        self.config.hash.algorithm = algorithm;
+        self.fixed.hash = Some(algorithm);
+        self
+    }
+
+    /// Sets whether a part of a key in braces alone chooses the partition: `{user:1}:cart` and `{user:1}:name` are then
+    /// on the same nodes. Default false. Fixed for the life of the cluster; a cluster without key groups refuses the
+    /// node. Clients of earlier releases do not know them.
+    pub fn key_groups(mut self, groups: bool) -> Self {
+        self.config.hash.key_groups = groups;
+        self
+    }
+
+    /// Sets how long a node may be down before the cluster copies its partitions to other nodes.
+    /// Default 5 min. Applies when the cluster is formed;
+    /// [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn repair_delay(mut self, delay: Duration) -> Self {
+        self.config.repair_delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        self
+    }
+
+    /// Sets the maximum number of partitions that move at once in the whole cluster. While copies
+    /// take long, the leader moves fewer at once. Default 4,096; 1 to 65,536. Applies when the
+    /// cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn moves_in_flight(mut self, partitions: u32) -> Self {
+        self.config.moves_in_flight = partitions;
+        self
+    }
+
+    /// Sets the maximum number of copies that one node receives at once. The same limit applies to
+    /// the copies for which it is the source. Default 2,048; 1 to 65,536. Applies when the cluster
+    /// is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn moves_per_node(mut self, copies: u32) -> Self {
+        self.config.moves_per_node = copies;
+        self
+    }
+
+    /// Sets how long a node may take to copy a partition. After that, the leader cancels the move
+    /// and tries again later. If the program reports progress ([`Copying`](crate::Copying)), the
+    /// limit applies to the time without progress. Default 1 h; 1 s or more. Applies when the
+    /// cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn copy_deadline(mut self, limit: Duration) -> Self {
+        self.config.copy_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self
+    }
+
+    /// Sets how long the cluster waits for a former member of a partition to delete its copy.
+    /// Default 10 min; 1 s or more. Applies when the cluster is formed;
+    /// [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn cleanup_deadline(mut self, limit: Duration) -> Self {
+        self.config.cleanup_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self
+    }
+
+    /// Sets how long a primary may take to let its work end before another node takes over its role as
+    /// planned: in a balance, a handover or a stop. Default 10 s; with zero, roles change at once.
+    /// Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it
+    /// later.
+    pub fn handover_deadline(mut self, limit: Duration) -> Self {
+        self.config.handover_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
+        self
+    }
+
+    /// Sets the minimum number of in-sync copies of a partition: with fewer, repair starts without
+    /// waiting for [`repair_delay`](Self::repair_delay), and `clusterkit-replica` takes no writes.
+    /// The copy of the primary counts. With 2, every acknowledged write is on two disks. Where a
+    /// partition has fewer members, all of them are enough. Default 1, with which repair always
+    /// waits; `clusterkit-replica` takes 2 from a replication factor of 3 on. 1 to the replication
+    /// factor. Applies when the cluster is formed;
+    /// [`Admin::configure`](crate::Admin::configure) changes it later.
+    pub fn min_in_sync(mut self, copies: u32) -> Self {
+        self.config.min_in_sync = copies;
+        self.is_min_in_sync_set = true;
+        self
+    }
+
+    /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts the node of a program.
+    /// `default` gets the replication factor. A value that the program has set stays.
+    pub fn default_min_in_sync(mut self, default: impl FnOnce(u32) -> u32) -> Self {
+        if !self.is_min_in_sync_set {
+            self.config.min_in_sync = default(self.config.replication_factor);
+        }
+        self
+    }
+
+    /// Sets whether [`ClusterKit::is_primary`](crate::ClusterKit::is_primary) returns false once
+    /// the lease of this node has expired. Default true: a node that cannot reach a leader stops
+    /// acting as primary within one lease.
+    ///
+    /// With false, primaries *keep serving* by the last topology that they know, even when the
+    /// cluster has lost its majority. A primary that is cut off then serves at the same time as its
+    /// successor, so use false only for data that tolerates two writers. Ownership tokens expire
+    /// with the lease in both cases. Applies when the cluster is formed.
+    pub fn strict_lease(mut self, strict: bool) -> Self {
+        self.config.strict_lease = strict;
+        self
+    }
+
+    /// Sets how many events the cluster keeps for slow hooks and watchers, and how many changes of
+    /// partitions in all these events together. Default 8,192; 1 to 65,536. For older events, hooks
+    /// receive the present state of the partitions, and [`EventStream`](crate::EventStream) reports
+    /// a gap. Every node keeps all these events in memory. Applies when the cluster is formed.
+    pub fn events_kept(mut self, events: u32) -> Self {
+        self.config.events_kept = events;
+        self
+    }
+
+    /// Announces a service of the program on this node: its name, and `host:port` or `:port`.
+    ///
+    /// Other nodes and clients find the address with [`Node::service`](crate::Node::service). If
+    /// the address means every interface (`:9080`, `0.0.0.0:9080`), they receive the host of this
+    /// node's own address instead. Port 0 is refused: bind the service first, then announce the
+    /// port that it got.
+    pub fn service(mut self, name: impl Into<String>, address: impl Into<String>) -> Self {
+        self.services.insert(name.into(), address.into());
+        self
+    }
+
+    /// Sets the failure domain of this node, for example a rack. Default none.
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = zone.into();
+        self
+    }
+
+    /// Sets the share of the data that this node holds relative to other nodes. Default 1.
+    pub fn weight(mut self, weight: u32) -> Self {
+        self.weight = weight;
+        self
+    }
+
+    /// Sets the feature level that this node announces, at most the level of this build. Default
+    /// [`FEATURE_LEVEL`].
+    ///
+    /// The cluster uses only features that all its members announce, and its level never decreases.
+    /// A lower value keeps an upgrade reversible: the nodes run the new build, but features that
+    /// older builds do not know stay off. A node that announces a lower level than the cluster uses
+    /// does not start.
+    pub fn feature_level(mut self, level: u32) -> Self {
+        self.feature_level = level;
+        self
+    }
+
+    /// Sets the maximum number of voters: 1, 3, 5 or 7. Default 5. Use the same value on all nodes.
+    pub fn max_voters(mut self, count: u32) -> Self {
+        self.max_voters = count;
+        self
+    }
+
+    /// Sets the number of standbys, which replace voters that fail: 1 or 2. Default 2. Use the same
+    /// value on all nodes. Every further node is an *observer*: it adds no load to the leader, and
+    /// otherwise works like any other node.
+    pub fn standbys(mut self, count: u32) -> Self {
+        self.standbys = count;
+        self
+    }
+
+    /// Sets how fast the cluster detects failures. Default [`Profile::Lan`].
+    pub fn profile(mut self, profile: Profile) -> Self {
+        self.profile = profile;
+        self
+    }
+
+    /// Sets how long the node tries to join before its start fails. Default 30 s. With
+    /// [`expect`](Self::expect) above 1, the node tries without a limit. The node waits as long for
+    /// the name on which it listens, if that does not resolve yet.
+    pub fn join_timeout(mut self, limit: Duration) -> Self {
+        self.join_timeout = limit;
+        self
+    }
+
+    /// Sets how long [`ClusterKit::leave`](crate::ClusterKit::leave) may take to move the data of
+    /// this node to other nodes. Default 30 s.
+    pub fn leave_timeout(mut self, limit: Duration) -> Self {
+        self.leave_timeout = limit;
+        self
+    }
+
+    /// Sets how long [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) may take, including
+    /// hooks and requests in progress. Default [`STOP_LIMIT`], 2 s; 100 ms to 10 minutes. Choose
+    /// less than the time after which a supervisor kills the process. A short limit interrupts
+    /// copies and requests that would have finished; with a long one, a hook that hangs delays a
+    /// restart.
+    pub fn stop_limit(mut self, limit: Duration) -> Self {
+        self.stop_limit = limit;
+        self
+    }
+
+    /// Catches SIGTERM and Ctrl-C before the start returns, and keeps them for
+    /// [`run_until_signal`](crate::ClusterKit::run_until_signal), which the application must then call.
+    ///
+    /// Without it, a signal ends the process until that call, and `GET /ready` waits for the call for up to 1 s after the
+    /// start. Use it if the application takes longer, or reports its readiness in another way.
+    pub fn catch_signals(mut self) -> Self {
+        self.catch_signals = true;
+        self
+    }
+
+    /// Sets how long the program's async runtime may be blocked before this node reports itself as
+    /// unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The node
+    /// itself runs on threads of its own and stays a member. A short limit moves primaries because
+    /// of one long computation; a long one leaves them on a node whose program does not answer.
+    pub fn blocked_limit(mut self, limit: Duration) -> Self {
+        self.blocked_limit = limit;
+        self
+    }
+
+    /// Sets whether the endpoints of earlier releases return addresses in the form that their
+    /// clients expect (`:8080`). Changes nothing else. Default false.
+    pub fn legacy_addresses(mut self, legacy: bool) -> Self {
+        self.legacy_addresses = legacy;
+        self
+    }
+
+    /// Sets the hooks that the node calls when the cluster changes: [`Hooks`], or your own
+    /// [`Subscriber`]. Default: no hooks.
+    pub fn hooks(mut self, hooks: impl Subscriber) -> Self {
+        self.hooks = Arc::new(hooks);
+        self
+    }
+
+    /// Puts hooks around those that are set, for a library that handles some events itself. `wrap` gets the present
+    /// hooks, which the new ones should call.
+    pub fn wrap_hooks<H: Subscriber>(
+        mut self,
+        wrap: impl FnOnce(Arc<dyn Subscriber>) -> H,
+    ) -> Self {
+        self.hooks = Arc::new(wrap(Arc::clone(&self.hooks)));
+        self
+    }
+
+    /// Sets how many hooks run at once. Default 50; 1 to 10,000. Each partition that is copied
+    /// inside a hook occupies a slot. While no slot is free, further hooks wait.
+    pub fn hooks_at_once(mut self, limit: usize) -> Self {
+        self.hook_settings.at_once = limit;
+        self
+    }
+
+    /// Sets how this node computes placements while it is the leader. Default [`MinimalMove`]: the
+    /// fewest moves to a perfect balance.
+    pub fn strategy(mut self, strategy: Arc<dyn PlacementStrategy>) -> Self {
+        self.strategy = strategy;
+        self
+    }
+
+    /// Sets the storage of the log, in place of a redb file in the data directory.
+    pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
+        self.storage = Some(storage);
+        self
+    }
+
+    /// Sets the program's own store. The cluster then notices if the store is missing, belongs to
+    /// another node, or is an old copy: see [`ProgramStore`]. Default none: the cluster assumes
+    /// that a node has its data whenever it has its data directory.
+    pub fn store(mut self, store: impl ProgramStore) -> Self {
+        self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Lets `answerer` answer the messages that the same program on other members sends with
+    /// [`ClusterKit::ask`](crate::ClusterKit::ask) under the name `protocol`.
+    pub fn answer(mut self, protocol: &str, answerer: impl Answerer) -> Self {
+        self.answerers.set(protocol, Arc::new(answerer));
+        self
+    }
+
+    /// Sets the network, the clock, the source of randomness and the threads that the node uses.
+    /// Default: those of the operating system.
+    pub fn environment(mut self, environment: Environment) -> Self {
+        self.environment = environment;
+        self
+    }
+
+    /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
+    ///
+    /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
+    ///
+    /// # Errors
+    /// [`ConfigError`] with the first refused field, its value and the limit.
+    pub fn validate(&self) -> Result<Settings, ConfigError> {
+        let id = NodeId::new(clean(&self.id))?;
+        let listen = HostPort::parse("http_addr", &self.address)?;
+        let parse = |field: &str, text: &Option<String>| {
+            text.as_ref()
+                .map(|text| HostPort::parse(field, text))
+                .transpose()
+        };
+        let advertise = parse("advertise_addr", &self.advertise)?;
+        if let Some(advertise) = advertise.as_ref().filter(|address| !address.is_reachable()) {
+            let limit = "host:port that others can reach";
+            return Err(ConfigError::new("advertise_addr", advertise, limit));
+        }
+        if self.feature_level > FEATURE_LEVEL {
+            let limit = format_args!("at most {FEATURE_LEVEL}, the level of this build");
+            let given = self.feature_level;
+            return Err(ConfigError::new("feature_level", given, limit));
+        }
+        let peer_address = self.peer_address.as_ref();
+        let peer_address = peer_address
+            .map(|text| HostPort::parse_fixed("raft_addr", text))
+            .transpose()?;
+        let mut seeds = Vec::new();
+        for seed in &self.seeds {
+            seeds.push(HostPort::parse_fixed("join_addr", seed)?.or_loopback());
+        }
+        let mut services = BTreeMap::new();
+        for (name, service) in &self.services {
+            if name.is_empty() || service.is_empty() {
+                let shown = format_args!("{name}={service}");
+                return Err(ConfigError::new("services", shown, "a name and an address"));
+            }
+            let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
+            services.insert(name.clone(), address);
+        }
+        if !(1..=NODES_MAX).contains(&self.expect) {
+            let limit = format_args!("1 to {NODES_MAX} nodes");
+            return Err(ConfigError::new("expect", self.expect, limit));
+        }
+        let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
+        if !matches!(voters, 1 | 3 | 5 | 7) {
+            return Err(ConfigError::new("max_voters", voters, limit));
+        }
+        if !(1..=STANDBYS_MAX).contains(&self.standbys) {
+            return Err(ConfigError::new("standbys", self.standbys, "1 or 2"));
+        }
+        let at_once = self.hook_settings.at_once;
+        if !(1..=HOOKS_AT_ONCE_MAX).contains(&at_once) {
+            let limit = format_args!("1 to {HOOKS_AT_ONCE_MAX}");
+            return Err(ConfigError::new("hooks_at_once", at_once, limit));
+        }
+        check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
+        check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
+        // `fixed` keeps the name as given: a node of an earlier release compares it exactly.
+        let mut config = self.config.clone();
+        config.name = clean(&config.name).to_owned();
+        config.validate()?;
+        let timing = self.profile.timing();
+        timing.validate()?;
+        let directory = self.directory.clone();
+        let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
+        let (protection, is_secured) = self.effective_protection(&directory)?;
+        let mut environment = self.environment.clone();
+        let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
+        environment.network = Arc::new(cached);
+        Ok(Settings {
+            name: self
+                .name
+                .as_deref()
+                .map_or_else(|| default_name(id.as_str()), |name| clean(name).to_owned()),
+            id,
+            listen,
+            advertise,
+            peer_address,
+            seeds,
+            bootstrap: self.bootstrap,
+            expect: self.expect,
+            directory,
+            config,
+            fixed: self.fixed.clone(),
+            services,
+            zone: clean(&self.zone).to_owned(),
+            weight: self.weight,
+            feature_level: self.feature_level,
+            max_voters: self.max_voters,
+            standbys: self.standbys,
+            timing,
+            join_timeout: self.join_timeout,
+            leave_timeout: self.leave_timeout,
+            leave_on_shutdown: self.leave_on_shutdown,
+            hook_grace: self.hook_grace,
+            catch_signals: self.catch_signals,
+            stop_limit: self.stop_limit,
+            blocked_limit: self.blocked_limit,
+            legacy_addresses: self.legacy_addresses,
+            hooks: Arc::clone(&self.hooks),
+            hook_settings: HookSettings {
+                grace: self.hook_grace.unwrap_or_else(|| grace(self.stop_limit)),
+                ..self.hook_settings.clone()
+            },
+            strategy: Arc::clone(&self.strategy),
+            storage: self.storage.clone(),
+            store: self.store.clone(),
+            answerers: self.answerers.clone(),
+            program: self.program.clone(),
+            #[cfg(feature = "tower")]
+            open_network: Arc::clone(&environment.network),
+            environment,
+            protection,
+            is_secured,
+            reception: self.reception.clone(),
+        })
+    }
+}
+
+/// Returns the default name of a node, as in earlier releases: `node-7`, `server-7` and `7` become
+/// `Server-7`.
+fn default_name(id: &str) -> String {
+    let number = id
+        .strip_prefix("node-")
+        .or_else(|| id.strip_prefix("server-"))
+        .unwrap_or(id);
+    if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
+        format!("Server-{number}")
+    } else {
+        id.to_owned()
+    }
+}

@@ -1,0 +1,322 @@
+//! The options of a node as variables of the environment and as flags. [`VARIABLES`] is the only list of them.
+//!
+//! `docs/options.md` shows the list to users. Options that are code, such as hooks and stores, have no variable.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clusterkit_core::config::ConfigError;
+use clusterkit_core::hash::HashAlgorithm;
+use clusterkit_http::input;
+
+use super::Options;
+use crate::config::profile::Profile;
+
+/// An option that has a variable.
+#[cfg_attr(
+    not(feature = "clap"),
+    allow(dead_code, reason = "only flags and tests show the form and the help")
+)]
+pub(super) struct Variable {
+    /// Its name in the environment. Names that a machine may use for something else begin with [`PREFIX`].
+    pub(super) name: &'static str,
+    /// The form of its value.
+    pub(super) form: &'static str,
+    pub(super) help: &'static str,
+    set: fn(Options, Value<'_>) -> Result<Options, ConfigError>,
+}
+
+impl Variable {
+    /// Returns the name without the prefix. The flag has the same name in small letters: `NODE_ID` is `--node-id`.
+    pub(super) fn short(&self) -> &'static str {
+        self.name.strip_prefix(PREFIX).unwrap_or(self.name)
+    }
+}
+
+/// The prefix that every variable may have.
+const PREFIX: &str = "CLUSTERKIT_";
+
+/// Variables that set the same option. If both come from the same place, the second one counts.
+const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_FILE")];
+
+/// The form of a variable that is true or false. Its flag needs no value.
+#[cfg(feature = "clap")]
+pub(super) const SWITCH: &str = "true|false";
+
+/// The variables of the command `clusterkit`, without the prefix. They may be set in the shell that starts a node.
+const OF_THE_CLI: [&str; 3] = ["CONNECT", "OPERATOR", "CLI_TOKEN_FILE"];
+
+/// A value with the name of its variable, for errors.
+struct Value<'a> {
+    name: &'static str,
+    /// The value as it was given.
+    raw: &'a str,
+    /// The value without white space and quotes around it.
+    text: &'a str,
+}
+
+impl Value<'_> {
+    fn refuse(&self, limit: &str) -> ConfigError {
+        ConfigError::new(self.name, self.text, limit)
+    }
+
+    fn parse<T>(&self, parse: fn(&str) -> Result<T, &'static str>) -> Result<T, ConfigError> {
+        parse(self.raw).map_err(|limit| self.refuse(limit))
+    }
+
+    fn number<T: FromStr>(&self) -> Result<T, ConfigError> {
+        self.text
+            .parse()
+            .map_err(|_| self.refuse("a whole number within the limits of its type"))
+    }
+
+    fn is_true(&self) -> Result<bool, ConfigError> {
+        self.parse(input::switch)
+    }
+
+    fn millis(&self) -> Result<Duration, ConfigError> {
+        self.parse(input::millis)
+    }
+}
+
+macro_rules! variables {
+    ($($name:literal $form:tt $help:literal, |$options:ident, $value:ident| $set:expr;)+) => {
+        /// All options that have a variable. Later ones take precedence.
+        pub(super) const VARIABLES: &[Variable] = &[$(Variable {
+            name: $name,
+            form: $form,
+            help: $help,
+            set: |$options, $value| Ok($set),
+        },)+];
+    };
+}
+
+variables! {
+    "NODE_ID" "ID" "Id of the node, unique in the cluster and the same after a restart",
+        |it, value| Options { id: value.text.into(), ..it };
+    "NODE_NAME" "TEXT" "Display name. Default: derived from the id", |it, value| it.name(value.text);
+    "HTTP_PORT" "PORT" "Same as HTTP_ADDR with `:PORT`",
+        |it, value| Options { address: format!(":{}", value.parse(input::port)?), ..it };
+    "HTTP_ADDR" "HOST:PORT" "Address on which the node listens; `:port` for every interface",
+        |it, value| Options { address: value.text.into(), ..it };
+    "ADVERTISE_ADDR" "HOST:PORT" "Address that others use for the node, if it is another one",
+        |it, value| it.advertise(value.text);
+    "RAFT_ADDR" "HOST:PORT" "Address that only other nodes use for the node. The node listens there too, unless it belongs to a proxy or another machine", |it, value| it.peer_address(value.text);
+    "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",
+        |it, value| input::words(value.text).fold(it, Options::join);
+    "EXPECT" "NUMBER" "Number of nodes with which the cluster starts", |it, value| it.expect(value.number()?);
+    "BOOTSTRAP" "true|false" "Whether the node may form the cluster. Default: the nodes agree which one does",
+        |it, value| it.bootstrap(value.is_true()?);
+    "DATA_DIR" "DIR" "Directory for everything that the node keeps. Default: ./clusterkit-data",
+        |it, value| it.data_dir(value.parse(input::path)?);
+    "ZONE" "TEXT" "Failure domain of the node", |it, value| it.zone(value.text);
+    "CLUSTERKIT_WEIGHT" "NUMBER" "Share of the data relative to other nodes. Default: 1", |it, value| it.weight(value.number()?);
+    "CLUSTERKIT_SERVICES" "NAME=HOST:PORT,.." "Addresses of the services of the program, for clients",
+        |it, value| input::list(value.text).try_fold(it, |it, service| {
+            let service = service.split_once('=').filter(|(_, address)| !address.contains('='));
+            let (name, address) = service.ok_or_else(|| value.refuse("a list of name=host:port, separated by commas"))?;
+            Ok::<_, ConfigError>(it.service(input::clean(name), address))
+        })?;
+    "CLUSTERKIT_PROFILE" "lan|fast|wan" "How fast the cluster notices failures. Default: lan",
+        |it, value| it.profile(match value.text.to_ascii_lowercase().as_str() {
+            "lan" => Profile::Lan,
+            "fast" => Profile::Fast,
+            "wan" => Profile::Wan,
+            _ => return Err(value.refuse("lan, fast or wan")),
+        });
+    "CLUSTERKIT_CLUSTER_NAME" "TEXT" "Name of the cluster", |it, value| it.cluster_name(value.raw);
+    "CLUSTERKIT_PARTITIONS" "NUMBER" "Number of partitions; never changes. Default: 256", |it, value| it.partitions(value.number()?);
+    "CLUSTERKIT_REPLICATION_FACTOR" "NUMBER" "Copies of each partition. Default: 3",
+        |it, value| it.replication_factor(value.number()?);
+    "CLUSTERKIT_HASH" "NAME" "Hash of keys: xxh3_64, md5, fnv1a_32 or sha256",
+        |it, value| it.hash(HashAlgorithm::ALL.into_iter().find(|hash| input::is_keyword(value.text, hash.as_str()))
+            .ok_or_else(|| value.refuse("xxh3_64, md5, fnv1a_32 or sha256"))?);
+    "CLUSTERKIT_KEY_GROUPS" "true|false" "Whether keys with the same `{tag}` belong to the same partition",
+        |it, value| it.key_groups(value.is_true()?);
+    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "With fewer complete copies than this, repair starts at once, and replicated partitions take no writes. Default: 1; for them 2 from three copies on",
+        |it, value| it.min_in_sync(value.number()?);
+    "CLUSTERKIT_STRICT_LEASE" "true|false" "Whether a primary stops without a majority. Default: true",
+        |it, value| it.strict_lease(value.is_true()?);
+    "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its copies are replaced. Default: 300000",
+        |it, value| it.repair_delay(value.millis()?);
+    "CLUSTERKIT_MOVES_IN_FLIGHT" "NUMBER" "Partitions that move at once", |it, value| it.moves_in_flight(value.number()?);
+    "CLUSTERKIT_MOVES_PER_NODE" "NUMBER" "Copies that a node receives at once", |it, value| it.moves_per_node(value.number()?);
+    "CLUSTERKIT_COPY_DEADLINE_MS" "MS" "How long a copy may go on without progress", |it, value| it.copy_deadline(value.millis()?);
+    "CLUSTERKIT_CLEANUP_DEADLINE_MS" "MS" "How long a node may take to delete a copy",
+        |it, value| it.cleanup_deadline(value.millis()?);
+    "CLUSTERKIT_HANDOVER_DEADLINE_MS" "MS" "How long a planned change of a primary waits for its work",
+        |it, value| it.handover_deadline(value.millis()?);
+    "CLUSTERKIT_EVENTS_KEPT" "NUMBER" "Events that the cluster keeps", |it, value| it.events_kept(value.number()?);
+    "CLUSTERKIT_MAX_VOTERS" "NUMBER" "Most nodes that vote. Default: 5", |it, value| it.max_voters(value.number()?);
+    "CLUSTERKIT_STANDBYS" "NUMBER" "Nodes that can replace a voter at once. Default: 2", |it, value| it.standbys(value.number()?);
+    "CLUSTERKIT_FEATURE_LEVEL" "NUMBER" "Highest feature level that the node announces, so that an upgrade stays reversible",
+        |it, value| it.feature_level(value.number()?);
+    "CLUSTERKIT_JOIN_TIMEOUT_MS" "MS" "How long joining may take", |it, value| it.join_timeout(value.millis()?);
+    "CLUSTERKIT_LEAVE_TIMEOUT_MS" "MS" "How long leaving may take", |it, value| it.leave_timeout(value.millis()?);
+    "CLUSTERKIT_STOP_LIMIT_MS" "MS" "How long stopping may take", |it, value| it.stop_limit(value.millis()?);
+    "CLUSTERKIT_BLOCKED_LIMIT_MS" "MS" "How long the program may block its runtime before other nodes take over. Default: 10000",
+        |it, value| it.blocked_limit(value.millis()?);
+    "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
+    "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether answers to clients of earlier releases show addresses as `:port`",
+        |it, value| it.legacy_addresses(value.is_true()?);
+    "SECURE" "true|false" "Secures the cluster that the node forms",
+        |it, value| Options { is_secure: value.is_true()?, ..it };
+    "TOKEN" "TOKEN" "Token with which the node joins a secured cluster", |it, value| it.token(value.text);
+    "TOKEN_FILE" "FILE" "File with this token", |it, value| it.token_file(value.name, &value.parse(input::path)?)?;
+    "INSECURE_NETWORK" "true|false" "Lets the node listen for other machines without securing the cluster",
+        |it, value| Options { is_guarded: value.is_true()?, ..it };
+    "CLUSTERKIT_CERTIFICATE" "FILE,FILE" "Certificate for browsers and other clients of a secured node, and its key, in PEM",
+        |it, value| match &input::list(value.text).map(input::path).collect::<Vec<_>>()[..] {
+            [Ok(certificate), Ok(key)] => it.certificate(certificate, key),
+            [Err(limit), _] | [_, Err(limit)] => return Err(value.refuse(limit)),
+            _ => return Err(value.refuse("two files, separated by a comma: the certificate and its key")),
+        };
+    "CLUSTERKIT_OPEN_READS" "true|false" "Whether the state of a secured cluster can be read without a token",
+        |it, value| if value.is_true()? { it.open_reads() } else { it };
+    "CLUSTERKIT_PLAIN_READS" "true|false" "Whether the health and the metrics of a secured node can be read over plain HTTP",
+        |it, value| if value.is_true()? { it.plain_reads() } else { it };
+}
+
+impl Options {
+    /// Reads the options from the environment. `NODE_ID` and `HTTP_ADDR` (or `HTTP_PORT`) are required. `docs/options.md` lists
+    /// all variables, and the forms that a value may have. An unknown variable with the prefix `CLUSTERKIT_` logs a warning.
+    ///
+    /// # Errors
+    /// [`ConfigError`] naming the variable that is missing or cannot be read.
+    pub fn from_env() -> Result<Self, ConfigError> {
+        Self::from_sources(|_| None, std::env::vars_os(), &[])
+    }
+
+    /// Reads the options from flags, by their names without prefix, and from the environment. The variables `unprefixed`
+    /// are also read without the prefix.
+    pub(crate) fn from_sources(
+        flag: impl Fn(&str) -> Option<String>,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+        unprefixed: &[&str],
+    ) -> Result<Self, ConfigError> {
+        let environment: BTreeMap<OsString, OsString> = environment.into_iter().collect();
+        for name in environment.keys().map(|name| name.to_string_lossy()) {
+            if let Some(nearest) = misspelt(&name) {
+                let name = input::escaped(&name);
+                tracing::warn!(
+                    "ignoring the unknown variable {name}: did you mean {PREFIX}{nearest}?"
+                );
+            }
+        }
+        // The source that takes precedence comes first, with its rank.
+        let find = |variable: &Variable| {
+            let short = variable.short();
+            let plain = if unprefixed.contains(&short) {
+                short
+            } else {
+                variable.name
+            };
+            let read = |name: &str| environment.get(&OsString::from(name)).cloned();
+            let sources = [
+                (2, flag(short).map(OsString::from)),
+                (1, read(&format!("{PREFIX}{short}"))),
+                (0, read(plain)),
+            ];
+            // The name of an existing data directory may be blank.
+            let is_set = |value: &OsString| {
+                input::is_set(short.as_ref(), value)
+                    || (short == "DATA_DIR" && input::is_in_use(Path::new(value)))
+            };
+            let mut sources = sources.into_iter();
+            sources.find_map(|(rank, value)| Some((variable.name, (rank, value.filter(is_set)?))))
+        };
+        let given: BTreeMap<_, _> = VARIABLES.iter().filter_map(find).collect();
+        let rank = |name: &str| given.get(name).map(|(rank, _)| *rank);
+        let mut options = Self::new("", "");
+        for &Variable { name, set, .. } in VARIABLES {
+            let is_beaten = RIVALS.iter().any(|&(first, second)| {
+                let second_counts = rank(second) >= rank(first);
+                name == if second_counts { first } else { second }
+            });
+            let Some((_, value)) = given.get(name).filter(|_| !is_beaten) else {
+                continue;
+            };
+            let Some(raw) = value.to_str() else {
+                let shown = if name == "TOKEN" {
+                    "ck1_...".into()
+                } else {
+                    value.to_string_lossy()
+                };
+                return Err(ConfigError::new(name, shown, "valid UTF-8"));
+            };
+            let text = input::clean(raw);
+            options = set(options, Value { name, raw, text })?;
+        }
+        for (name, value) in [("NODE_ID", &options.id), ("HTTP_ADDR", &options.address)] {
+            if value.is_empty() {
+                let flag = name.to_ascii_lowercase().replace('_', "-");
+                let limit = format_args!("set as a variable or with the flag --{flag}");
+                return Err(ConfigError::new(name, "", limit));
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Returns the nearest known variable, without the prefix, if `name` has the prefix and is unknown.
+fn misspelt(name: &str) -> Option<&'static str> {
+    let known = || VARIABLES.iter().map(Variable::short).chain(OF_THE_CLI);
+    let upper = name.trim().to_ascii_uppercase().replace('-', "_");
+    let short = upper.strip_prefix(PREFIX)?;
+    // Kubernetes injects these for every Service whose name begins with `clusterkit`.
+    let is_injected =
+        name.ends_with("_PORT") || name.contains("_PORT_") || name.contains("_SERVICE_");
+    if is_injected || known().any(|known| name.strip_prefix(PREFIX) == Some(known)) {
+        return None;
+    }
+    let similarity = |known: &str| strsim::jaro_winkler(short, known);
+    known().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_variable_with_the_prefix_gets_the_nearest_name() {
+        for (name, nearest) in [
+            ("CLUSTERKIT_SECURED", Some("SECURE")),
+            ("CLUSTERKIT_JOIN", Some("JOIN_ADDR")),
+            ("CLUSTERKIT_PARTITONS", Some("PARTITIONS")),
+            ("CLUSTERKIT_REPAIR_DELAY", Some("REPAIR_DELAY_MS")),
+            ("clusterkit_hash", Some("HASH")),
+            ("CLUSTERKIT_ZONE", None),
+            ("CLUSTERKIT_CONNECT", None),
+            ("CLUSTERKIT_PORT", None),
+            ("CLUSTERKIT_PORT_8080_TCP_ADDR", None),
+            ("CLUSTERKIT_PEERS_SERVICE_HOST", None),
+            ("PARTITONS", None),
+        ] {
+            assert_eq!(misspelt(name), nearest, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_document_lists_every_variable() {
+        let rows: Vec<String> = VARIABLES
+            .iter()
+            .map(|it| {
+                format!(
+                    "| `{}` | `{}` | {} |",
+                    it.name,
+                    it.form.replace('|', "\\|"),
+                    it.help
+                )
+            })
+            .collect();
+        let document = include_str!("../../../../docs/options.md");
+        let listed: Vec<&str> = document
+            .lines()
+            .filter(|line| line.starts_with("| `"))
+            .collect();
+        assert_eq!(listed, rows, "the table must be:\n{}", rows.join("\n"));
+    }
+}

@@ -1,0 +1,223 @@
+//! Connects the hooks to the control plane: passes every view to the runner, and proposes the
+//! answers of the hooks.
+//!
+//! `hooks/` decides which hook is called when. This file also saves how far this node has got.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::control::ControlPlane;
+use clusterkit_core::hooks::{Answers, HookOrder};
+use clusterkit_core::id::{ClusterId, EventSeq, RaftId};
+use clusterkit_raft::Execution;
+use clusterkit_raft::disk::Directory;
+use tokio_util::sync::CancellationToken;
+
+use crate::hooks::{HookRunner, Host};
+use crate::member::inner::Inner;
+
+/// How often the cursor is saved. After a crash, the hooks since the last time may run again.
+const REMEMBER_EVERY: Duration = Duration::from_millis(500);
+/// The file in the data directory that holds the cursor.
+const CURSOR_FILE: &str = "hooks.cursor";
+
+/// Feeds hooks until the node stops or is no member any more.
+pub(crate) async fn run(inner: Arc<Inner>) {
+    let (Some(me), Some(cluster)) = (inner.raft_id(), inner.cluster()) else {
+        return;
+    };
+    let control = Arc::clone(inner.member_control());
+    let cursor_file = CursorFile::new(
+        Arc::clone(&inner.settings.directory),
+        inner.settings.environment.execution,
+        cluster,
+        me,
+    );
+    let mut view = control.view();
+    let start = cursor_file
+        .read()
+        .await
+        .unwrap_or_else(|| HookOrder::first_cursor(&view.state, me));
+    let subscriber = Arc::clone(&inner.settings.hooks);
+    let settings = inner.settings.hook_settings.clone();
+    let host = Host {
+        program: inner.runtimes.program.clone(),
+        clock: Arc::clone(&inner.clock),
+        counters: Arc::clone(&inner.hook_counters),
+        copies: Arc::clone(&inner.copies),
+        guards: Arc::clone(&inner.guards),
+        measured: Arc::clone(&inner.measured),
+    };
+    let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
+    // Runs beside the feeding: a proposal may wait for a leader, but hooks must not.
+    let answering = async {
+        while let Some(acks) = answers.recv().await {
+            inner.answer(me, acks).await;
+        }
+        std::future::pending::<()>().await;
+    };
+    tokio::pin!(answering);
+    let feeding_ends = CancellationToken::new();
+    let mut written = {
+        // Runs beside the feeding too, because the disk may be slow.
+        let remembering = cursor_file.follow(&runner, start, &feeding_ends);
+        tokio::pin!(remembering);
+        loop {
+            runner.feed(Arc::clone(&view));
+            if inner.was_removed(&view) {
+                break;
+            }
+            tokio::select! {
+                newer = control.changed(view.version) => view = newer,
+                () = &mut answering => {}
+                _ = &mut remembering => {}
+                () = inner.handed_over.cancelled() => break,
+            }
+        }
+        feeding_ends.cancel();
+        remembering.await
+    };
+    let ending = runner.shutdown();
+    tokio::pin!(ending);
+    let last = loop {
+        tokio::select! {
+            last = &mut ending => break last,
+            // The answers of hooks that end in time are still proposed.
+            () = &mut answering => {}
+        }
+    };
+    cursor_file.remember(&mut written, last).await;
+}
+
+impl Inner {
+    /// Proposes the answers of hooks. If a proposal fails, the runner sends the answers again.
+    async fn answer(&self, node: RaftId, answers: Answers) {
+        for command in answers.commands(node, self.clock.wall()) {
+            let proposed = tokio::select! {
+                proposed = self.propose(command) => proposed,
+                () = self.stop.cancelled() => return,
+            };
+            if let Err(error) = proposed {
+                tracing::debug!(%error, "could not propose the answer of a hook yet");
+            }
+        }
+    }
+}
+
+/// The file with the cursor of one membership.
+struct CursorFile {
+    directory: Arc<dyn Directory>,
+    execution: Execution,
+    owner: String,
+}
+
+impl CursorFile {
+    fn new(
+        directory: Arc<dyn Directory>,
+        execution: Execution,
+        cluster: ClusterId,
+        me: RaftId,
+    ) -> Self {
+        Self {
+            directory,
+            execution,
+            owner: format!("{cluster} {me}"),
+        }
+    }
+
+    /// Returns the cursor that this membership saved last.
+    async fn read(&self) -> Option<EventSeq> {
+        let directory = Arc::clone(&self.directory);
+        let read = self
+            .execution
+            .run(move || directory.read(CURSOR_FILE))
+            .await;
+        let content = match read {
+            Ok(Ok(content)) => content?,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "could not read the hook cursor: hooks run again");
+                return None;
+            }
+            Err(panic) => {
+                tracing::warn!(panic, "could not read the hook cursor: hooks run again");
+                return None;
+            }
+        };
+        let text = String::from_utf8(content).ok()?;
+        let (owner, seq) = text.trim().rsplit_once(' ')?;
+        (owner == self.owner)
+            .then(|| seq.parse().ok().map(EventSeq))
+            .flatten()
+    }
+
+    /// Saves the cursor of `runner` at intervals until `end`. Returns the value that was saved
+    /// last.
+    async fn follow(
+        &self,
+        runner: &HookRunner,
+        start: EventSeq,
+        end: &CancellationToken,
+    ) -> EventSeq {
+        let mut written = start;
+        let mut ticks = tokio::time::interval(REMEMBER_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = end.cancelled() => return written,
+            }
+            self.remember(&mut written, runner.cursor()).await;
+        }
+    }
+
+    async fn remember(&self, written: &mut EventSeq, cursor: EventSeq) {
+        if cursor == *written {
+            return;
+        }
+        let directory = Arc::clone(&self.directory);
+        let line = format!("{} {cursor}\n", self.owner);
+        let writing = self
+            .execution
+            .run(move || directory.publish(CURSOR_FILE, line.as_bytes()))
+            .await;
+        match writing {
+            Ok(Ok(())) => *written = cursor,
+            Ok(Err(error)) => tracing::warn!(%error, "could not save the hook cursor"),
+            Err(panic) => tracing::warn!(panic, "could not save the hook cursor"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_raft::disk::OsDirectory;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cursor_belongs_to_one_membership() {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory: Arc<dyn Directory> = Arc::new(OsDirectory::new(temporary.path()));
+        let cluster = ClusterId::from_bytes([7; 16]);
+        let file = CursorFile::new(
+            Arc::clone(&directory),
+            Execution::Threads,
+            cluster,
+            RaftId(9),
+        );
+        assert_eq!(file.read().await, None);
+        let mut written = EventSeq(0);
+        file.remember(&mut written, EventSeq(41)).await;
+        assert_eq!(written, EventSeq(41));
+        assert_eq!(file.read().await, Some(EventSeq(41)));
+        let other = CursorFile::new(
+            Arc::clone(&directory),
+            Execution::Threads,
+            cluster,
+            RaftId(10),
+        );
+        assert_eq!(other.read().await, None);
+        directory.publish(CURSOR_FILE, b"garbage").unwrap();
+        assert_eq!(file.read().await, None);
+    }
+}

@@ -1,0 +1,318 @@
+//! Finding other nodes: this node asks its seeds, the members that its directory remembers, and the
+//! nodes that those name.
+//!
+//! `clusterkit_core::member::joining` evaluates the answers; `start.rs` acts on its decisions. A
+//! running node asks again while it knows no leader, so that members find each other even if all
+//! their addresses have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::member::joining::{Greeting, KNOWN_MAX, Peer, SearchState};
+use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
+use clusterkit_core::node::Node;
+use clusterkit_core::text::describe;
+use clusterkit_core::time::Instant;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use futures_util::future::join_all;
+
+use crate::config::address::HostPort;
+use crate::member::codec::{decode, encode};
+use crate::member::inner::{Inner, Phase};
+
+/// The minimum pause between two updates of the list of members.
+const REST: Duration = Duration::from_millis(200);
+
+/// How often the name of each member is resolved, if the cluster is small enough for [`NAMES_PER_TICK`].
+const REFRESH_NAMES_EVERY: Duration = Duration::from_secs(30);
+
+/// The pause between two rounds of lookups.
+const NAMES_TICK: Duration = Duration::from_secs(1);
+
+/// The most lookups in one round.
+const NAMES_PER_TICK: usize = 4;
+
+/// Keeps in touch with the other members until the node stops.
+pub(crate) async fn run(inner: Arc<Inner>) {
+    tokio::select! {
+        () = inner.keep_in_touch() => {}
+        () = inner.refresh_names() => {}
+        () = inner.stop.cancelled() => {}
+    }
+}
+
+/// Why it is not known which node answers at an address.
+#[derive(Debug)]
+pub(crate) struct NoGreeting {
+    pub(crate) reason: String,
+    /// Whether a node answers there, and one of the two does not accept the other.
+    is_refusal: bool,
+}
+
+fn is_refusal(error: &TransportError) -> bool {
+    let mut cause: Option<&(dyn Error + 'static)> = Some(error);
+    while let Some(error) = cause {
+        let denied = error.downcast_ref::<io::Error>();
+        if denied.is_some_and(|it| it.kind() == io::ErrorKind::PermissionDenied) {
+            return true;
+        }
+        cause = error.source();
+    }
+    matches!(error, TransportError::Refused { .. })
+}
+
+impl Inner {
+    /// Asks which node `peer` is. `question` describes this node, and may be empty.
+    pub(crate) async fn identify_with(
+        &self,
+        peer: &PeerAddress,
+        question: Bytes,
+        limit: Duration,
+    ) -> Result<Greeting, NoGreeting> {
+        let kind = RpcKind::Identify;
+        match tokio::time::timeout(limit, self.transport.send(peer, kind, question)).await {
+            Ok(Ok(answer)) => decode(kind, &answer).map_err(|error| NoGreeting {
+                reason: error.to_string(),
+                is_refusal: false,
+            }),
+            Ok(Err(error)) => Err(NoGreeting {
+                reason: describe(&error),
+                is_refusal: is_refusal(&error),
+            }),
+            Err(_) => Err(NoGreeting {
+                reason: format!("{} did not answer within {limit:?}", peer.address),
+                is_refusal: false,
+            }),
+        }
+    }
+
+    /// Asks which node answers at `address`, without describing this node.
+    pub(crate) async fn identify(&self, address: &str) -> Result<Greeting, String> {
+        let peer = PeerAddress::seed(address);
+        let answer = self.identify_with(&peer, Bytes::new(), IDENTIFY_LIMIT);
+        answer.await.map_err(|it| it.reason)
+    }
+
+    /// Records the node that asks who this node is.
+    pub(crate) async fn hear(&self, question: &Greeting) {
+        self.joining().handle_question(question, self.clock.now());
+        self.learn(question).await;
+    }
+
+    /// Asks all seeds and all other known nodes who they are, each for at most `limit`, except
+    /// those at the addresses `skip`. Returns the addresses that did not answer, with the reason.
+    pub(crate) async fn ask_around(
+        &self,
+        limit: Duration,
+        skip: &BTreeSet<Arc<str>>,
+    ) -> BTreeMap<Arc<str>, String> {
+        let (seeds, may_be_more) = self.seeds_now(limit).await;
+        let now = self.clock.now();
+        let mut targets = self.joining().begin_round(&seeds, may_be_more, now);
+        targets.retain(|address| !skip.contains(address));
+        let kind = RpcKind::Identify;
+        let asked = targets.into_iter().map(|address| async move {
+            let question = encode(kind, &self.greeting(Some(&address), None));
+            // A process on the original of a copied directory gets more time to answer: both must
+            // not run.
+            let is_original = self.joining().is_original(&address);
+            let limit = if is_original { IDENTIFY_LIMIT } else { limit };
+            let peer = PeerAddress::seed(&*address);
+            let answer = self.identify_with(&peer, question, limit).await;
+            (address, answer)
+        });
+        let mut silent = BTreeMap::new();
+        for (address, answer) in join_all(asked).await {
+            match answer {
+                Ok(greeting) => {
+                    let heard_at = self.clock.now();
+                    self.joining()
+                        .handle_answer(&address, &greeting, now, heard_at);
+                    self.learn(&greeting).await;
+                }
+                Err(NoGreeting { reason, is_refusal }) => {
+                    if is_refusal {
+                        self.joining().handle_refusal(reason.clone());
+                    }
+                    silent.insert(address, reason);
+                }
+            }
+        }
+        silent
+    }
+
+    /// Returns the current addresses of the seeds, and whether one of the seeds is a host name that
+    /// may later resolve to further nodes.
+    async fn seeds_now(&self, limit: Duration) -> (Vec<Arc<str>>, bool) {
+        let network = &self.settings.environment.network;
+        let mut addresses = Vec::new();
+        let mut may_be_more = false;
+        for seed in &self.settings.seeds {
+            let is_address = seed.host.parse::<IpAddr>().is_ok();
+            let found = match is_address {
+                true => Vec::new(),
+                false => {
+                    let found = tokio::time::timeout(limit, network.resolve(&seed.host)).await;
+                    found.ok().and_then(Result::ok).unwrap_or_default()
+                }
+            };
+            // `localhost` is one node. So is a host name with one address of each family.
+            let is_local = !found.is_empty() && found.iter().all(IpAddr::is_loopback);
+            may_be_more |= !is_address && !is_local;
+            let is_wanted = |ip: &&IpAddr| ip.is_ipv4() || !found.iter().any(IpAddr::is_ipv4);
+            let hosts: BTreeSet<&IpAddr> = found.iter().filter(is_wanted).collect();
+            if hosts.is_empty() {
+                addresses.push(Arc::from(seed.to_string()));
+            }
+            addresses.extend(hosts.into_iter().map(|ip| {
+                let (host, port) = (ip.to_string(), seed.port);
+                Arc::from(HostPort { host, port }.to_string())
+            }));
+        }
+        (addresses, may_be_more)
+    }
+
+    /// Describes this node and the members that it knows. The record of the node that asked comes
+    /// first.
+    pub(crate) fn greeting(&self, to: Option<&str>, asked_by: Option<&Greeting>) -> Greeting {
+        let mut greeting = self.joining().greet(to, self.clock.now());
+        greeting.is_stopping = self.stopping.is_cancelled();
+        if let Some(control) = self.control() {
+            let view = control.view();
+            greeting.generation = view.state.generation();
+            let mut known = self.members(&view);
+            let asker = asked_by.map(|question| question.from.disk);
+            known.sort_by_key(|peer| Some(peer.disk) != asker);
+            known.truncate(KNOWN_MAX);
+            greeting.knows = known;
+        }
+        greeting
+    }
+
+    /// Returns all members and their addresses, including this node.
+    fn members(&self, view: &View) -> Vec<Peer> {
+        let nodes = view.state.nodes();
+        nodes.map(|node| self.transport.peer(node)).collect()
+    }
+
+    /// Records the addresses at which members of this cluster answer.
+    async fn learn(&self, greeting: &Greeting) {
+        self.check_greeting(greeting);
+        let is_member = matches!(greeting.standing, SearchState::Member { .. });
+        let Some(control) = self.control() else {
+            return;
+        };
+        if !is_member || greeting.cluster != self.cluster() {
+            return;
+        }
+        let view = control.view();
+        for peer in greeting.knows.iter().chain([&greeting.from]) {
+            if peer.raft_id != self.raft_id() && self.transport.find(peer, &view.state) {
+                self.tell_member(Input::Found(peer.clone())).await;
+            }
+        }
+    }
+
+    /// Looks for the other members while this node knows no leader. While it knows one, keeps the
+    /// list of members up to date.
+    pub(crate) async fn keep_in_touch(&self) {
+        let mut pause = ROUND_PAUSE.0;
+        let mut greets_at = self.clock.now() + GREET_EVERY;
+        loop {
+            let view = self.view();
+            let is_in_touch = view.leadership.leader.is_some() && self.phase() >= Phase::Member;
+            if !is_in_touch {
+                self.ask_around(IDENTIFY_LIMIT, &BTreeSet::new()).await;
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(ROUND_PAUSE.1);
+                continue;
+            }
+            pause = ROUND_PAUSE.0;
+            self.transport.catch_up(&view.state);
+            self.remember_members(&view).await;
+            tokio::time::sleep(REST).await;
+            let changed = self.member_control().changed(view.version);
+            let left = greets_at.saturating_since(self.clock.now());
+            // The state may change all the time.
+            if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
+                // A node that has lost its disk may have no other seed than itself. It hears from the cluster here.
+                let mut members: Vec<_> = view.state.nodes().collect();
+                members.sort_by_key(|node| node.status.is_live());
+                let address = |node: &Arc<Node>| self.transport.peer(node).address;
+                let known = members.iter().copied().take(KNOWN_MAX).map(address);
+                self.joining().look_at(known.collect());
+                let live = members.into_iter().filter(|node| node.status.is_live());
+                self.ask_around(IDENTIFY_LIMIT, &live.map(address).collect())
+                    .await;
+                greets_at = self.clock.now() + GREET_EVERY;
+            }
+        }
+    }
+
+    /// Resolves the names of all members in turn. So the DNS cache of the network also has the addresses of members to
+    /// which this node first connects during a DNS outage, such as the next leader.
+    async fn refresh_names(&self) {
+        let network = &self.settings.environment.network;
+        let mut due: BTreeMap<String, Instant> = BTreeMap::new();
+        loop {
+            let (view, now) = (self.view(), self.clock.now());
+            let addresses = view
+                .state
+                .nodes()
+                .flat_map(|node| [&*node.address, node.peer_address()]);
+            due = addresses
+                .filter_map(|address| HostPort::parse("address", address).ok())
+                .filter(|address| address.host.parse::<IpAddr>().is_err())
+                .map(|address| {
+                    let at = due.get(&address.host).copied();
+                    (address.host, at.unwrap_or_default())
+                })
+                .collect();
+            drop(view);
+            let mut names: Vec<_> = due.iter_mut().filter(|(_, at)| **at <= now).collect();
+            names.sort_by_key(|(_, at)| **at);
+            for (name, at) in names.into_iter().take(NAMES_PER_TICK) {
+                *at = match tokio::time::timeout(NAMES_TICK, network.resolve(name)).await {
+                    Ok(Ok(_)) => now + REFRESH_NAMES_EVERY,
+                    _ => now + NAMES_TICK,
+                };
+            }
+            tokio::time::sleep(NAMES_TICK).await;
+        }
+    }
+
+    /// Saves the list of members, so that the next process on this directory finds them.
+    async fn remember_members(&self, view: &View) {
+        let mut members = self.members(view);
+        members.sort_by_key(|peer| peer.disk != self.spec.disk);
+        members.truncate(KNOWN_MAX);
+        let mut identity = self.identity();
+        if identity.members == members || identity.raft_id.is_none() {
+            return;
+        }
+        identity.members = members;
+        self.set_identity(identity.clone());
+        let storage = Arc::clone(&self.storage);
+        let execution = self.settings.environment.execution;
+        let (credentials, state) = (self.credentials.clone(), Arc::clone(&view.state));
+        let saving = execution.run(move || {
+            if let Some(credentials) = &credentials {
+                credentials.remember_members(&state)?;
+            }
+            identity.save(&*storage)
+        });
+        let saved = saving.await;
+        if !matches!(saved, Ok(Ok(()))) {
+            tracing::warn!(
+                ?saved,
+                "could not save the list of members in the data directory"
+            );
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Readiness: whether this node can serve what it holds, and whether the cluster is settled.
+//!
+//! These are two questions: a partition without a primary does not make other nodes unready.
+//! `clusterkit-http` turns the answers into responses.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use clusterkit_core::control::ControlPlane;
+use clusterkit_core::health::Health;
+use clusterkit_core::node::NodeStatus;
+use clusterkit_core::operation::unsettled;
+
+use crate::error::NodeError;
+use crate::member::inner::{Inner, Phase};
+use crate::node::ClusterKit;
+
+/// How long the start of a single node waits until the node is ready. An election, a placement and
+/// the end of the leases of an earlier process take a second or two.
+const READY_ALONE: Duration = Duration::from_secs(10);
+
+impl ClusterKit {
+    /// Returns whether this node can serve the partitions that it holds. It is then an active
+    /// member, the cluster knows of its start, the program has not reported it as unhealthy,
+    /// partitions have been placed, and its lease is live, which needs a majority of the voters.
+    /// `GET /ready` returns the same answer.
+    ///
+    /// With [`strict_lease(false)`](crate::Options::strict_lease), a node serves without a majority
+    /// too, and stays ready; `GET /health/detailed` then reports that it is not healthy.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.inner().unready().is_none()
+    }
+
+    /// Waits until the node is [ready](Self::is_ready), for at most `limit`. The node has then had
+    /// tokens ([`ownership`](Self::ownership)) for all partitions of which it was primary.
+    ///
+    /// # Errors
+    /// [`NodeError::Timeout`] with the condition that was not met.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn wait_ready(&self, limit: Duration) -> Result<(), NodeError> {
+        let inner = self.inner();
+        let ready = inner.until_none(Inner::unready);
+        let waited = inner.runtimes.timeout(limit, ready).await;
+        waited.map_err(|_| too_late("the node to become ready", inner.unready(), limit))
+    }
+
+    /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary
+    /// and as many in-sync copies as the nodes allow, every expected node is up, and no move is
+    /// running or pending. Includes everything that was committed before the call. `GET
+    /// /v1/settled` returns whether the cluster is settled at the moment.
+    ///
+    /// # Errors
+    /// [`NodeError::Timeout`] with the work that was left.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn wait_settled(&self, limit: Duration) -> Result<(), NodeError> {
+        let inner = self.inner();
+        let settling = async {
+            inner.until_none(Inner::unsettled).await;
+            // This node may have been behind the log.
+            let control = inner.member_control();
+            while let Err(error) = control.read_barrier().await {
+                // The cluster may elect a leader within the limit.
+                if !error.is_retryable() {
+                    return Err(error.into());
+                }
+            }
+            inner.until_none(Inner::unsettled).await;
+            Ok(())
+        };
+        let waited = inner.runtimes.timeout(limit, settling).await;
+        waited.unwrap_or_else(|_| Err(too_late("the cluster to settle", inner.unsettled(), limit)))
+    }
+}
+
+impl Inner {
+    /// Returns why this node cannot serve what it holds, or `None` when it can.
+    pub(crate) fn unready(&self) -> Option<String> {
+        let needs_lease = || self.view().state.config().strict_lease;
+        let unfit = self.unfit();
+        unfit.or_else(|| needs_lease().then(|| self.without_lease()).flatten())
+    }
+
+    /// Waits until this node is ready, if that depends on no other node: it is the only member, and
+    /// no other one is expected. Gives up after [`READY_ALONE`].
+    pub(crate) async fn ready_alone(&self) {
+        let is_alone = || {
+            let (me, view) = (self.raft_id(), self.view());
+            let mut nodes = view.state.nodes();
+            let first = nodes.next();
+            let is_me = first.is_some_and(|it| Some(it.raft_id) == me && it.takes_data());
+            is_me && nodes.next().is_none() && self.settings.expect <= 1
+        };
+        let ready = self.until_none(|inner| inner.unready().filter(|_| is_alone()));
+        if tokio::time::timeout(READY_ALONE, ready).await.is_err() {
+            let missing = self.unready().unwrap_or_default();
+            tracing::warn!(%missing, "the node has started, but is not ready yet");
+        }
+    }
+
+    /// Returns why this node is not healthy, or `None` when it is. A healthy node is ready, and a
+    /// majority of the voters supports it even if it could serve without one.
+    pub(crate) fn unhealthy(&self) -> Option<String> {
+        self.unfit().or_else(|| self.without_lease())
+    }
+
+    /// Returns what the cluster still has to do, or `None` when it is settled as far as this node knows.
+    pub(crate) fn unsettled(&self) -> Option<String> {
+        let unknown = self.not_a_member().or_else(|| self.without_lease());
+        unknown.or_else(|| unsettled(&self.view().state))
+    }
+
+    fn unfit(&self) -> Option<String> {
+        if self.stopping.is_cancelled() {
+            return Some(String::from("this node is stopping"));
+        }
+        if let Some(reason) = self.not_a_member() {
+            return Some(reason);
+        }
+        if let Some(fault) = self.health.borrow().disk_fault() {
+            return Some(format!("this node cannot write to its storage: {fault}"));
+        }
+        let report = self.health.borrow().readiness();
+        if report.health != Health::Healthy {
+            let (health, reason) = (report.health, report.reason);
+            return Some(format!(
+                "the program reports this node as {health}: {reason}"
+            ));
+        }
+        if !self.view().state.is_placed() {
+            return Some(String::from("no partition is placed yet"));
+        }
+        let member = self.member.load();
+        let has_owned = member.as_ref().is_some_and(|member| member.has_owned);
+        (!has_owned).then(|| {
+            String::from("this node has not had ownership tokens for all its primaries yet")
+        })
+    }
+
+    fn not_a_member(&self) -> Option<String> {
+        let text = |text: &str| Some(String::from(text));
+        let (Some(control), Some(me)) = (self.control(), self.raft_id()) else {
+            let waits_for = self.waits_for.lock();
+            return text(&waits_for.unwrap_or_else(PoisonError::into_inner));
+        };
+        match self.phase() {
+            Phase::Member => {}
+            Phase::Starting | Phase::Announcing => {
+                return text("the cluster does not know of this start yet");
+            }
+            Phase::Left | Phase::Stopped => return text("this node is no member any more"),
+        }
+        match control.view().state.node(me).map(|node| node.status) {
+            Some(NodeStatus::Active | NodeStatus::Draining) => None,
+            Some(status) => Some(format!("this node is {status}")),
+            None => text("this node was admitted, but has not received the log yet"),
+        }
+    }
+
+    fn without_lease(&self) -> Option<String> {
+        if self.has_lease() {
+            return None;
+        }
+        let leadership = self.view().leadership;
+        let why = match leadership.leader {
+            _ if leadership.is_leader => "fewer than a majority of the voters answer this leader",
+            Some(_) => "the leader has not renewed its lease",
+            None => "no leader is known, so a majority of the voters may be down or out of reach",
+        };
+        Some(format!("this node may not accept writes: {why}"))
+    }
+
+    /// Waits until `missing` returns `None`.
+    async fn until_none(&self, missing: impl Fn(&Self) -> Option<String>) {
+        let control = self.member_control();
+        let (mut phase, mut health) = (self.phase.subscribe(), self.health.subscribe());
+        let mut member = self.member_news.subscribe();
+        loop {
+            let version = control.view().version;
+            if missing(self).is_none() {
+                return;
+            }
+            tokio::select! {
+                _ = control.changed(version) => {}
+                Ok(()) = phase.changed() => {}
+                Ok(()) = health.changed() => {}
+                Ok(()) = member.changed() => {}
+            }
+        }
+    }
+}
+
+fn too_late(what: &str, missing: Option<String>, after: Duration) -> NodeError {
+    let what = match missing {
+        Some(missing) => format!("{what} ({missing})"),
+        None => what.to_owned(),
+    };
+    NodeError::Timeout { what, after }
+}

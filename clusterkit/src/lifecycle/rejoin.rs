@@ -1,0 +1,160 @@
+//! How a node returns whose data directory went back, for example to a backup or a volume snapshot.
+//!
+//! The node learns it from a member that knows a later process of it, or from Raft (`reversion` in `clusterkit_raft`).
+//! If the cluster has a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes
+//! may have gone back, and after `clusterkit recover` it returns as the same member. `start.rs` acts on the decision.
+
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
+use clusterkit_core::member::ROUND_PAUSE;
+use clusterkit_core::member::joining::{Greeting, Next, Peer, SearchState};
+use clusterkit_raft::storage::StorageError;
+use clusterkit_raft::{
+    RaftOptions, Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted,
+};
+
+use crate::config::environment::WallOf;
+use crate::error::{JoinError, StartError};
+use crate::member::inner::{Inner, Phase, Returning};
+
+/// How long a node waits for a quorum before it logs a warning, and between two warnings.
+const WARN_EVERY: Duration = Duration::from_secs(5);
+
+impl Inner {
+    /// Looks in `greeting` for a sign that the data directory is an old copy. When nodes start together, the sign
+    /// arrives after the log was opened.
+    pub(crate) fn check_greeting(&self, greeting: &Greeting) {
+        let is_member = matches!(greeting.standing, SearchState::Member { .. });
+        if !is_member || greeting.cluster != self.cluster() {
+            return;
+        }
+        let Some(control) = self.control() else {
+            let address = Arc::clone(&greeting.from.address);
+            self.returning().members.insert(address);
+            return;
+        };
+        let me = (self.spec.disk, Some(control.raft_id()));
+        let known = greeting.knows.iter().find(|it| (it.disk, it.raft_id) == me);
+        if let Some(known) = known {
+            self.check_incarnation(known.incarnation);
+        }
+    }
+
+    /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this data directory.
+    pub(crate) fn check_incarnation(&self, known: Incarnation) {
+        let (last, this) = (self.returning().last, self.spec.incarnation);
+        // A later process that follows a member has superseded it, which the driver handles.
+        let is_other = known < this || (known > this && self.phase() < Phase::Member);
+        if is_other && last.is_some_and(|last| known > last) {
+            self.member_control().report_reversion(format!(
+                "the data directory is an old copy: the cluster knows the later process {known} of this node"
+            ));
+        }
+    }
+
+    /// Makes `response` name the process of `asker` that the log has. If it named the asking process, which this node has
+    /// just found, that one could not tell whether it runs on an old copy.
+    pub(crate) fn name_logged_process(&self, response: &mut Greeting, asker: &Peer) {
+        let Some((control, id)) = self.control().zip(asker.raft_id) else {
+            return;
+        };
+        let logged = control.read_view(|view| Some(view.state.node(id)?.incarnation));
+        let named = response.knows.iter_mut().find(|it| *it == asker);
+        if let Some((named, logged)) = named.zip(logged) {
+            named.incarnation = logged;
+        }
+    }
+
+    /// Decides how the member `me` returns. Returns `None` if its data directory is not known to have gone back,
+    /// by a mark or by `next`, the result of the search. Pauses before it returns [`Rejoin::NoQuorum`].
+    pub(crate) async fn rejoin(
+        &self,
+        (cluster, me): (ClusterId, RaftId),
+        next: &Next,
+    ) -> Result<Option<Rejoin>, StartError> {
+        let storage = &*self.storage;
+        let failed = |source: StorageError| StartError::Storage {
+            path: storage.location(),
+            source: Box::new(source),
+        };
+        match is_reverted(storage, me).map_err(failed)? {
+            true => {}
+            // The member that knows it may be down at the next start.
+            false if *next == Next::Outdated => mark_reverted(storage, me).map_err(failed)?,
+            false => return Ok(None),
+        }
+        let members = std::mem::take(&mut self.returning().members);
+        let mut options = RaftOptions::new(cluster, me, self.spec.disk, self.spec.peer_address());
+        options.seeds = members.iter().map(ToString::to_string).collect();
+        options.wall_clock = Arc::new(WallOf(Arc::clone(&self.clock)));
+        self.transport.identify(cluster, me);
+        let found = find_rejoin(storage, self.transport.clone(), &options).await;
+        let found = found.map_err(failed)?;
+        match found {
+            Rejoin::NoQuorum => self.wait_for_quorum(&options.seeds).await?,
+            Rejoin::NewMember => {
+                tracing::warn!("the data directory is an old copy: joining as a new node");
+            }
+            Rejoin::SameMember(known) => {
+                tracing::warn!("the cluster was recovered: returning with the data of an old copy");
+                let mut identity = self.identity();
+                identity.active = identity.active.max(known);
+                // The gap in the count of starts tells the cluster that the application's store may lack writes.
+                identity.incarnation = identity.incarnation.max(known).next(0);
+                identity.save(storage).map_err(failed)?;
+                clear_reverted(storage).map_err(failed)?;
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Says what this node waits for, and pauses. `running` has the addresses of the members that run.
+    async fn wait_for_quorum(&self, running: &[String]) -> Result<(), StartError> {
+        let mut why = String::from(
+            "the data directory is an old copy, and the cluster has no quorum without this node: start all other nodes",
+        );
+        if !running.is_empty() {
+            why = format!(
+                "{why}. If most nodes were restored from backups, then continue from the newest data with \
+                 `clusterkit recover --connect {}`",
+                running.join(",")
+            );
+        }
+        let (now, after) = (self.clock.now(), self.settings.join_timeout);
+        // As for a join, a node that expects others waits without a limit.
+        if self.settings.expect <= 1 && now >= self.started + after {
+            let attempts = vec![why];
+            return Err(StartError::Join(JoinError::Timeout { after, attempts }));
+        }
+        if now >= self.returning().warned_at + WARN_EVERY {
+            self.returning().warned_at = now;
+            tracing::warn!("{why}");
+        }
+        *self
+            .waits_for
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = why;
+        tokio::time::sleep(ROUND_PAUSE.1).await;
+        Ok(())
+    }
+
+    /// Waits until Raft fails. Returns `Ok` if its log has reverted: the node can then start again and rejoin.
+    pub(crate) async fn until_reverted(&self) -> Result<(), StartError> {
+        let control = self.member_control();
+        let reason = control.failed().await;
+        match is_reverted(&*self.storage, control.raft_id()) {
+            Ok(true) => Ok(()),
+            _ => Err(StartError::Control {
+                source: reason.into(),
+            }),
+        }
+    }
+
+    fn returning(&self) -> MutexGuard<'_, Returning> {
+        self.returning
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}

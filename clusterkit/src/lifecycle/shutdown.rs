@@ -1,0 +1,373 @@
+//! Graceful stop: the process ends, and the cluster expects its node back.
+//!
+//! `clusterkit_core::member::departure` decides which commands tell the cluster about the stop, and
+//! in which order. This file proposes them within one time limit, waits for hooks and requests in
+//! progress, and stops waiting when no other member keeps running. To remove a node for good, see
+//! [`ClusterKit::leave`] in `node.rs`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::coordinator::promotions_without;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::member::departure::{Step, next_step};
+use clusterkit_core::node::Node;
+use clusterkit_core::time::Instant;
+use futures_util::future::join_all;
+
+use crate::config::profile::{CLOSING, grace};
+use crate::lifecycle::start;
+use crate::member::inner::{Inner, Phase};
+use crate::node::{ClusterKit, Running};
+use crate::rt::tasks::Ended;
+
+/// How long a removed node keeps running while the log still needs its vote.
+const RELIEF: Duration = Duration::from_secs(5);
+
+/// The pause before a failed proposal is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The pause before the other members are asked again whether they keep running.
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
+
+/// The maximum number of members that are asked. Voters are asked first.
+const ASKED_MAX: usize = 16;
+
+/// The reason why [`ClusterKit::run_until_signal`] returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(
+    clippy::exhaustive_enums,
+    reason = "a program decides by it how to end"
+)]
+pub enum StopCause {
+    /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back.
+    Signal,
+    /// The process received a second signal before the node had stopped. The program should exit at
+    /// once.
+    SecondSignal,
+    /// The node is not a member any more: it left, was removed, or a newer process of the same node
+    /// has taken over. It has stopped.
+    NotAMember,
+}
+
+impl ClusterKit {
+    /// Waits for SIGTERM or Ctrl-C, then [shuts down](Self::shutdown). Also shuts down when this
+    /// node is not a member any more. After a second signal, returns without waiting for the stop.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use clusterkit::{ClusterKit, Options};
+    ///
+    /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = ClusterKit::start(Options::new("node-1", "127.0.0.1:8080")).await?;
+    /// // Serve requests in tasks of the program.
+    /// node.run_until_signal().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - The node has failed and has stopped, for example because it cannot write its Raft log. The process should exit
+    ///   with an error, so that its supervisor starts it again.
+    /// - The process cannot listen for signals. The node continues to run.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the node as it is: running, or stopping in the background. The
+    /// process still catches the signals; call this function again to act on them.
+    pub async fn run_until_signal(&self) -> std::io::Result<StopCause> {
+        let node = self.clone();
+        // Before anything else: a signal may arrive at once.
+        let mut signals = {
+            let _node = self.inner().runtimes.node.enter();
+            self.inner().signals.listen()?
+        };
+        let running = async move {
+            let cause = tokio::select! {
+                signal = signals.next() => {
+                    tracing::info!(signal, "received a signal to stop");
+                    StopCause::Signal
+                }
+                () = node.left() => StopCause::NotAMember,
+            };
+            tokio::select! {
+                () = node.shutdown() => cause,
+                signal = signals.next() => {
+                    tracing::warn!(
+                        signal,
+                        "received a second signal: not waiting for the node to stop"
+                    );
+                    StopCause::SecondSignal
+                }
+            }
+        };
+        // On the runtime of the node, this works even while the program blocks its own runtime.
+        let cause = self.inner().runtimes.run(running).await;
+        match self.inner().fatal.get() {
+            Some(error) => Err(std::io::Error::other(error.clone())),
+            None => Ok(cause),
+        }
+    }
+}
+
+impl Inner {
+    /// Stops the node: hands over its roles, waits for hooks and requests in progress, says
+    /// goodbye, and closes its files.
+    pub(crate) async fn stop(self: Arc<Self>, Running { server, loops }: Running) {
+        let limit = self.settings.stop_limit;
+        let begun = self.clock.now();
+        let grace_ends = begun + grace(limit);
+        let phase = self.phase();
+        // From here on this node is not ready.
+        self.stopping.cancel();
+        if phase == Phase::Member {
+            tracing::info!(?limit, "stopping: this node is expected back");
+            self.depart(grace_ends).await;
+        }
+        self.handed_over.cancel();
+        // A node that has applied its own removal can learn when its vote is not needed any more. A
+        // node that only heard of it from the leader receives no log and would wait in vain.
+        if phase == Phase::Left && self.was_removed(&self.view()) {
+            tracing::info!("waiting until the cluster does not need the vote of this node");
+            let vote_removed = self.member_control().vote_removed();
+            if tokio::time::timeout(RELIEF, vote_removed).await.is_err() {
+                tracing::warn!("stopping although the cluster still needs the vote of this node");
+            }
+        }
+        self.end_lease().await;
+        if let Err(error) = self.leave_farewell() {
+            tracing::warn!(
+                %error,
+                "could not save the farewell: the next leader waits until the lease expires"
+            );
+        }
+        self.stop.cancel();
+        for task in loops {
+            let left = self.left_until(begun + limit).max(limit / CLOSING);
+            let left = left.saturating_add(self.settings.hook_grace.unwrap_or_default());
+            if let Ended::Aborted = task.join_within(left).await {
+                tracing::warn!(?limit, "stopped waiting for hooks that did not end in time");
+            }
+        }
+        let left = self.left_until(begun + limit).max(limit / CLOSING / 2);
+        let stopped = server.shutdown(left).await;
+        // The service of the program may have a handle of this node.
+        self.program.store(None);
+        if !stopped {
+            tracing::warn!(
+                ?limit,
+                "aborted requests to this node that did not end in time"
+            );
+        }
+        // Closing the files may exceed the limit: it takes as long as the disk needs.
+        self.member_control().shutdown().await;
+        if phase == Phase::Left
+            && let Err(error) = start::note_departure(&*self.storage)
+        {
+            tracing::warn!(
+                %error,
+                "could not record in the data directory that this node has left"
+            );
+        }
+        self.storage.close();
+        self.set_phase(Phase::Stopped);
+        let took = self.clock.now().saturating_since(begun);
+        tracing::info!(?took, "stopped");
+    }
+
+    fn left_until(&self, end: Instant) -> Duration {
+        end.saturating_since(self.clock.now())
+    }
+
+    /// Hands over the roles of this node once its work has ended, and says goodbye, until `end`.
+    async fn depart(&self, end: Instant) {
+        let Some(me) = self.raft_id() else { return };
+        // Successors need some of the time, too.
+        let work_ends = self.clock.now() + self.left_until(end) * 3 / 4;
+        let what = "other members to take over the primaries and the Raft leadership of this node";
+        let handing_over = self.hand_over(me, work_ends);
+        let handed_over = self.while_others_stay(what, end, handing_over).await;
+        // Hooks that have not begun yet wait for the next process.
+        self.handed_over.cancel();
+        self.guards.finish(self.left_until(end)).await;
+        self.end_lease().await;
+        if handed_over {
+            let what = "the cluster to record that this node stops";
+            self.while_others_stay(what, end, self.say_goodbye(me))
+                .await;
+        }
+    }
+
+    /// Waits for `work`, which needs other members, until `end` and only while enough of them keep
+    /// running. Returns the result of `work`, or false if it did not finish.
+    async fn while_others_stay(
+        &self,
+        what: &'static str,
+        end: Instant,
+        work: impl Future<Output = bool>,
+    ) -> bool {
+        tracing::info!(waits_for = what, "stopping");
+        tokio::select! {
+            biased;
+            done = work => done,
+            () = self.others_go() => {
+                tracing::info!(
+                    "the other members have stopped or are stopping: not waiting for them"
+                );
+                false
+            }
+            () = tokio::time::sleep(self.left_until(end)) => {
+                let limit = self.settings.stop_limit;
+                tracing::warn!(
+                    ?limit,
+                    waited_for = what,
+                    "the stop limit has passed: not waiting any longer"
+                );
+                false
+            }
+        }
+    }
+
+    /// Announces the stop. Waits until the work of this node as primary has ended, `work_ends` at the
+    /// latest, and until it is not the leader. Returns whether it should say goodbye.
+    async fn hand_over(&self, me: RaftId, work_ends: Instant) -> bool {
+        loop {
+            let view = self.view();
+            let left = self.left_until(work_ends);
+            match self.next_step(me, &view, left.is_zero()) {
+                Step::Announce => {
+                    let at = self.clock.wall();
+                    let command = Command::Stop {
+                        node: me,
+                        incarnation: self.spec.incarnation,
+                        promotions: promotions_without(
+                            &*self.settings.strategy,
+                            &view.state,
+                            me,
+                            at,
+                        ),
+                        at,
+                    };
+                    if !self.tell_cluster(command).await {
+                        return false;
+                    }
+                }
+                Step::AwaitSuccessors => {
+                    let changed = self.member_control().changed(view.version);
+                    // The end of the time is checked above.
+                    let _ = tokio::time::timeout(left, changed).await;
+                }
+                Step::AwaitLeader => {
+                    self.member_control().changed(view.version).await;
+                }
+                Step::SayGoodbye => return true,
+                Step::End => return false,
+            }
+        }
+    }
+
+    /// Tells the cluster that this process issues no ownership tokens any more.
+    async fn say_goodbye(&self, me: RaftId) -> bool {
+        loop {
+            let view = self.view();
+            if self.next_step(me, &view, true) == Step::End {
+                return true;
+            }
+            let at = self.clock.wall();
+            let command = Command::Goodbye {
+                node: me,
+                incarnation: self.spec.incarnation,
+                promotions: promotions_without(&*self.settings.strategy, &view.state, me, at),
+                at,
+            };
+            if !self.tell_cluster(command).await {
+                return false;
+            }
+        }
+    }
+
+    fn next_step(&self, me: RaftId, view: &View, hurries: bool) -> Step {
+        let (me, leads) = ((me, self.spec.incarnation), view.leadership.is_leader);
+        next_step(&view.state, me, leads, hurries)
+    }
+
+    /// Proposes `command`. Returns false if the cluster refuses it, because a newer process of this
+    /// node runs or the node was removed.
+    async fn tell_cluster(&self, command: Command) -> bool {
+        match self.propose(command).await {
+            Ok(_) => true,
+            Err(ProposeError::Rejected(rejected)) => {
+                tracing::info!(
+                    %rejected,
+                    "this node was removed, or a newer process has taken over: not saying goodbye"
+                );
+                false
+            }
+            Err(error) => {
+                tracing::debug!(
+                    %error,
+                    "could not tell the cluster that this node stops: trying again"
+                );
+                tokio::time::sleep(RETRY_PAUSE).await;
+                true
+            }
+        }
+    }
+
+    /// Returns when no other member keeps running, or too few for a majority of the voters. Needs
+    /// two such results in a row, because a single connection may fail.
+    async fn others_go(&self) {
+        let (mut gone, mut stopping) = (0, BTreeSet::new());
+        while gone < 2 {
+            let stay = self.others_stay(&mut stopping).await;
+            gone = if stay { 0 } else { gone + 1 };
+            tokio::time::sleep(LOOK_PAUSE).await;
+        }
+    }
+
+    /// Returns whether enough other members keep running. Adds members that say that they stop to
+    /// `stopping`.
+    async fn others_stay(&self, stopping: &mut BTreeSet<RaftId>) -> bool {
+        let view = self.view();
+        let voters = self.member_control().stats().voters;
+        let votes = |node: &Node| voters.contains(&node.raft_id);
+        let me = self.raft_id();
+        let runs = |node: &Node| node.status.takes_part();
+        let others = view.state.nodes().filter(|node| Some(node.raft_id) != me);
+        let mut others: Vec<_> = others.filter(|node| votes(node) || runs(node)).collect();
+        others.sort_by_key(|node| !votes(node));
+        others.truncate(ASKED_MAX);
+        // The same limit as for the answer to a report.
+        let limit = self.settings.timing.leases.heartbeat * 3;
+        let asked = others.iter().map(|node| {
+            let address = self.transport.peer(node).address;
+            async move {
+                let answer = tokio::time::timeout(limit, self.identify(&address)).await;
+                (*node, answer)
+            }
+        });
+        let (mut running, mut stays) = (Vec::from_iter(me), false);
+        for (node, answer) in join_all(asked).await {
+            let id = node.raft_id;
+            match answer {
+                Ok(Ok(who)) if who.from.raft_id == Some(id) => {
+                    if who.is_stopping {
+                        stopping.insert(id);
+                    }
+                }
+                // No process answers there, or another node does.
+                Ok(_) => continue,
+                // The machine may be busy, so the node counts as running unless it has said that it
+                // stops.
+                Err(_) if runs(node) && !stopping.contains(&id) => {}
+                Err(_) => continue,
+            }
+            running.push(id);
+            stays |= !stopping.contains(&id);
+        }
+        let votes = running.iter().filter(|node| voters.contains(node)).count();
+        stays && (voters.is_empty() || votes * 2 > voters.len())
+    }
+}

@@ -1,0 +1,112 @@
+//! The signals that tell a process to stop. `stopping.rs` acts on them.
+//!
+//! A signal handler cannot be removed, and a library cannot tell whether the application has one of its own. So the node
+//! catches signals only when the application asks for it, and until then [`SignalGate`] holds back the news that it is ready.
+
+use std::io;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use clusterkit_core::time::Instant;
+use tokio::sync::watch;
+
+use crate::rt::clock::Clock;
+
+/// How long after its start an application may take to call `run_until_signal`, while readiness probes wait.
+const LISTEN_GRACE: Duration = Duration::from_secs(1);
+
+/// Holds successful readiness probes until a signal would cause a graceful shutdown, or the grace period is over.
+#[derive(Debug, Default)]
+pub(crate) struct SignalGate {
+    /// `None` while the node starts.
+    opens_at: watch::Sender<Option<Instant>>,
+    /// The listener that has caught signals since the start.
+    early: Mutex<Option<Signals>>,
+}
+
+impl SignalGate {
+    /// Starts to catch signals, and keeps them for [`Self::listen`].
+    pub(crate) fn catch(&self) -> io::Result<()> {
+        let signals = self.listen()?;
+        *self.early.lock().unwrap_or_else(PoisonError::into_inner) = Some(signals);
+        Ok(())
+    }
+
+    /// Returns a listener for signals, and opens the gate.
+    pub(crate) fn listen(&self) -> io::Result<Signals> {
+        let early = self
+            .early
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+        let signals = early.map_or_else(Signals::listen, Ok)?;
+        self.opens_at.send_replace(Some(Instant::ZERO));
+        Ok(signals)
+    }
+
+    /// Begins the grace period: the application has got its node.
+    pub(crate) fn started(&self, now: Instant) {
+        self.opens_at.send_modify(|at| {
+            at.get_or_insert(now + LISTEN_GRACE);
+        });
+    }
+
+    /// Waits until the gate is open. Returns whether it had to wait.
+    pub(crate) async fn pass(&self, clock: &dyn Clock) -> bool {
+        let (mut opens_at, mut has_waited) = (self.opens_at.subscribe(), false);
+        loop {
+            let at = *opens_at.borrow_and_update();
+            let left = at.map_or(LISTEN_GRACE, |at| at.saturating_since(clock.now()));
+            if left.is_zero() {
+                return has_waited;
+            }
+            has_waited = true;
+            // The end of the grace period is a reason to look again, like a change.
+            let _ = tokio::time::timeout(left, opens_at.changed()).await;
+        }
+    }
+}
+
+/// Listens for SIGTERM and Ctrl-C. On systems other than Unix, only for Ctrl-C.
+#[derive(Debug)]
+pub(crate) struct Signals {
+    #[cfg(unix)]
+    terminate: tokio::signal::unix::Signal,
+    #[cfg(unix)]
+    interrupt: tokio::signal::unix::Signal,
+}
+
+#[cfg(unix)]
+impl Signals {
+    /// Starts to catch the signals. From then on, they do not end the process by themselves.
+    fn listen() -> io::Result<Self> {
+        use tokio::signal::unix::{SignalKind, signal};
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
+    }
+
+    /// Waits for the next signal and returns its name.
+    pub(crate) async fn next(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "Ctrl-C",
+        }
+    }
+}
+
+#[cfg(not(unix))]
+impl Signals {
+    #[allow(clippy::unnecessary_wraps, reason = "it can fail on Unix")]
+    fn listen() -> io::Result<Self> {
+        Ok(Self {})
+    }
+
+    pub(crate) async fn next(&mut self) -> &'static str {
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        "Ctrl-C"
+    }
+}

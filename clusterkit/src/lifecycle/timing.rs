@@ -1,0 +1,91 @@
+//! [`Steps`]: how long each step of a start took. A slow start leaves one log line that names them.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::time::Instant;
+
+use crate::rt::clock::Clock;
+
+/// A start that takes longer is logged with its steps.
+const SLOW_START: Duration = Duration::from_secs(1);
+
+/// The steps of one start, each with its duration.
+pub(crate) struct Steps {
+    clock: Arc<dyn Clock>,
+    began: Instant,
+    last: Instant,
+    text: String,
+}
+
+impl Steps {
+    pub(crate) fn begin(clock: &Arc<dyn Clock>) -> Self {
+        let now = clock.now();
+        Self {
+            clock: Arc::clone(clock),
+            began: now,
+            last: now,
+            text: String::new(),
+        }
+    }
+
+    /// Records that `step` has ended. It began when the previous step ended.
+    pub(crate) fn ended(&mut self, step: &str) {
+        let now = self.clock.now();
+        let took = now.saturating_since(self.last).as_secs_f64();
+        let comma = if self.text.is_empty() { "" } else { ", " };
+        // Writing to a string cannot fail.
+        let _ = write!(self.text, "{comma}{step} {took:.2} s");
+        self.last = now;
+    }
+
+    /// Logs the steps if the start was slow.
+    pub(crate) fn log(&self) {
+        if let Some(steps) = self.slow() {
+            tracing::info!(steps, "this start was slow");
+        }
+    }
+
+    /// Returns the steps of a slow start.
+    fn slow(&self) -> Option<&str> {
+        let took = self.last.saturating_since(self.began);
+        (took >= SLOW_START).then_some(&self.text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use clusterkit_core::time::UnixMillis;
+
+    use super::*;
+
+    /// A clock that advances by 400 ms each time it is read.
+    #[derive(Debug, Default)]
+    struct Ticking(AtomicU64);
+
+    impl Clock for Ticking {
+        fn now(&self) -> Instant {
+            Instant::from_millis(self.0.fetch_add(400, Ordering::Relaxed))
+        }
+
+        fn wall(&self) -> UnixMillis {
+            UnixMillis(0)
+        }
+    }
+
+    #[test]
+    fn only_a_slow_start_names_its_steps() {
+        let clock: Arc<dyn Clock> = Arc::new(Ticking::default());
+        let mut steps = Steps::begin(&clock);
+        steps.ended("looking for a cluster");
+        steps.ended("opening the log");
+        assert_eq!(steps.slow(), None);
+        steps.ended("receiving the log");
+        let expected =
+            "looking for a cluster 0.40 s, opening the log 0.40 s, receiving the log 0.40 s";
+        assert_eq!(steps.slow(), Some(expected));
+    }
+}

@@ -1,0 +1,577 @@
+//! The task that drives this node's part in the cluster.
+//!
+//! `clusterkit_core::member::Member` decides everything: when to report, whom to admit, what to propose. This task
+//! passes it what happens, and carries out what it asks for. Other threads read what it has published.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::command::Command;
+use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::coordinator::PlanRequest;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::lease::{LeadershipProof, Ownership};
+use clusterkit_core::member::message::{Refusal, ReportReply};
+use clusterkit_core::member::{
+    Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
+    Receiver, RequestId, Ticket, Time,
+};
+use clusterkit_core::placement::Placement;
+use clusterkit_core::text::describe;
+use clusterkit_core::time::Instant;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use futures_util::FutureExt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, oneshot};
+use tracing::{Instrument as _, Span};
+
+use crate::error::NodeError;
+use crate::member::codec::{decode, encode};
+use crate::member::inner::{Inner, Message, Phase};
+use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
+use crate::rt::tasks::{Ended, TaskSet};
+use crate::telemetry::metrics::Signs;
+
+/// How many waiting messages are read before the next decision.
+const MESSAGES_PER_TURN: usize = 64;
+
+/// Timeout of one attempt to give up leadership because of a disk fault.
+const ABDICATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Drives `member` until the node stops or its log fails.
+pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
+    tokio::select! {
+        () = Driver::new(&inner, member, inbox).run() => {}
+        reason = inner.member_control().failed() => {
+            tracing::error!(
+                %reason,
+                "the control plane of this node has failed: the node stops serving"
+            );
+            inner.fail(format!("the control plane has failed: {reason}"));
+        }
+        () = inner.watch_raft_disk() => {}
+        () = inner.abdicate_on_disk_fault() => {}
+        () = inner.stop.cancelled() => {}
+    }
+}
+
+struct Driver<'a> {
+    inner: &'a Arc<Inner>,
+    member: Member,
+    inbox: mpsc::Receiver<Message>,
+    /// The version of the last view that the member has seen.
+    version: u64,
+    work: TaskSet<Option<Input>>,
+    /// Requests of other nodes that have no answer yet.
+    asked: BTreeMap<RequestId, oneshot::Sender<PeerReply>>,
+    next_request: u64,
+    /// Senders of facts that have not taken effect yet.
+    told: Vec<oneshot::Sender<()>>,
+    wakes_at: Instant,
+    signs: Signs,
+}
+
+impl<'a> Driver<'a> {
+    fn new(inner: &'a Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) -> Self {
+        Self {
+            inner,
+            member,
+            inbox,
+            version: 0,
+            work: TaskSet::new(),
+            asked: BTreeMap::new(),
+            next_request: 0,
+            told: Vec::new(),
+            wakes_at: Instant::ZERO,
+            signs: Signs::default(),
+        }
+    }
+
+    async fn run(mut self) {
+        let control = Arc::clone(self.inner.member_control());
+        let mut health = self.inner.health.subscribe();
+        health.mark_changed();
+        let mut suspends = SuspendDetector::default();
+        let tolerance = self.inner.settings.timing.leases.drift_margin / 2;
+        loop {
+            let left = self.wakes_at.saturating_since(self.inner.clock.now());
+            let (mut message, mut done, mut report) = (None, None, None);
+            tokio::select! {
+                received = self.inbox.recv() => message = received,
+                Some(ended) = self.work.join_next() => done = Some(ended),
+                _ = control.changed(self.version) => {}
+                Ok(()) = health.changed() => report = Some(health.borrow_and_update().report()),
+                () = tokio::time::sleep(left.min(SLEEP_MAX)) => {}
+            }
+            // The clock first, then the proof: it must not seem younger than it is.
+            let time = self.inner.time();
+            let resumed_at = suspends.resumed_at(time.now, tolerance);
+            if let Some(proof) = self.inner.proof(time.now)
+                && proof.begun_at >= resumed_at
+            {
+                self.member.handle(Input::Proof(proof), time);
+            }
+            self.take_view(&control.view(), time);
+            if let Some(report) = report {
+                self.member.handle(Input::Health(report), time);
+            }
+            if let Some(Ended::Done(Some(input))) = done {
+                if let Input::Replied { reply, .. } = &input
+                    && matches!(reply, Ok(PeerReply::Report(ReportReply::Counted { .. })))
+                    && let Some(leader) = control.view().leadership.leader
+                {
+                    self.signs.note(leader, time.now);
+                }
+                self.member.handle(input, time);
+            }
+            // Waiting reports are read before silence is judged.
+            let mut read = 0;
+            while let Some(next) = message.take() {
+                self.take(next, time);
+                read += 1;
+                if read < MESSAGES_PER_TURN {
+                    message = self.inbox.try_recv().ok();
+                }
+            }
+            self.go_on(time);
+            if self.inner.gives_up.load(Ordering::Relaxed) && self.inner.has_lease() {
+                self.inner.gives_up.store(false, Ordering::Relaxed);
+                let inner = Arc::clone(self.inner);
+                self.work.spawn(async move {
+                    inner.withdraw_order().await;
+                    None
+                });
+            }
+        }
+    }
+
+    fn take_view(&mut self, view: &Arc<View>, time: Time) {
+        if view.version == self.version {
+            return;
+        }
+        self.version = view.version;
+        if let Some(me) = view.state.node(self.inner.member_control().raft_id()) {
+            self.inner.check_incarnation(me.incarnation);
+        }
+        let (state, leadership) = (Arc::clone(&view.state), view.leadership);
+        let mut nodes = state.nodes();
+        if leadership.is_leader && nodes.any(|node| state.hands_over_primaries(node.raft_id)) {
+            // The successors are needed only while a node hands over its roles.
+            let successors = self.inner.member_control().successors();
+            self.member.handle(Input::Successors(successors), time);
+        }
+        drop(nodes);
+        self.member.handle(Input::State { state, leadership }, time);
+    }
+
+    fn take(&mut self, message: Message, time: Time) {
+        match message {
+            Message::Tell(input, done) => {
+                self.member.handle(*input, time);
+                self.told.push(done);
+            }
+            Message::Ask(body, answer) => {
+                if let PeerRequest::Report(report) = &body {
+                    self.signs.note(report.node, time.now);
+                }
+                self.next_request += 1;
+                let id = RequestId(self.next_request);
+                self.asked.insert(id, answer);
+                self.member.handle(Input::Request { id, body }, time);
+            }
+        }
+    }
+
+    /// Carries out what the member asks for, until it has nothing to do.
+    fn go_on(&mut self, time: Time) {
+        let view = self.inner.view();
+        let copies = self.inner.copies.take();
+        if !copies.is_empty() {
+            self.member.handle(Input::Copies(copies), time);
+        }
+        loop {
+            match self.member.poll(time) {
+                Output::Wait(at) => {
+                    self.wakes_at = at;
+                    break;
+                }
+                output => self.carry_out(output, &view),
+            }
+        }
+        for done in self.told.drain(..) {
+            // The sender may have stopped waiting.
+            let _ = done.send(());
+        }
+    }
+
+    fn carry_out(&mut self, output: Output, view: &View) {
+        let inner = Arc::clone(self.inner);
+        match output {
+            Output::Publish => inner.publish(self.member.view()),
+            Output::Answer { id, body } => {
+                if let Some(answer) = self.asked.remove(&id) {
+                    // The node that asked may have given up.
+                    let _ = answer.send(body);
+                }
+            }
+            Output::Send {
+                ticket,
+                to,
+                body,
+                limit,
+            } => {
+                let peer = match to {
+                    Receiver::Address(address) => PeerAddress::seed(&*address),
+                    Receiver::Holder(address, key) => PeerAddress::holder(key, &*address),
+                    Receiver::Member(id) => match view.state.node(id) {
+                        Some(node) => PeerAddress::member(id, node.peer_address()),
+                        None => return,
+                    },
+                };
+                self.work(async move {
+                    let reply = inner.request(&peer, body, limit).await;
+                    Input::Replied { ticket, reply }
+                });
+            }
+            Output::Propose {
+                ticket,
+                command,
+                term,
+            } => self.propose(ticket, command, term, view),
+            Output::Place { ticket, request } => self.work(async move {
+                let placed = inner.compute(*request).await;
+                if let Err(error) = &placed {
+                    tracing::error!(%error, "could not compute a plan");
+                }
+                let plan = placed.ok();
+                let plan = plan.map(|(request, placement)| request.command(&placement));
+                Input::Placed { ticket, plan }
+            }),
+            Output::Transfer { ticket, to, limit } => self.work(async move {
+                inner.transfer_leadership(&to, limit).await;
+                Input::Transferred(ticket)
+            }),
+            Output::EndWork(lost) => {
+                let (running, ended) = lost.into_iter().partition(|it| inner.guards.runs(it));
+                let running: Vec<Ownership> = running;
+                let time = inner.time();
+                self.member.handle(Input::WorkEnded(ended), time);
+                if !running.is_empty() {
+                    self.work(async move {
+                        inner.guards.ended(&running).await;
+                        Input::WorkEnded(running)
+                    });
+                }
+            }
+            Output::Note(note) => {
+                if note == Note::LeadsNoMore {
+                    self.signs.clear();
+                }
+                log(&note, view, self.inner);
+            }
+            Output::Wait(_) => {}
+        }
+    }
+
+    /// Proposes a decision that this leader took in the term `term`.
+    fn propose(&mut self, ticket: Ticket, command: Command, term: u64, view: &View) {
+        let inner = Arc::clone(self.inner);
+        let failed = self.signs.of_failed(&command, &view.state);
+        let span = match &command {
+            Command::MarkDown { nodes, .. } => {
+                tracing::info_span!("failover", nodes = names(view, nodes))
+            }
+            _ => Span::none(),
+        };
+        let proposing = async move {
+            let result = inner.propose_as_leader(term, command).await;
+            match &result {
+                Ok(applied) if applied.refused.is_empty() => {}
+                Ok(it) => tracing::debug!(refused = ?it.refused, "some stages had already ended"),
+                Err(error) => tracing::debug!(%error, "the log did not take a decision"),
+            }
+            if result.is_ok() {
+                inner.measured.failed_over(&failed, inner.clock.now());
+            }
+            Input::Proposed { ticket, result }
+        };
+        self.work(proposing.instrument(span));
+    }
+
+    /// Runs `work` beside this task. Its result is the next input.
+    fn work(&mut self, work: impl Future<Output = Input> + Send + 'static) {
+        let work = AssertUnwindSafe(work).catch_unwind();
+        self.work.spawn(async move { work.await.ok() });
+    }
+}
+
+fn names(view: &View, nodes: &[RaftId]) -> String {
+    let nodes = nodes.iter().filter_map(|id| view.state.node(*id));
+    let names: Vec<&str> = nodes.map(|node| node.id.as_str()).collect();
+    names.join(", ")
+}
+
+fn log(note: &Note, view: &View, inner: &Inner) {
+    match note {
+        Note::Leads(term) => {
+            inner.measured.leads();
+            tracing::info!(term, "this node leads the cluster");
+        }
+        Note::LeadsNoMore => tracing::info!("this node does not lead the cluster any more"),
+        Note::Protected(true) => {
+            tracing::warn!("protected mode: too many nodes are down, so no data is copied");
+        }
+        Note::Protected(false) => {
+            tracing::info!("protected mode has ended: data is copied again");
+        }
+        Note::SeenByOthers(nodes) if nodes.is_empty() => {
+            tracing::info!("heartbeats from all reachable members restored");
+        }
+        Note::SeenByOthers(nodes) => tracing::warn!(
+            nodes = names(view, nodes),
+            "no heartbeats reach this leader, but other members still reach the node: not marking \
+             it down"
+        ),
+        Note::DownAlthoughSeen(nodes) => tracing::warn!(
+            nodes = names(view, nodes),
+            limit = ?inner.settings.timing.detector.seen_by_others_limit,
+            "other members still reach the node, but no leader has received its heartbeats within \
+             the limit"
+        ),
+        Note::Returning(node, delay) => tracing::info!(
+            node = names(view, &[*node]),
+            after = ?delay,
+            "the node runs again but went down several times: it counts as up when it has been \
+             reachable for this long"
+        ),
+        Note::HandsOver {
+            own_roles: true, ..
+        } => tracing::info!("transferring leadership: this node hands over its roles"),
+        Note::HandsOver { to, .. } => tracing::warn!(
+            to = names(view, to),
+            "transferring leadership to a member that can reach the missing nodes"
+        ),
+        Note::NotAnnounced(reason) => {
+            tracing::info!(%reason, "could not announce this start yet");
+        }
+    }
+}
+
+impl Inner {
+    /// Reads the clocks.
+    pub(crate) fn time(&self) -> Time {
+        let (now, wall) = (self.clock.now(), self.clock.wall());
+        Time { now, wall }
+    }
+
+    /// Publishes what other threads may use of the member.
+    fn publish(&self, view: MemberView) {
+        let phase = match &view.status {
+            Participation::Announcing => Phase::Announcing,
+            Participation::Member => Phase::Member,
+            Participation::Left => Phase::Left,
+            // The other process continues the membership, so the log must stay.
+            Participation::Superseded => Phase::Stopped,
+            Participation::Refused(..) => Phase::Left,
+        };
+        if self.phase() < phase {
+            match &view.status {
+                Participation::Announcing | Participation::Member => {}
+                Participation::Left => tracing::warn!("this node is no member any more"),
+                Participation::Superseded => {
+                    tracing::error!("a newer process of this node is running: stopping this one");
+                }
+                Participation::Refused(Refusal::OlderFeatureLevel, reason) => tracing::error!(
+                    %reason,
+                    "this build is too old for the cluster: start a newer one"
+                ),
+                Participation::Refused(_, reason) => {
+                    tracing::error!(%reason, "this node is no member any more");
+                }
+            }
+        }
+        self.member.store(Some(Arc::new(view)));
+        self.set_phase(phase);
+        self.member_news.send_replace(());
+    }
+
+    /// Passes a fact to the member, and waits until it has taken effect. Returns false if nothing drives the
+    /// member any more.
+    pub(crate) async fn tell_member(&self, input: Input) -> bool {
+        let Some(inbox) = self.inbox.get() else {
+            return false;
+        };
+        let (done, taken) = oneshot::channel();
+        let told = Message::Tell(Box::new(input), done);
+        inbox.send(told).await.is_ok() && taken.await.is_ok()
+    }
+
+    /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
+    /// wait already.
+    pub(crate) async fn ask_member(&self, request: PeerRequest) -> Option<PeerReply> {
+        let (answer, answered) = oneshot::channel();
+        let asked = Message::Ask(request, answer);
+        self.inbox.get()?.try_send(asked).ok()?;
+        answered.await.ok()
+    }
+
+    /// Returns the latest proof that this node is the leader, or `None`. The caller reads `now`
+    /// before the call, so that the confirmed round never seems to begin later than it did.
+    fn proof(&self, now: Instant) -> Option<LeadershipProof> {
+        let confirmed = self.member_control().confirmed()?;
+        Some(LeadershipProof {
+            term: confirmed.term,
+            begun_at: now - confirmed.begun_ago,
+        })
+    }
+
+    /// Sends a request to another node.
+    pub(crate) async fn request(
+        &self,
+        to: &PeerAddress,
+        body: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerReply, NoReply> {
+        match body {
+            PeerRequest::Report(report) => {
+                let begun_at = self.clock.now();
+                let sent = self.send(to, RpcKind::Heartbeat, &*report, limit);
+                let reply = sent.await?;
+                let took = self.clock.now().saturating_since(begun_at);
+                let peer = to.raft_id.map(|id| self.view().state.name_of(id));
+                self.measured.answered(&peer.unwrap_or_default(), took);
+                Ok(PeerReply::Report(reply))
+            }
+            PeerRequest::Probe(probe) => {
+                let sent = self.send(to, RpcKind::Probe, &probe, limit);
+                sent.await.map(PeerReply::Probe)
+            }
+            PeerRequest::Join(request) => {
+                let sent = self.send(to, RpcKind::Join, &*request, limit);
+                sent.await.map(PeerReply::Join)
+            }
+            PeerRequest::Identify => {
+                let who = self.identify_with(to, Bytes::new(), limit).await;
+                who.map(|who| PeerReply::Identify(Box::new(who)))
+                    .map_err(|it| NoReply::Silent(it.reason))
+            }
+        }
+    }
+
+    async fn send<R: DeserializeOwned>(
+        &self,
+        to: &PeerAddress,
+        kind: RpcKind,
+        message: &impl Serialize,
+        limit: Duration,
+    ) -> Result<R, NoReply> {
+        let sent = self.transport.send(to, kind, encode(kind, message));
+        match tokio::time::timeout(limit, sent).await {
+            Ok(Ok(answer)) => {
+                decode(kind, &answer).map_err(|error| NoReply::Silent(error.to_string()))
+            }
+            Ok(Err(TransportError::Refused { reason, .. })) if kind == RpcKind::Join => {
+                let cluster = self.cluster().map(|id| id.to_string());
+                Err(NoReply::Foreign(format!(
+                    "{} refuses node `{}` of cluster {}: {reason}",
+                    to.address,
+                    self.spec.id,
+                    cluster.as_deref().unwrap_or("none"),
+                )))
+            }
+            Ok(Err(error)) => {
+                tracing::debug!(%error, kind = kind.as_str(), "a request was not answered");
+                Err(NoReply::Silent(describe(&error)))
+            }
+            Err(_) => Err(NoReply::Silent(format!("no answer within {limit:?}"))),
+        }
+    }
+
+    async fn transfer_leadership(&self, to: &[RaftId], limit: Duration) {
+        let control = self.member_control();
+        let transfer = async {
+            match to {
+                [] => control.transfer_leadership().await,
+                to => control.transfer_leadership_to(to).await,
+            }
+        };
+        match tokio::time::timeout(limit, transfer).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error @ ProposeError::NotLeading { .. })) => {
+                tracing::debug!(%error, "this node does not lead any more");
+            }
+            Ok(Err(error)) => tracing::warn!(%error, "no other member took over leadership"),
+            Err(_) => tracing::warn!(?limit, "no other member took over leadership in time"),
+        }
+    }
+
+    /// Keeps the health of this node up to date with stalls of the Raft store. Never returns.
+    async fn watch_raft_disk(&self) {
+        for is_stalled in [true, false].into_iter().cycle() {
+            self.member_control().wait_stalled(is_stalled).await;
+            self.health.send_modify(|it| it.raft_stalled = is_stalled);
+        }
+    }
+
+    /// Transfers Raft leadership to a healthy member while this node cannot write to its disk. Never returns.
+    ///
+    /// The member cannot decide that: it waits for its proposals, which may need this disk.
+    async fn abdicate_on_disk_fault(&self) {
+        let control = self.member_control();
+        let mut health = self.health.subscribe();
+        while health
+            .wait_for(|it| it.disk_fault().is_some())
+            .await
+            .is_ok()
+        {
+            let view = self.view();
+            let mut successors = control.successors().unwrap_or_default();
+            successors.retain(|node| view.state.may_be_primary(*node));
+            if view.leadership.leader == Some(control.raft_id()) && !successors.is_empty() {
+                tracing::warn!("transferring Raft leadership: this node cannot write to its disk");
+                self.transfer_leadership(&successors, ABDICATE_TIMEOUT)
+                    .await;
+            }
+            tokio::time::sleep(self.settings.timing.election.1).await;
+        }
+    }
+
+    /// Runs the placement strategy on a thread of its own.
+    pub(crate) async fn compute(
+        &self,
+        request: PlanRequest,
+    ) -> Result<(PlanRequest, Placement), NodeError> {
+        let strategy = Arc::clone(&self.settings.strategy);
+        let computed = self.settings.environment.execution.run(move || {
+            let placement = request.compute(&*strategy);
+            (request, placement)
+        });
+        let (request, placement) = match computed.await {
+            Ok((request, Ok(placement))) => (request, placement),
+            Ok((_, Err(error))) => {
+                return Err(NodeError::Placement {
+                    reason: error.to_string(),
+                });
+            }
+            Err(panicked) => return Err(NodeError::Placement { reason: panicked }),
+        };
+        let (placement, refuted) = placement;
+        if let Some(error) = refuted {
+            tracing::error!(
+                %error,
+                "the certificate of a placement is wrong: using the systematic layout"
+            );
+        } else if placement.flags.fallback {
+            tracing::error!("the placement search gave up: using the systematic layout");
+        }
+        if placement.flags.fallback {
+            self.fallbacks.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok((request, placement))
+    }
+}

@@ -1,0 +1,8 @@
+//! The running member: the driver of core's `Member`, its shared state, and its RPCs with peers.
+
+pub(crate) mod codec;
+pub(crate) mod driver;
+pub(crate) mod inner;
+pub(crate) mod peer_addresses;
+pub(crate) mod peer_handler;
+pub(crate) mod propose;

@@ -1,0 +1,211 @@
+//! The lease of this node, and the ownership tokens made from it.
+//!
+//! Lease requests travel with the reports of `clusterkit_core::member`. `clusterkit_core::lease` has the
+//! rules of both sides, and the proof that two tokens never overlap. A token needs no lock: it is made from
+//! the published lease and the applied state.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::id::{ClusterId, PartitionId};
+use clusterkit_core::lease::{Farewell, LeaseView, NoToken, OwnershipToken};
+use clusterkit_core::member::Input;
+use clusterkit_core::planted::{Bug, is_on};
+use clusterkit_core::state::ClusterState;
+use clusterkit_core::time::Instant;
+use clusterkit_raft::codec;
+use clusterkit_raft::storage::{StorageError, WriteOp};
+
+use crate::member::inner::{Inner, Phase};
+
+/// The key under which the data directory keeps the farewell of the last process that left one.
+const FAREWELL_KEY: &str = "farewell";
+
+impl Inner {
+    /// Ends the lease: when this function returns, this node issues no ownership tokens any more.
+    pub(crate) async fn end_lease(&self) {
+        self.tell_member(Input::EndLease).await;
+    }
+
+    /// Saves for the next process that this one has ended its lease.
+    pub(crate) fn leave_farewell(&self) -> Result<(), StorageError> {
+        let member = self.member.load();
+        let farewell = member.as_ref().and_then(|member| member.lease.farewell());
+        let Some(left) = self.cluster().zip(farewell) else {
+            return Ok(());
+        };
+        let value = codec::encode(FAREWELL_KEY, &left);
+        let value = value.expect("invariant: a farewell is plain data and always encodes");
+        self.storage.write(&[WriteOp::SetMeta {
+            key: FAREWELL_KEY,
+            value: value.into(),
+        }])
+    }
+
+    /// Returns the farewell that an earlier process left in this cluster. If it cannot be read, the
+    /// cluster waits until the lease of that process has expired.
+    pub(crate) fn found_farewell(&self) -> Option<Farewell> {
+        let bytes = self.storage.meta(FAREWELL_KEY).ok()??;
+        let (cluster, farewell): (ClusterId, Farewell) =
+            codec::decode(FAREWELL_KEY, &bytes).ok()?;
+        (self.cluster() == Some(cluster)).then_some(farewell)
+    }
+
+    /// Returns whether the lease of this node is live.
+    pub(crate) fn has_lease(&self) -> bool {
+        let member = self.member.load();
+        let lease = member.as_ref().map(|it| &it.lease);
+        lease.is_some_and(|lease| lease.is_live(self.lease_clock(lease)))
+    }
+
+    /// Returns the time against which to check `lease`.
+    fn lease_clock(&self, lease: &LeaseView) -> Instant {
+        lease.clock(self.clock.now(), self.clock.wall())
+    }
+
+    /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
+    /// last lease.
+    pub(crate) fn heard_at(&self) -> Instant {
+        let member = self.member.load();
+        let until = member.as_ref().and_then(|it| it.lease.until());
+        until.map_or(self.started, |until| {
+            until - self.settings.timing.leases.lease
+        })
+    }
+
+    /// Proves something from the lease and the applied state, without a lock.
+    pub(crate) fn prove<T>(
+        &self,
+        proof: impl Fn(&LeaseView, &ClusterState, Instant) -> Result<T, NoToken>,
+    ) -> Result<T, NoToken> {
+        if self.is_down.load(Ordering::SeqCst) {
+            return Err(NoToken::LeaseOver);
+        }
+        loop {
+            let member = self.member.load();
+            let view = self.view();
+            // Both must be current at one moment: with a newer lease, an older state could name this node as
+            // the primary of a partition that it has released.
+            if member.as_ref().map(Arc::as_ptr) != self.member.load().as_ref().map(Arc::as_ptr) {
+                continue;
+            }
+            let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
+            // The clock last: the lease must be live after everything was read.
+            let earlier = is_on(Bug::CheckTokenBeforeRead).then(|| self.heard_at());
+            let now = earlier.unwrap_or_else(|| self.lease_clock(&member.lease));
+            return proof(&member.lease, &view.state, now);
+        }
+    }
+
+    /// Returns the token of `partition`, based on the state that is applied now.
+    pub(crate) fn ownership(&self, partition: PartitionId) -> Result<OwnershipToken, NoToken> {
+        self.prove(|lease, state, now| lease.token(state, partition, now))
+    }
+
+    /// Returns the token of `partition` for new work. Waits for it if this node is the primary, or may
+    /// become the primary because the partition has none.
+    pub(crate) async fn await_ownership(
+        &self,
+        partition: PartitionId,
+    ) -> Result<OwnershipToken, NoToken> {
+        let ask = |view: &View| self.ownership_of_new_work(view, partition);
+        // A node that stops waits for guarded writes, so they must not wait for a token.
+        let stopping = self.stopping.cancelled();
+        self.await_token(partition, ask, stopping).await
+    }
+
+    /// Returns a newer token for work that began with `token`. If the lease has run out and this node is still the
+    /// primary, waits for the next grant: it proves that no other node was the primary in between.
+    pub(crate) async fn await_renewal(
+        &self,
+        token: &OwnershipToken,
+    ) -> Result<OwnershipToken, NoToken> {
+        let ask = |_: &View| self.renew_ownership(token);
+        self.await_token(token.partition(), ask, pending()).await
+    }
+
+    async fn await_token(
+        &self,
+        partition: PartitionId,
+        ask: impl Fn(&View) -> Result<OwnershipToken, NoToken>,
+        no_time: impl Future<Output = ()>,
+    ) -> Result<OwnershipToken, NoToken> {
+        if let Ok(token) = ask(&self.view()) {
+            return Ok(token);
+        }
+        let limit = self.settings.timing.leases.wait() * 2;
+        let asking = async {
+            let mut no_time = pin!(no_time);
+            let mut member = self.member_news.subscribe();
+            loop {
+                let view = self.view();
+                let answer = ask(&view);
+                let is_final = matches!(answer, Ok(_) | Err(NoToken::Superseded { .. }));
+                if is_final || !self.may_own(&view, partition) {
+                    return answer;
+                }
+                tokio::select! {
+                    _ = self.member_control().changed(view.version) => {}
+                    Ok(()) = member.changed() => {}
+                    () = &mut no_time => return answer,
+                }
+            }
+        };
+        // The box keeps the future of each write small.
+        let asked = Box::pin(self.runtimes.timeout(limit, asking)).await;
+        asked.unwrap_or_else(|_| ask(&self.view()))
+    }
+
+    /// Returns the token of `partition`, unless another node is about to take over.
+    fn ownership_of_new_work(
+        &self,
+        view: &View,
+        partition: PartitionId,
+    ) -> Result<OwnershipToken, NoToken> {
+        match view.state.handover(partition) {
+            Some(_) => Err(NoToken::HandingOver { partition }),
+            None => self.ownership(partition),
+        }
+    }
+
+    /// Returns whether this node is the primary of `partition` in the applied state, or may become
+    /// the primary because the partition has none.
+    fn may_own(&self, view: &View, partition: PartitionId) -> bool {
+        let Some((me, record)) = self.raft_id().zip(view.state.partition(partition)) else {
+            return false;
+        };
+        let is_down = self.is_down.load(Ordering::SeqCst);
+        let may_serve = self.phase() <= Phase::Member && !is_down;
+        may_serve
+            && match record.primary {
+                Some(primary) => primary == me,
+                None => record.is_unplaced() || record.is_in_sync(me),
+            }
+    }
+
+    /// Returns a newer token of the ownership that `token` proves. A later ownership has a later
+    /// epoch, and a process with a live lease has applied every epoch for which others got tokens.
+    /// So if the epoch is the same, no other node was the primary in between.
+    pub(crate) fn renew_ownership(
+        &self,
+        token: &OwnershipToken,
+    ) -> Result<OwnershipToken, NoToken> {
+        let newer = self.ownership(token.partition())?;
+        if newer.epoch() == token.epoch() {
+            return Ok(newer);
+        }
+        Err(NoToken::Superseded {
+            partition: token.partition(),
+            given: token.epoch(),
+            current: newer.epoch(),
+        })
+    }
+
+    /// Checks that `token` is still valid in the state that is applied now.
+    pub(crate) fn check_ownership(&self, token: &OwnershipToken) -> Result<(), NoToken> {
+        self.prove(|lease, state, now| lease.check(state, token, now))
+    }
+}

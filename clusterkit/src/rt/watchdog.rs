@@ -1,0 +1,128 @@
+//! Detects when the program's async runtime is blocked, or has ended.
+//!
+//! The node has a runtime of its own (`runtime.rs`), so it works while the program is blocked. But
+//! the tasks of the program do not run: its hooks, its requests, its guarded writes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::member::inner::Inner;
+use crate::rt::tasks::Task;
+
+/// How often the node checks the program's runtime.
+const TICK: Duration = Duration::from_millis(250);
+
+/// A block of at least this length is logged.
+const WORTH_A_WARNING: Duration = Duration::from_secs(1);
+
+/// How long the program's runtime has been blocked, in ticks of the node's own runtime. If the
+/// whole machine is frozen, both stop.
+#[derive(Debug, Default)]
+struct Silence {
+    answers: u64,
+    ticks: u32,
+}
+
+impl Silence {
+    /// Handles the end of a tick, with the number of `answers` so far. Returns how long the runtime
+    /// has been blocked, and, if it has just answered again, how long the block lasted.
+    fn tick(&mut self, answers: u64) -> (Duration, Option<Duration>) {
+        if answers == self.answers {
+            self.ticks += 1;
+            return (TICK * self.ticks, None);
+        }
+        self.answers = answers;
+        let lasted = TICK * std::mem::take(&mut self.ticks);
+        (
+            Duration::ZERO,
+            (lasted >= WORTH_A_WARNING).then_some(lasted),
+        )
+    }
+}
+
+/// Watches the program's runtime until the node stops. Calls `stop` when that runtime ends.
+pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
+    if inner.runtimes.is_shared() {
+        return;
+    }
+    let (asked, answers) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
+    let gone = CancellationToken::new();
+    let answering = {
+        let (asked, answers, gone) = (Arc::clone(&asked), Arc::clone(&answers), gone.clone());
+        async move {
+            // Dropped with the runtime, or with the owner of the task.
+            let _gone = gone.drop_guard();
+            loop {
+                asked.notified().await;
+                answers.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    };
+    let _answering = Task::<()>::spawn_on(&inner.runtimes.program, answering);
+    let mut silence = Silence::default();
+    loop {
+        asked.notify_one();
+        tokio::select! {
+            () = inner.stop.cancelled() => return,
+            () = gone.cancelled() => break,
+            () = tokio::time::sleep(TICK) => {}
+        }
+        let (blocked_for, was_blocked_for) = silence.tick(answers.load(Ordering::Relaxed));
+        if let Some(blocked_for) = was_blocked_for {
+            tracing::warn!(
+                ?blocked_for,
+                "the program's async runtime was blocked: no hook and no request of the \
+                program ran during that time; run blocking code with tokio::task::spawn_blocking"
+            );
+        }
+        inner.note_blocked(blocked_for >= inner.settings.blocked_limit);
+    }
+    stop();
+}
+
+impl Inner {
+    fn note_blocked(&self, blocked: bool) {
+        let changed = self.health.send_if_modified(|known| {
+            let changed = known.blocked != blocked;
+            known.blocked = blocked;
+            changed
+        });
+        if changed && blocked {
+            let blocked_for = self.settings.blocked_limit;
+            tracing::error!(
+                ?blocked_for,
+                "the program's async runtime is blocked: this node \
+                reports itself as unhealthy, so that its primaries move to other nodes"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_runtime_that_does_not_answer_counts_as_blocked() {
+        let mut silence = Silence::default();
+        let second = Duration::from_secs(1);
+        assert_eq!(silence.tick(1), (Duration::ZERO, None));
+        for tick in 1..=3 {
+            assert_eq!(silence.tick(1), (TICK * tick, None));
+        }
+        assert_eq!(
+            silence.tick(2),
+            (Duration::ZERO, None),
+            "too short for a log line"
+        );
+        for _ in 0..7 {
+            silence.tick(2);
+        }
+        assert_eq!(silence.tick(2), (2 * second, None));
+        assert_eq!(silence.tick(3), (Duration::ZERO, Some(2 * second)));
+    }
+}

@@ -1,0 +1,402 @@
+//! The authority of a secured cluster: it is replaced here, and the copies of its key are counted.
+//!
+//! `securing.rs` gives the key to the nodes that keep it, and renews their certificates. Members do not notice a new
+//! authority, because they know each other's keys from the log: it matters to clients, and to nodes that join.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::command::Command;
+use clusterkit_core::config::ConfigError;
+use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::id::KeyId;
+use clusterkit_core::level::AUTHORITY_CHANGES;
+use clusterkit_core::security::{Authority, Succession};
+use clusterkit_core::text::describe;
+use clusterkit_core::time::{Instant, UnixMillis};
+use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
+use clusterkit_tls::{AuthorityKey, KeyError};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use crate::error::NodeError;
+use crate::member::codec::{decode, encode, unavailable};
+use crate::member::inner::Inner;
+use crate::security::credentials::Credentials;
+use crate::security::keygen::new_key;
+
+/// How often the leader counts the copies of the key.
+const COUNT_EVERY: Duration = Duration::from_secs(60);
+
+/// How long another member may take to answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+/// How long the leader may take to replace the authority.
+const REPLACE_LIMIT: Duration = Duration::from_secs(10);
+
+/// The number of copies below which the leader warns, if there are as many nodes to keep them.
+const COPIES_WANTED: usize = 3;
+
+/// How long the former authority counts besides a new one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::exhaustive_enums, reason = "there is no third case")]
+pub enum Overlap {
+    /// Not at all: for a key that was stolen. Tokens for joining and for Rust clients have to be made again, and clients need
+    /// the new `ca.pem`.
+    None,
+    /// For this time, 1 second to 10 years. Until its end, clients accept both authorities.
+    For(Duration),
+}
+
+impl Overlap {
+    /// The default: 30 days.
+    pub const DAYS_30: Self = Self::For(Duration::from_secs(30 * 86_400));
+
+    const LONGEST: Duration = Duration::from_secs(3_650 * 86_400);
+
+    fn check(self) -> Result<(), NodeError> {
+        match self {
+            Self::For(time) if !(Duration::from_secs(1)..=Self::LONGEST).contains(&time) => {
+                let limit = format_args!("1 s to {} s", Self::LONGEST.as_secs());
+                let given = format_args!("{time:?}");
+                Err(NodeError::Invalid(ConfigError::new(
+                    "overlap", given, limit,
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// What a member asks another one about the authority. An empty request asks for its key.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum AboutAuthority {
+    /// Whether the node has the key. The answer is a `bool`.
+    Held,
+    /// To replace the authority, with an overlap of so many milliseconds. The answer is a [`Replaced`] or an error.
+    Replace { overlap_ms: Option<u64> },
+}
+
+/// A new authority.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Replaced {
+    pub(crate) key: KeyId,
+    /// Until when the former one counts, too.
+    pub(crate) former_until: Option<UnixMillis>,
+}
+
+/// What the leader knows about the copies of the authority's key.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    counted_at: Option<Instant>,
+    /// Whether there were too few at the last count. A node that has just become a voter gets the key within a second.
+    were_few: bool,
+    is_warned: bool,
+}
+
+/// The nodes that should have a copy of the authority's key.
+#[derive(Debug, Default)]
+struct Keepers {
+    having: usize,
+    lacking: usize,
+    silent: Vec<String>,
+}
+
+impl Inner {
+    /// Makes a new authority. Returns until when the former one counts, too.
+    pub(crate) async fn rotate_authority(
+        &self,
+        overlap: Overlap,
+    ) -> Result<Option<UnixMillis>, NodeError> {
+        overlap.check()?;
+        let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
+        let control = self.member_control();
+        let (needed, current) = (AUTHORITY_CHANGES, control.view().state.feature_level());
+        if current < needed {
+            return Err(ProposeError::NeedsLevel { needed, current }.into());
+        }
+        let replaced = match self.keeps_authority(control.raft_id()) {
+            true => self.replace_authority(credentials, overlap).await?,
+            false => self.ask_leader_to_replace(overlap).await?,
+        };
+        // A token that this node makes next must name the new authority.
+        let mut view = control.view();
+        let is_known = |view: &View| {
+            let security = view.state.security();
+            security.authorities.iter().any(|it| it.key == replaced.key)
+                || security.is_former(&replaced.key)
+        };
+        while !is_known(&view) {
+            tokio::select! {
+                changed = control.changed(view.version) => view = changed,
+                () = self.stop.cancelled() => break,
+            }
+        }
+        if replaced.former_until.is_none() {
+            // Clients do not accept the former certificate of this node any more.
+            if let Err(reason) = self.renew(credentials, &view).await {
+                tracing::debug!(%reason, "the certificate of this node will be renewed later");
+            }
+        }
+        Ok(replaced.former_until)
+    }
+
+    async fn replace_authority(
+        &self,
+        credentials: &Credentials,
+        overlap: Overlap,
+    ) -> Result<Replaced, NodeError> {
+        let failed = |error: KeyError| NodeError::Keys {
+            reason: describe(&error),
+        };
+        let (view, now) = (self.view(), self.clock.wall());
+        let cluster = view.state.cluster().ok_or(NodeError::NoAuthority)?;
+        let key = new_key(&*self.settings.environment.entropy);
+        let new = AuthorityKey::new(key.map_err(failed)?, cluster);
+        let key = new.key().id();
+        let authority = Authority {
+            key,
+            certificate: Arc::from(new.certificate(now).map_err(failed)?),
+        };
+        let former = match overlap {
+            Overlap::None => None,
+            Overlap::For(time) => {
+                let found = self.find_authority(credentials, &view).await?;
+                found.map(|former| (former, time))
+            }
+        };
+        let succession = former.map(|((authority, former), time)| {
+            Ok(Succession {
+                former: authority.key,
+                link: Arc::from(new.signed_by(&former, now, time)?),
+                back: Arc::from(former.signed_by(&new, now, time)?),
+                since: now,
+                until: now + time,
+            })
+        });
+        let succession = succession.transpose().map_err(failed)?;
+        let former_until = succession.as_ref().map(|it| it.until);
+        // First, because the log may have the authority although this node does not hear of it.
+        let secret = new.key().secret();
+        let kept = credentials.add_authority_secret(&secret);
+        kept.map_err(|source| NodeError::Storage {
+            source: Box::new(source),
+        })?;
+        let command = Command::ReplaceAuthority {
+            authority,
+            succession,
+            at: now,
+            by: None,
+        };
+        match self.propose(command).await {
+            Ok(_) => Ok(Replaced { key, former_until }),
+            Err(error) => {
+                if !matches!(error, ProposeError::Unknown { .. }) {
+                    credentials.forget_authority_secret(&secret);
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Returns the present authority with its key. Returns `None` if every copy of the key was lost.
+    async fn find_authority(
+        &self,
+        credentials: &Credentials,
+        view: &View,
+    ) -> Result<Option<(Authority, AuthorityKey)>, NodeError> {
+        if credentials.authority().is_none() {
+            let keepers = self.ask_keepers(credentials, view).await;
+            if keepers.having > 0 {
+                let shared = self.share_authority(credentials, view).await;
+                shared.map_err(|reason| NodeError::Authority { reason })?;
+            } else if let Some(silent) = keepers.silent.first() {
+                let reason = format!(
+                    "no node that answers has the key of the present one, but {silent} may have it: start that node, or distrust the \
+                     present authority"
+                );
+                return Err(NodeError::Authority { reason });
+            }
+        }
+        Ok(credentials.authority())
+    }
+
+    async fn ask_leader_to_replace(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
+        let (view, kind) = (self.view(), RpcKind::Authority);
+        let leader = view.leadership.leader.and_then(|it| view.state.node(it));
+        let leader = leader.ok_or_else(|| ProposeError::NoLeader {
+            reason: String::from("this node cannot replace the authority itself"),
+        })?;
+        let to = PeerAddress::member(leader.raft_id, leader.peer_address());
+        let overlap_ms = match overlap {
+            Overlap::None => None,
+            Overlap::For(time) => Some(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        };
+        let request = encode(kind, &AboutAuthority::Replace { overlap_ms });
+        let unknown = |reason: String| ProposeError::Unknown { reason };
+        let asked = tokio::time::timeout(REPLACE_LIMIT, self.transport.send(&to, kind, request));
+        let answer = asked
+            .await
+            .map_err(|_| unknown(format!("{to} did not answer within {REPLACE_LIMIT:?}")))?
+            .map_err(|error| unknown(describe(&error)))?;
+        let answer: Result<Replaced, String> =
+            decode(kind, &answer).map_err(|error| unknown(error.to_string()))?;
+        answer.map_err(|reason| NodeError::Authority { reason })
+    }
+
+    /// Answers a member that asks about the authority.
+    pub(crate) async fn answer_about_authority(
+        &self,
+        credentials: &Credentials,
+        body: &Bytes,
+    ) -> Result<Bytes, PeerError> {
+        let kind = RpcKind::Authority;
+        let overlap = match decode(kind, body)? {
+            AboutAuthority::Held => return Ok(encode(kind, &credentials.authority().is_some())),
+            AboutAuthority::Replace { overlap_ms: None } => Overlap::None,
+            AboutAuthority::Replace {
+                overlap_ms: Some(time),
+            } => Overlap::For(Duration::from_millis(time)),
+        };
+        if !self.keeps_authority(self.member_control().raft_id()) {
+            return Err(unavailable("this node does not keep the authority"));
+        }
+        let replaced = match overlap.check() {
+            Ok(()) => self.replace_authority(credentials, overlap).await,
+            Err(error) => Err(error),
+        };
+        match replaced {
+            Err(NodeError::Propose(error @ ProposeError::Unknown { .. })) => {
+                Err(unavailable(&describe(&error)))
+            }
+            known => Ok(encode(kind, &known.map_err(|error| describe(&error)))),
+        }
+    }
+
+    /// Drops the former authority when its time has ended.
+    pub(crate) async fn end_succession(&self, view: &View) -> Result<(), String> {
+        let at = self.clock.wall();
+        let Some(succession) = &view.state.security().succession else {
+            return Ok(());
+        };
+        if !view.leadership.is_leader || at < succession.until {
+            return Ok(());
+        }
+        let authority = succession.former;
+        let dropped = self.propose(Command::DropAuthority { authority, at }).await;
+        dropped.map(|_| ()).map_err(|error| describe(&error))
+    }
+
+    /// Asks every voter and standby whether it has the key of the authority.
+    async fn ask_keepers(&self, credentials: &Credentials, view: &View) -> Keepers {
+        let (me, kind) = (self.member_control().raft_id(), RpcKind::Authority);
+        let others = view.state.nodes();
+        let others = others.filter(|it| it.raft_id != me && self.keeps_authority(it.raft_id));
+        let asked = others.map(async |node| {
+            let to = PeerAddress::member(node.raft_id, node.peer_address());
+            let request = encode(kind, &AboutAuthority::Held);
+            let sent = tokio::time::timeout(ANSWER_LIMIT, self.transport.send(&to, kind, request));
+            let answer = sent.await.ok().and_then(Result::ok);
+            let answer = answer.and_then(|it| decode::<bool>(kind, &it).ok());
+            (node.id.to_string(), answer)
+        });
+        let mut keepers = Keepers::default();
+        let own = (String::new(), Some(credentials.authority().is_some()));
+        for (node, answer) in join_all(asked).await.into_iter().chain([own]) {
+            match answer {
+                Some(true) => keepers.having += 1,
+                Some(false) => keepers.lacking += 1,
+                None => keepers.silent.push(node),
+            }
+        }
+        keepers
+    }
+
+    /// Warns if too few nodes have the key of the authority. The leader counts.
+    pub(crate) async fn count_copies(
+        &self,
+        credentials: &Credentials,
+        view: &View,
+        copies: &mut Copies,
+    ) {
+        let now = self.clock.now();
+        let is_recent = |at: Instant| now.saturating_since(at) < COUNT_EVERY;
+        let may_ask = view.state.feature_level() >= AUTHORITY_CHANGES;
+        if !view.leadership.is_leader || !may_ask || copies.counted_at.is_some_and(is_recent) {
+            return;
+        }
+        copies.counted_at = Some(now);
+        let found = self.ask_keepers(credentials, view).await;
+        match copies.judge(&found) {
+            Some(News::Lost) => tracing::warn!(
+                "no node that answers has the key of the cluster's authority, so no certificate is renewed and no node can join: make a new \
+                 authority with `clusterkit authority rotate`"
+            ),
+            Some(News::Few) => tracing::warn!(
+                copies = found.having,
+                "too few nodes have the key of the cluster's authority"
+            ),
+            Some(News::Enough) => tracing::info!(
+                copies = found.having,
+                "enough nodes have the key of the cluster's authority again"
+            ),
+            None => {}
+        }
+    }
+}
+
+/// What has changed about the copies of the key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum News {
+    Lost,
+    Few,
+    Enough,
+}
+
+impl Copies {
+    /// Returns what the operator should hear after this count.
+    fn judge(&mut self, found: &Keepers) -> Option<News> {
+        let silent = found.silent.len();
+        let all = found.having + found.lacking + silent;
+        // A node that is down may come back with its copy.
+        let are_few = found.having == 0 || found.having + silent < COPIES_WANTED.min(all);
+        let news = match (are_few, self.were_few, self.is_warned) {
+            (true, true, false) if found.having == 0 => Some(News::Lost),
+            (true, true, false) => Some(News::Few),
+            (false, _, true) => Some(News::Enough),
+            _ => None,
+        };
+        self.were_few = are_few;
+        self.is_warned = are_few && (self.is_warned || news.is_some());
+        news
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_counts_with_too_few_copies_are_worth_a_warning_and_a_silent_node_is_not() {
+        let mut copies = Copies::default();
+        let mut judge = |having, lacking, silent: usize| {
+            copies.judge(&Keepers {
+                having,
+                lacking,
+                silent: vec![String::from("node-3"); silent],
+            })
+        };
+        assert_eq!(judge(1, 2, 0), None, "the others get it within a second");
+        assert_eq!(judge(3, 0, 0), None);
+        assert_eq!(judge(2, 0, 1), None);
+        assert_eq!(judge(2, 0, 1), None);
+        assert_eq!(judge(1, 1, 1), None);
+        assert_eq!(judge(1, 1, 1), Some(News::Few));
+        assert_eq!(judge(1, 1, 1), None, "once");
+        assert_eq!(judge(3, 0, 0), Some(News::Enough));
+        assert_eq!(judge(0, 2, 1), None);
+        assert_eq!(judge(0, 2, 1), Some(News::Lost));
+        assert_eq!(judge(1, 0, 0), Some(News::Enough), "a cluster of one node");
+    }
+}

@@ -1,0 +1,185 @@
+//! The certificate that an operator has made for clients. The node reads its files again while it runs.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::config::ConfigError;
+use clusterkit_tls::OwnCertificate;
+
+use crate::config::options::{Settings, read_file};
+use crate::member::inner::Inner;
+use crate::security::credentials::Credentials;
+
+/// How often the node reads the files.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// The files with the certificate and its key, and what was found in them last.
+#[derive(Debug)]
+struct Files {
+    certificate: PathBuf,
+    key: PathBuf,
+    good: Option<(Vec<u8>, Vec<u8>)>,
+    /// Why they cannot be used now.
+    reason: Option<String>,
+}
+
+impl Files {
+    fn of(settings: &Settings) -> Option<Self> {
+        let (certificate, key) = settings.reception.certificate.clone()?;
+        Some(Self {
+            certificate,
+            key,
+            good: None,
+            reason: None,
+        })
+    }
+
+    /// Reads the files. Returns `None` if there is nothing new to say about them.
+    fn look(&mut self) -> Option<Result<OwnCertificate, String>> {
+        let read = |file: &Path| {
+            read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
+        };
+        let found = read(&self.certificate).and_then(|it| Ok((it, read(&self.key)?)));
+        if found
+            .as_ref()
+            .ok()
+            .is_some_and(|it| Some(it) == self.good.as_ref())
+        {
+            self.reason = None;
+            return None;
+        }
+        let read = found.and_then(|found| {
+            let read = OwnCertificate::read(&found.0, &found.1);
+            let read = read.map_err(|error| {
+                let (certificate, key) = (self.certificate.display(), self.key.display());
+                format!("{error} (certificate {certificate}, key {key})")
+            })?;
+            self.good = Some(found);
+            Ok(read)
+        });
+        let before = std::mem::replace(&mut self.reason, read.as_ref().err().cloned());
+        let is_news = read.is_ok() || before != self.reason;
+        is_news.then_some(read)
+    }
+}
+
+/// Shows the certificate in the options from the start of the node on.
+pub(crate) fn show(
+    settings: &Settings,
+    credentials: Option<&Credentials>,
+) -> Result<(), ConfigError> {
+    let Some(mut files) = Files::of(settings) else {
+        return Ok(());
+    };
+    let found = files.look();
+    let refused = |limit: &str| {
+        let file = files.certificate.display();
+        Err(ConfigError::new("certificate", file, limit))
+    };
+    match (credentials, found) {
+        (None, _) => refused("left out on a node that is not secured"),
+        (_, Some(Err(reason))) => refused(&format!("a certificate with its key: {reason}")),
+        (Some(credentials), Some(Ok(certificate))) => {
+            credentials.keyring().show_to_clients(certificate);
+            Ok(())
+        }
+        (Some(_), None) => Ok(()),
+    }
+}
+
+/// Shows what the files have until the node stops.
+pub(crate) async fn run(inner: Arc<Inner>) {
+    let (Some(mut files), Some(credentials)) = (Files::of(&inner.settings), &inner.credentials)
+    else {
+        return;
+    };
+    // The start has shown what they had then.
+    if let Some(Ok(certificate)) = files.look() {
+        credentials.keyring().show_to_clients(certificate);
+    }
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = inner.stop.cancelled() => return,
+        }
+        let looking = inner.settings.environment.execution.run(move || {
+            let found = files.look();
+            (files, found)
+        });
+        let Ok((present, found)) = looking.await else {
+            return;
+        };
+        files = present;
+        match found {
+            Some(Ok(certificate)) => {
+                tracing::info!("clients see a new certificate");
+                credentials.keyring().show_to_clients(certificate);
+            }
+            Some(Err(reason)) => {
+                let file = files.certificate.display();
+                tracing::warn!(%file, reason, "clients still see the last good certificate");
+            }
+            None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_core::id::{ClusterId, LogIndex, RaftId};
+    use clusterkit_core::security::Claim;
+    use clusterkit_core::time::UnixMillis;
+    use clusterkit_tls::{AuthorityKey, MemberCertificate, NodeKey, pem};
+
+    use super::*;
+
+    /// Returns a certificate and its key in PEM.
+    fn pair() -> (String, String) {
+        let cluster = ClusterId::from_bytes([3; 16]);
+        let (authority, key) = (NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+        let certificate = MemberCertificate {
+            public: &key.public(),
+            claim: Claim {
+                cluster,
+                member: RaftId(1),
+                since: LogIndex(1),
+            },
+            hosts: &["kv.example"],
+        };
+        let authority = AuthorityKey::new(authority, cluster);
+        let certificate = authority.issue(&certificate, UnixMillis(1_800_000_000_000));
+        let key = pem(&key.secret()).replace("CERTIFICATE", "PRIVATE KEY");
+        (pem(&certificate.unwrap()), key)
+    }
+
+    #[test]
+    fn files_that_cannot_be_used_are_reported_once_and_the_last_good_pair_stays() {
+        let directory = tempfile::tempdir().unwrap();
+        let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
+        let mut files = Files {
+            certificate: certificate.clone(),
+            key: key.clone(),
+            good: None,
+            reason: None,
+        };
+        assert!(matches!(files.look(), Some(Err(_))), "no files");
+        assert!(files.look().is_none());
+        let (first, second) = (pair(), pair());
+        std::fs::write(&certificate, &first.0).unwrap();
+        std::fs::write(&key, &first.1).unwrap();
+        assert!(matches!(files.look(), Some(Ok(_))));
+        assert!(files.look().is_none());
+        // Only one of the files has been replaced.
+        std::fs::write(&certificate, &second.0).unwrap();
+        let reason = files.look().unwrap().unwrap_err();
+        assert!(reason.starts_with("the pair cannot be used"), "{reason}");
+        assert!(
+            reason.contains("tls.crt") && reason.contains("tls.key"),
+            "{reason}"
+        );
+        assert!(files.look().is_none());
+        std::fs::write(&key, &second.1).unwrap();
+        assert!(matches!(files.look(), Some(Ok(_))));
+    }
+}

@@ -1,0 +1,7 @@
+//! A secured cluster: credentials, the CA, and the renewal of certificates.
+
+pub(crate) mod ca;
+pub(crate) mod credentials;
+pub(crate) mod external_cert;
+pub(crate) mod keygen;
+pub(crate) mod renewal;

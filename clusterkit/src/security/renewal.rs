@@ -1,0 +1,444 @@
+//! Keeps a secured cluster secured: certificates are renewed, voters share the authority, and the log gets the tokens.
+//!
+//! `authority.rs` replaces the authority and counts the copies of its key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::command::{Applied, Command};
+use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::id::RaftId;
+use clusterkit_core::node::NodeSpec;
+use clusterkit_core::security::{Grant, Proof, Security, Signer, Standing, TokenRecord};
+use clusterkit_core::text::describe;
+use clusterkit_core::time::UnixMillis;
+use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
+use clusterkit_tls::{MEMBER_LIFETIME, Token, key_id};
+
+use crate::error::NodeError;
+use crate::member::codec::{decode, encode, unavailable};
+use crate::member::inner::Inner;
+use crate::security::ca::Copies;
+use crate::security::credentials::{Certified, Credentials};
+use crate::security::keygen::new_token;
+
+/// How often the node looks whether something is due although the log has not changed.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+
+/// How often the node checks whether its wall clock was stepped.
+const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The pause after something has failed.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long another member may take to answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+/// How long the token that a new cluster makes lets nodes join.
+const JOIN_LIFETIME: Duration = Duration::from_secs(86_400);
+
+/// Keeps the certificate, the keys and the authority of this node current until it stops.
+pub(crate) async fn run(inner: Arc<Inner>) {
+    let Some(credentials) = inner.credentials.clone() else {
+        return;
+    };
+    let control = Arc::clone(inner.member_control());
+    let mut view = control.view();
+    let (mut written, mut failures) = (None, 0_u32);
+    let mut copies = Copies::default();
+    loop {
+        let looked_at = inner.clock.wall();
+        let pause = match inner.secure(&credentials, &view, &mut copies).await {
+            Ok(()) => {
+                failures = 0;
+                inner.next_look(&credentials)
+            }
+            Err(reason) => {
+                tracing::debug!(%reason, "a step to secure this node will be repeated");
+                failures += 1;
+                LOOK_EVERY.min(PAUSE * (1 << failures.min(8)) / 2)
+            }
+        };
+        let security = view.state.security();
+        if view.state.is_secured() && written.as_ref() != Some(security) {
+            let former = written.replace(security.clone());
+            log_authority(former.as_ref(), security);
+            write_files(&credentials);
+        }
+        let changed = async {
+            // Most entries of the log do not concern the keys.
+            let known = view.state.security().clone();
+            let led = view.leadership.is_leader;
+            loop {
+                view = control.changed(view.version).await;
+                if *view.state.security() != known || view.leadership.is_leader != led {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = changed => {}
+            () = tokio::time::sleep(pause) => view = control.view(),
+            () = inner.clock_step(looked_at) => view = control.view(),
+            () = inner.stop.cancelled() => return,
+        }
+    }
+}
+
+/// Writes the files for people and programs on this machine.
+pub(crate) fn write_files(credentials: &Credentials) {
+    if let Err(error) = credentials.write_files() {
+        tracing::warn!(%error, "the files with the tokens cannot be written into the data directory");
+    }
+}
+
+/// Logs a new authority, and the end of a former one.
+fn log_authority(former: Option<&Security>, now: &Security) {
+    let Some(former) = former else {
+        return;
+    };
+    if former.authority() != now.authority() {
+        let overlaps = now.succession.is_some();
+        tracing::info!(overlaps, "the cluster has a new authority");
+    } else if former.authorities != now.authorities {
+        tracing::info!("the former authority of the cluster does not count any more");
+    }
+}
+
+fn keep_certificate(credentials: &Credentials, answer: &Bytes) -> Result<(), String> {
+    let certified: Result<Certified, _> = decode(RpcKind::Certificate, answer);
+    let certified = certified.map_err(|error| error.to_string())?;
+    let kept = credentials.keep_certificate(certified);
+    kept.map_err(|error| describe(&error))
+}
+
+impl Inner {
+    /// Waits until the wall clock, which showed `last`, has jumped in either direction.
+    async fn clock_step(&self, mut last: UnixMillis) {
+        loop {
+            tokio::time::sleep(CLOCK_CHECK_EVERY).await;
+            let now = self.clock.wall();
+            if now.saturating_since(last).max(last.saturating_since(now)) > LOOK_EVERY {
+                return;
+            }
+            last = now;
+        }
+    }
+
+    /// Returns after which time something may be due although the log has not changed.
+    fn next_look(&self, credentials: &Credentials) -> Duration {
+        let (now, view) = (self.clock.wall(), self.view());
+        let succession = view.state.security().succession.as_ref();
+        let ends = succession.map(|it| it.until).into_iter();
+        let next = ends.chain([credentials.renews_at()]).min();
+        let left = next.map_or(LOOK_EVERY, |next| next.saturating_since(now));
+        left.clamp(PAUSE, LOOK_EVERY)
+    }
+
+    /// Does everything that is due.
+    async fn secure(
+        &self,
+        credentials: &Credentials,
+        view: &View,
+        copies: &mut Copies,
+    ) -> Result<(), String> {
+        if !self.record(credentials, view).await? {
+            return Ok(());
+        }
+        // One of these steps can fail for long. It must not hold up the others.
+        let renewed = self.renew(credentials, view).await;
+        let shared = self.share_authority(credentials, view).await;
+        let ended = self.end_succession(view).await;
+        self.count_copies(credentials, view, copies).await;
+        renewed.and(shared).and(ended)
+    }
+
+    /// Records the authority and the token of this node in the log, if they are new. Returns whether the cluster is
+    /// secured.
+    async fn record(&self, credentials: &Credentials, view: &View) -> Result<bool, String> {
+        let told = |error: ProposeError| describe(&error);
+        let at = self.clock.wall();
+        if !view.state.is_secured() {
+            let Some((authority, _)) = credentials.authority() else {
+                return Ok(false);
+            };
+            let command = Command::AddAuthority { authority, at };
+            self.propose(command).await.map_err(told)?;
+        }
+        if let Some(token) = credentials.new_token()
+            && credentials.authority().is_some()
+        {
+            if view.state.security().token(&token.id()).is_none() {
+                let name = format!("join-{}", &token.id().to_string()[..8]);
+                let ends = (!self.settings.has_token()).then_some(JOIN_LIFETIME);
+                let added = self.add_token(&token, &name, ends, None, None).await;
+                added.map_err(|error| describe(&error))?;
+            }
+            let recorded = credentials.token_is_recorded();
+            recorded.map_err(|error| describe(&error))?;
+        }
+        Ok(true)
+    }
+
+    /// Renews the certificate of this node, and then the introduction of its token.
+    pub(crate) async fn renew(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
+        let at = self.clock.wall();
+        // An issuer with an older build or a wrong clock repeats the defect. So this is no part of `renews_at`, and is tried
+        // again only at the next regular look.
+        if credentials.renews_at() <= at || credentials.needs_reissue(at) {
+            let (kind, public) = (RpcKind::Certificate, credentials.key().public());
+            if credentials.authority().is_some() {
+                let kept = credentials.keep_certificate(credentials.certify(&public)?);
+                kept.map_err(|error| describe(&error))?;
+            } else {
+                let answer = self.ask_members(view, kind, public.into()).await?;
+                keep_certificate(credentials, &answer)?;
+            }
+        }
+        if credentials.renews_at() > at
+            && let Some((token, authority, introduction)) = credentials.outdated_introduction()
+        {
+            let command = Command::Introduce {
+                token,
+                authority: authority.key,
+                introduction: Arc::from(introduction),
+                at,
+            };
+            let introduced = self.propose(command).await;
+            introduced.map_err(|error| describe(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Gets the key of the authority if this node should have it, and forgets the keys of former authorities.
+    pub(crate) async fn share_authority(
+        &self,
+        credentials: &Credentials,
+        view: &View,
+    ) -> Result<(), String> {
+        let keeps = self.keeps_authority(self.member_control().raft_id());
+        if keeps && credentials.authority().is_none() {
+            let kind = RpcKind::Authority;
+            let secret = self.ask_members(view, kind, Bytes::new()).await?;
+            let kept = credentials.keep_authority(&secret);
+            kept.map_err(|error| describe(&error))?;
+        }
+        let forgotten = credentials.forget_former_authorities();
+        forgotten.map_err(|error| describe(&error))
+    }
+
+    /// Asks the other members one after the other, the leader first. Returns the first answer.
+    pub(crate) async fn ask_members(
+        &self,
+        view: &View,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        let (leader, me) = (view.leadership.leader, self.member_control().raft_id());
+        let others = view.state.nodes();
+        let others = others.filter(|it| it.status.is_live() && it.raft_id != me);
+        let mut members: Vec<_> = others.collect();
+        members.sort_by_key(|node| Some(node.raft_id) != leader);
+        let members = members.into_iter();
+        let peers = members.map(|node| PeerAddress::member(node.raft_id, node.peer_address()));
+        self.ask_peers(peers.collect(), kind, body).await
+    }
+
+    pub(crate) async fn ask_peers(
+        &self,
+        peers: Vec<PeerAddress>,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        let mut last = String::from("no other member is known");
+        for peer in peers {
+            let asked = self.transport.send(&peer, kind, body.clone());
+            match tokio::time::timeout(ANSWER_LIMIT, asked).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) => last = describe(&error),
+                Err(_) => last = format!("{peer} did not answer within {ANSWER_LIMIT:?}"),
+            }
+        }
+        Err(last)
+    }
+
+    /// Gets the first certificate of a node that was just admitted, from one of the members at `addresses`.
+    pub(crate) async fn first_certificate(&self, addresses: &[Arc<str>]) -> Result<(), String> {
+        let Some(credentials) = &self.credentials else {
+            return Ok(());
+        };
+        let peers = addresses
+            .iter()
+            .map(|address| PeerAddress::seed(&**address));
+        let (kind, public) = (RpcKind::Certificate, credentials.key().public());
+        let answer = self.ask_peers(peers.collect(), kind, public.into());
+        keep_certificate(credentials, &answer.await?)?;
+        self.transport.reconnect();
+        Ok(())
+    }
+
+    /// Returns whether `member` keeps the key of the authority: voters and standbys do.
+    pub(crate) fn keeps_authority(&self, member: RaftId) -> bool {
+        let stats = self.member_control().stats();
+        stats.voters.contains(&member) || stats.learners.contains(&member)
+    }
+
+    /// Answers a member that asks for a certificate, or for the key of the authority.
+    pub(crate) async fn answer_secured(
+        &self,
+        proof: &Proof,
+        kind: RpcKind,
+        body: &Bytes,
+    ) -> Result<Bytes, PeerError> {
+        let refused = |reason: &str| PeerError::Refused {
+            reason: reason.to_owned(),
+        };
+        let (Some(credentials), Proof::Key(proof)) = (&self.credentials, proof) else {
+            return Err(refused("this cluster is not secured"));
+        };
+        if kind == RpcKind::Certificate {
+            // A certificate is of use only to the holder of the key, so every node may ask for it.
+            let is_passed_on = proof.key != key_id(body);
+            if credentials.authority().is_none() && !is_passed_on {
+                let view = self.view();
+                let answer = self.ask_members(&view, kind, body.clone()).await;
+                return answer.map_err(|reason| unavailable(&reason));
+            }
+            let silent = self.clock.now().saturating_since(self.heard_at());
+            if silent > MEMBER_LIFETIME {
+                return Err(unavailable(
+                    "this node has not heard from a leader for 30 days",
+                ));
+            }
+            let certified = credentials.certify(body);
+            let certified = certified.map_err(|reason| unavailable(&reason))?;
+            return Ok(encode(kind, &certified));
+        }
+        let Ok(Standing::Member(member)) = credentials.judge(proof) else {
+            return Err(refused("only members may ask for the authority"));
+        };
+        if !body.is_empty() {
+            return self.answer_about_authority(credentials, body).await;
+        }
+        if !self.keeps_authority(member) {
+            let reason = "only voters and standbys keep the key of the authority";
+            return Err(refused(reason));
+        }
+        let authority = credentials.authority();
+        let (_, key) = authority.ok_or_else(|| unavailable("this node does not have the key"))?;
+        Ok(key.key().secret().into())
+    }
+
+    /// Records `token` in the log.
+    pub(crate) async fn add_token(
+        &self,
+        token: &Token,
+        name: &str,
+        lifetime: Option<Duration>,
+        uses_left: Option<u32>,
+        operator: Option<&str>,
+    ) -> Result<Applied, NodeError> {
+        let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
+        let introduction = credentials.introduce(token).ok_or(NodeError::NoAuthority)?;
+        let at = self.clock.wall();
+        let token = TokenRecord {
+            id: token.id(),
+            name: Arc::from(name),
+            grant: token.grant(),
+            introduction: Arc::from(introduction),
+            created_at: at,
+            expires_at: lifetime.map(|lifetime| at + lifetime),
+            uses_left,
+            revoked: false,
+        };
+        let command = Command::AddToken {
+            token,
+            at,
+            by: None,
+        };
+        Ok(self.propose_for(operator, command).await?)
+    }
+
+    /// Makes a token for `grant` and records it in the log.
+    pub(crate) async fn create_token(
+        &self,
+        grant: Grant,
+        name: &str,
+        lifetime: Option<Duration>,
+        uses: Option<u32>,
+        operator: Option<&str>,
+    ) -> Result<Token, NodeError> {
+        let token = new_token(&*self.settings.environment.entropy, grant);
+        let token = token.map_err(|error| NodeError::Keys {
+            reason: error.to_string(),
+        })?;
+        let lifetime = lifetime.or_else(|| (grant == Grant::Join).then_some(JOIN_LIFETIME));
+        // A node that lags would make the token for an authority that has been replaced.
+        self.member_control().read_barrier().await?;
+        let added = self.add_token(&token, name, lifetime, uses, operator);
+        added.await?;
+        Ok(token)
+    }
+
+    /// Revokes the token `name`. Nodes that have joined with it stay members.
+    pub(crate) async fn revoke_token(
+        &self,
+        name: &str,
+        operator: Option<&str>,
+    ) -> Result<Applied, NodeError> {
+        let command = Command::RevokeToken {
+            name: Arc::from(name),
+            at: self.clock.wall(),
+            by: None,
+        };
+        Ok(self.propose_for(operator, command).await?)
+    }
+
+    /// Records the authority and the token of the cluster that this node has just formed: other nodes can join only then.
+    pub(crate) async fn secure_founded(&self) -> Result<(), String> {
+        let Some(credentials) = &self.credentials else {
+            return Ok(());
+        };
+        let control = self.member_control();
+        let mut view = control.view();
+        self.record(credentials, &view).await?;
+        while !view.state.is_secured() || view.state.security().tokens.is_empty() {
+            view = control.changed(view.version).await;
+        }
+        Ok(())
+    }
+
+    /// Completes the request of a node that wants to join with what it has proved.
+    pub(crate) fn check_candidate(
+        &self,
+        proof: &Proof,
+        spec: &mut NodeSpec,
+        member: Option<RaftId>,
+    ) -> Result<(), PeerError> {
+        let Some(credentials) = &self.credentials else {
+            return Ok(());
+        };
+        let refused = |reason: String| PeerError::Refused { reason };
+        let Proof::Key(proof) = proof else {
+            return Err(refused(String::from("a node must have a key")));
+        };
+        let known = match credentials.judge(proof) {
+            Ok(Standing::Member(known) | Standing::Former(known)) => Some(known),
+            Ok(Standing::Joining(_)) => None,
+            Ok(_) => return Err(refused(String::from("this key is not for joining"))),
+            Err(stranger) => return Err(refused(stranger.to_string())),
+        };
+        if member.is_some() && member != known {
+            return Err(refused(String::from(
+                "the node has the key of another member",
+            )));
+        }
+        spec.key = Some(proof.key);
+        spec.token = match proof.signer {
+            Some(Signer::Token(token)) => Some(token),
+            _ => None,
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,514 @@
+//! This node, as the HTTP endpoints see it.
+//!
+//! The endpoints themselves, their documents and their status codes are in `clusterkit-http`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use clusterkit_core::adjust::{Adjustment, MayStop};
+use clusterkit_core::command::{Applied, Expected};
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::explain::{PlanRecord, PreviewId};
+use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::member::message::{JoinReply, JoinRequest};
+use clusterkit_core::node::NodeSpec;
+use clusterkit_core::operation::Operation;
+use clusterkit_core::placement::Rows;
+use clusterkit_core::security::Standing;
+use clusterkit_core::status::{Status, Votes};
+use clusterkit_core::time::UnixMillis;
+use clusterkit_http::Durations;
+use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
+use clusterkit_http::api::v1::{
+    ExplainDocument, MoveDocument, PlanDocument, PlansDocument, RebalanceDocument, RotationRequest,
+    StatusDocument, TokenRequest,
+};
+use clusterkit_http::api::{Problem, ProblemCode};
+use clusterkit_http::backend::{Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity};
+use clusterkit_http::server::{Handler, Request};
+use clusterkit_raft::transport::PeerHandler;
+
+use crate::admin::placement::{Explained, Rebalance};
+use crate::config::address::HostPort;
+use crate::error::NodeError;
+use crate::member::inner::{Inner, Phase};
+use crate::member::peer_handler::Peers;
+use crate::security::ca::Overlap;
+
+/// This node, as the endpoints see it.
+#[derive(Debug)]
+pub(crate) struct NodeBackend {
+    inner: Arc<Inner>,
+    peers: Arc<Peers>,
+    /// Whether paths that are not the cluster's go to the program.
+    has_program: bool,
+}
+
+impl NodeBackend {
+    pub(crate) fn new(inner: Arc<Inner>) -> Self {
+        let peers = Arc::new(Peers(Arc::clone(&inner)));
+        Self {
+            inner,
+            peers,
+            has_program: true,
+        }
+    }
+
+    /// Answers only the paths of the cluster: for a server of the program, which has its own.
+    #[cfg(feature = "tower")]
+    pub(crate) fn without_program(mut self) -> Self {
+        self.has_program = false;
+        self
+    }
+}
+
+#[async_trait]
+impl Backend for NodeBackend {
+    fn program(&self) -> Option<Arc<dyn Handler>> {
+        if !self.has_program {
+            return None;
+        }
+        let program = self.inner.program.load();
+        #[cfg(feature = "tower")]
+        if program.is_none() {
+            return Some(Arc::<clusterkit_http::tower::Unserved>::default());
+        }
+        program.as_deref().map(Arc::clone)
+    }
+
+    fn access(&self, head: &Request) -> Access {
+        let Some(credentials) = &self.inner.credentials else {
+            return Access::Open;
+        };
+        let reception = &self.inner.settings.reception;
+        match credentials.access(head) {
+            Access::Plain { .. } => Access::Plain {
+                may_read: reception.plain_reads,
+            },
+            Access::Anonymous { .. } => Access::Anonymous {
+                may_read: reception.open_reads,
+            },
+            // Only a node that hears no leader may need the log of a member that it does not know.
+            Access::Known(Standing::Newer(member)) if self.inner.has_lease() => {
+                let text = format!("this node has a leader, and does not know member {member}");
+                Access::Later(text)
+            }
+            // This node has the newest tokens.
+            Access::Later(reason) if self.inner.has_lease() => Access::Unproven(reason),
+            access => access,
+        }
+    }
+
+    fn authorities(&self) -> Option<String> {
+        let credentials = self.inner.credentials.as_ref()?;
+        Some(credentials.authorities())
+    }
+
+    async fn rotate_authority(
+        &self,
+        wanted: RotationRequest,
+    ) -> Result<Option<UnixMillis>, Problem> {
+        let overlap = match wanted.overlap_s {
+            None => Overlap::DAYS_30,
+            Some(0) => Overlap::None,
+            Some(seconds) => Overlap::For(Duration::from_secs(seconds)),
+        };
+        let rotated = self.inner.rotate_authority(overlap).await;
+        rotated.map_err(|error| problem(&error))
+    }
+
+    async fn create_token(
+        &self,
+        wanted: TokenRequest,
+        operator: Option<&str>,
+    ) -> Result<String, Problem> {
+        let (grant, lifetime) = (wanted.grant.0, wanted.expires_in_s.map(Duration::from_secs));
+        let made = self
+            .inner
+            .create_token(grant, &wanted.name, lifetime, wanted.uses, operator);
+        made.await
+            .map(|token| token.to_string())
+            .map_err(|error| problem(&error))
+    }
+
+    async fn revoke_token(&self, name: &str, operator: Option<&str>) -> Result<Applied, Problem> {
+        let revoked = self.inner.revoke_token(name, operator).await;
+        revoked.map_err(|error| problem(&error))
+    }
+
+    fn control(&self) -> Option<Arc<dyn ControlPlane>> {
+        // A node that was removed must not serve its last topology.
+        if self.inner.phase() >= Phase::Left {
+            return None;
+        }
+        let control: Arc<dyn ControlPlane> = self.inner.control()?.clone();
+        Some(control)
+    }
+
+    fn peer(&self) -> Arc<dyn PeerHandler> {
+        Arc::<Peers>::clone(&self.peers)
+    }
+
+    fn identity(&self) -> PeerIdentity {
+        PeerIdentity {
+            cluster: self.inner.cluster(),
+            raft_id: self.inner.raft_id(),
+        }
+    }
+
+    fn info(&self) -> NodeInfo {
+        let time = self.inner.time();
+        let silent = time.now.saturating_since(self.inner.heard_at());
+        let silent = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+        NodeInfo {
+            id: self.inner.spec.id.clone(),
+            name: Arc::clone(&self.inner.spec.name),
+            uptime: time.now.saturating_since(self.inner.started),
+            now: time.wall,
+            last_sync: UnixMillis(time.wall.0.saturating_sub(silent)),
+        }
+    }
+
+    fn unready_because(&self) -> Option<String> {
+        self.inner.unready()
+    }
+
+    fn unhealthy_because(&self) -> Option<String> {
+        self.inner.unhealthy()
+    }
+
+    fn unsettled_because(&self) -> Option<String> {
+        self.inner.unsettled()
+    }
+
+    fn has_majority(&self) -> bool {
+        self.inner.has_lease()
+    }
+
+    fn status(&self, view: &View) -> StatusDocument {
+        let stats = self.inner.control().map(|control| control.stats());
+        let stats = stats.map(|stats| (stats.voters, stats.learners));
+        let (voters, standbys) = stats.unwrap_or_default();
+        let votes = Votes {
+            voters,
+            have_majority: self.inner.has_lease(),
+            standbys,
+        };
+        let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
+        if !votes.have_majority {
+            status.since = Some(self.info().last_sync);
+        }
+        StatusDocument::new(status, &votes, view)
+    }
+
+    fn figures(&self) -> Vec<Figure> {
+        let hooks = self.inner.hook_counters.figures();
+        let counter = |name, help, value| Figure {
+            name,
+            help,
+            value: FigureValue::Counter(value),
+        };
+        let credentials = self.inner.credentials.as_ref();
+        let has_key = credentials.is_some_and(|it| it.authority().is_some());
+        let ends = credentials
+            .and_then(|it| it.certificate_ends())
+            .map(|at| Figure {
+                name: "certificate_ends_timestamp_seconds",
+                help: "When the certificate of this node ends, unless it is renewed",
+                value: FigureValue::Gauge(at.0 / 1_000),
+            });
+        let mut figures = vec![
+            counter(
+                "hooks_succeeded",
+                "Hook calls that succeeded",
+                hooks.succeeded,
+            ),
+            counter(
+                "hooks_failed",
+                "Hooks that failed or took too long",
+                hooks.failed,
+            ),
+            counter("hooks_panicked", "Hooks that panicked", hooks.panicked),
+            counter(
+                "hooks_missed",
+                "Events in dropped ranges from which events about nodes reached no hook",
+                hooks.missed,
+            ),
+            counter(
+                "hooks_recalled",
+                "Partitions told from the present state because their events were dropped",
+                hooks.recalled,
+            ),
+            counter(
+                "placement_fallbacks",
+                "Placements replaced by the systematic layout",
+                self.inner.fallbacks.load(Ordering::Relaxed),
+            ),
+            counter(
+                "copies",
+                "Copies of partitions that the program has completed on this node",
+                self.inner.measured.copied.load(Ordering::Relaxed),
+            ),
+            counter(
+                "failovers",
+                "Failed nodes whose partitions got other primaries while this node was the leader",
+                self.inner.measured.replaced.load(Ordering::Relaxed),
+            ),
+            counter(
+                "leader_changes",
+                "Times at which this node has become the leader",
+                self.inner.measured.leaderships.load(Ordering::Relaxed),
+            ),
+            Figure {
+                name: "authority_copies",
+                help: "Whether this node has a copy of the key of the cluster's authority",
+                value: FigureValue::Gauge(has_key.into()),
+            },
+        ];
+        figures.extend(ends);
+        figures
+    }
+
+    fn durations(&self) -> Vec<Durations> {
+        self.inner.measured.durations()
+    }
+
+    fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
+        let registered = self.inner.measured.registered.lock();
+        registered.map(|it| it.clone()).unwrap_or_default()
+    }
+
+    fn legacy_addresses(&self) -> bool {
+        self.inner.settings.legacy_addresses
+    }
+
+    async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
+        let node = join.node;
+        let id = NodeId::new(&node.id).map_err(|error| invalid(&error))?;
+        // Earlier releases send the port inside `ip`, and then 0 beside it.
+        let address = match node.port {
+            0 => node.ip.clone(),
+            port => format!("{}:{port}", node.ip),
+        };
+        let fixed = |field: &str, text: &str| {
+            HostPort::parse_fixed(field, text).map_err(|error| invalid(&error))
+        };
+        // An address that means every interface is taken to be on this machine.
+        let here = fixed("address", &self.inner.spec.address)?;
+        let address = fixed("node.ip", &address)?.on(&here.host);
+        let mut services = BTreeMap::new();
+        for (name, service) in node.services {
+            let service = fixed(&format!("node.services.{name}"), &service)?;
+            services.insert(name, service.on(&address.host).to_string());
+        }
+        let address = address.to_string();
+        let who = self.inner.identify(&address).await.map_err(|error| {
+            let message =
+                format!("node `{id}` announced {address}, but no node answers there: {error}");
+            Problem::new(ProblemCode::AddressUnverified, message)
+        })?;
+        let mut spec = NodeSpec::new(id, who.from.disk, &address);
+        spec.incarnation = who.from.incarnation;
+        // The feature level of the node is not known until its process announces itself. Until
+        // then, the node must not change the level of the cluster.
+        let control = self.inner.control();
+        spec.feature_level = control.map_or(0, |control| control.view().state.feature_level());
+        spec.services = Arc::new(services);
+        if !node.name.is_empty() {
+            spec.name = Arc::from(node.name.as_str());
+        }
+        let request = JoinRequest::new(spec);
+        match self.inner.admit(request).await {
+            JoinReply::Admitted { cluster, .. } => {
+                let nodes = self.inner.view().state.nodes().len();
+                Ok(JoinReplyDocument::new(cluster.to_string(), nodes, node.id))
+            }
+            JoinReply::NotLeader { .. } => Err(Problem::new(
+                ProblemCode::NotLeader,
+                "this node is not the leader",
+            )),
+            JoinReply::Later { reason } => Err(Problem::new(ProblemCode::NotReady, reason)),
+            JoinReply::Refused { refusal, reason } => Err(Problem::new(refusal.into(), reason)),
+        }
+    }
+
+    async fn drain(
+        &self,
+        node: &NodeId,
+        on: bool,
+        leave: bool,
+        operator: Option<&str>,
+    ) -> Result<Applied, Problem> {
+        self.inner
+            .drain(node, on, leave, operator)
+            .await
+            .map_err(|error| problem(&error))
+    }
+
+    async fn remove(
+        &self,
+        node: &NodeId,
+        force: bool,
+        operator: Option<&str>,
+    ) -> Result<Applied, Problem> {
+        self.inner
+            .remove(node, force, operator)
+            .await
+            .map_err(|error| problem(&error))
+    }
+
+    async fn rebalance(
+        &self,
+        dry_run: bool,
+        operator: Option<&str>,
+    ) -> Result<RebalanceDocument, Problem> {
+        let done = self.inner.rebalance(dry_run, operator).await;
+        Ok(document(done.map_err(|error| problem(&error))?, dry_run))
+    }
+
+    async fn apply_rebalance(
+        &self,
+        id: PreviewId,
+        operator: Option<&str>,
+    ) -> Result<RebalanceDocument, Problem> {
+        let done = self.inner.apply_rebalance(id, operator).await;
+        Ok(document(done.map_err(|error| problem(&error))?, false))
+    }
+
+    async fn preview(&self, adjustment: &Adjustment) -> Result<RebalanceDocument, Problem> {
+        let done = self.inner.preview(adjustment).await;
+        Ok(document(done.map_err(|error| problem(&error))?, true))
+    }
+
+    async fn adjust(
+        &self,
+        adjustment: &Adjustment,
+        operator: Option<&str>,
+    ) -> Result<Applied, Problem> {
+        let applied = self.inner.adjust(adjustment, operator).await;
+        applied.map_err(|error| problem(&error))
+    }
+
+    async fn write_data(
+        &self,
+        key: String,
+        value: Option<Arc<[u8]>>,
+        expected: Expected,
+        operator: Option<&str>,
+    ) -> Result<Applied, Problem> {
+        Ok(self
+            .inner
+            .write_data(key, value, expected, operator)
+            .await?)
+    }
+
+    async fn give_up(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem> {
+        let ordered = self.inner.give_up(lost, dry_run).await;
+        ordered.map_err(|error| problem(&error))
+    }
+
+    async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, Problem> {
+        let answer = self.inner.may_stop(nodes).await;
+        answer.map_err(|error| problem(&error))
+    }
+
+    async fn explain(
+        &self,
+        partition: Option<PartitionId>,
+        node: Option<&NodeId>,
+    ) -> Result<ExplainDocument, Problem> {
+        let explained = self.inner.explain(partition, node).await;
+        let Explained {
+            present,
+            recorded,
+            recorded_after: after,
+        } = explained.map_err(|error| problem(&error))?;
+        let node = node.cloned();
+        Ok(ExplainDocument::new(
+            partition, node, present, recorded, after,
+        ))
+    }
+
+    async fn plans(&self) -> Result<PlansDocument, Problem> {
+        let after = self.inner.view().plans.after();
+        let plans = self.inner.plans().await.map_err(|error| problem(&error))?;
+        let checked = move || plans.iter().map(PlanDocument::from).collect();
+        let checked = self.inner.settings.environment.execution.run(checked).await;
+        let checked = checked.map_err(|panic| Problem::new(ProblemCode::Internal, panic))?;
+        Ok(PlansDocument::new(after, checked))
+    }
+
+    fn operations(&self) -> (Vec<Operation>, Option<bool>) {
+        let member = self.inner.member.load();
+        let protected = member.as_ref().and_then(|member| member.protected);
+        (self.inner.operations(), protected)
+    }
+
+    async fn cancel(
+        &self,
+        operation: &Operation,
+        operator: Option<&str>,
+    ) -> Result<Applied, Problem> {
+        let cancelled = self.inner.cancel(operation, operator).await;
+        cancelled.map_err(|error| problem(&error))
+    }
+}
+
+/// Returns the document of a rebalance, or of its preview.
+fn document(done: Rebalance, dry_run: bool) -> RebalanceDocument {
+    let Rebalance { report, record } = done;
+    let moves = moves(&record);
+    let mut document = RebalanceDocument::new(report.preview);
+    document.dry_run = dry_run;
+    document.epoch = report.epoch;
+    document.id = report.id;
+    document.plan = report.plan;
+    document.moves = moves;
+    document
+}
+
+/// Returns the partitions whose members or primary the plan changes.
+fn moves(record: &PlanRecord) -> Vec<MoveDocument> {
+    let named = |rows: &Rows, at: usize| -> Vec<String> {
+        let known = |node: u16| record.input.nodes.get(usize::from(node));
+        let row = rows.members(at).filter_map(known);
+        row.map(|node| node.id.to_string()).collect()
+    };
+    let all = (0..record.placement.rows.len()).map(PartitionId::from_index);
+    let changed = all.filter(|&partition| record.changes(partition));
+    changed
+        .map(|partition| {
+            let from = named(&record.input.current, partition.index());
+            let to = named(&record.placement.rows, partition.index());
+            MoveDocument::new(partition, from, to)
+        })
+        .collect()
+}
+
+fn invalid(error: &clusterkit_core::config::ConfigError) -> Problem {
+    Problem::invalid(&error.field, &error.value, &error.limit)
+}
+
+fn problem(error: &NodeError) -> Problem {
+    let code = match error {
+        NodeError::UnknownNode { .. } => ProblemCode::UnknownNode,
+        NodeError::UnknownOperation { .. } => ProblemCode::UnknownOperation,
+        NodeError::NotCancellable { .. }
+        | NodeError::NotSecured
+        | NodeError::Authority { .. }
+        | NodeError::HasMajority
+        | NodeError::StillRuns { .. } => ProblemCode::Rejected,
+        NodeError::Storage { .. } => ProblemCode::Internal,
+        NodeError::NoAuthority | NodeError::Keys { .. } => ProblemCode::NotReady,
+        NodeError::Placement { .. } => ProblemCode::NotReady,
+        NodeError::Invalid(_) => ProblemCode::InvalidArgument,
+        NodeError::StalePreview { .. } => ProblemCode::StaleEpoch,
+        NodeError::Timeout { .. } => ProblemCode::OutcomeUnknown,
+        NodeError::Lookup(_) => ProblemCode::StaleRoute,
+        NodeError::Propose(error) => error.into(),
+    };
+    Problem::new(code, error)
+}

@@ -1,0 +1,86 @@
+//! Binds the ports of a node. `port.rs` serves them.
+
+use bytes::Bytes;
+use clusterkit_core::id::DiskId;
+use clusterkit_core::member::IDENTIFY_LIMIT;
+use clusterkit_core::member::joining::{Greeting, Peer};
+use clusterkit_core::text::describe;
+use clusterkit_http::server::Server;
+use clusterkit_http::transport::HttpTransport;
+use clusterkit_raft::storage::Storage;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
+
+use crate::config::options::{Protection, Settings};
+use crate::error::StartError;
+use crate::member::codec::decode;
+
+/// Binds the port of the node. If a process on a copy of the data directory `disk` has the port, the error says so.
+pub(crate) async fn bind(
+    settings: &Settings,
+    transport: &HttpTransport,
+    storage: &dyn Storage,
+    disk: Option<DiskId>,
+) -> Result<Server, StartError> {
+    let address = settings.listen.to_string();
+    let source = match Server::bind_on(&*settings.environment.network, &address).await {
+        Ok(server) => return Ok(server),
+        Err(error) => Box::new(error),
+    };
+    let here = settings.listen.clone().or_loopback().to_string();
+    Err(match who_has(transport, &here).await {
+        Some(original) if Some(original.disk) == disk => copy_of(storage, &original),
+        _ => StartError::Bind { address, source },
+    })
+}
+
+/// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a proxy or NAT may forward it
+/// to the node's port, and the leader checks that before it admits the node.
+pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secured: bool) -> Server {
+    let Some(peer) = &settings.peer_address else {
+        return server;
+    };
+    let (peer, own) = (peer.clone().on(&settings.listen.host), server.local_addr());
+    if peer.port == own.port() && (peer.host == settings.listen.host || own.ip().is_unspecified()) {
+        return server;
+    }
+    let network = &*settings.environment.network;
+    let may_be_public =
+        is_secured || matches!(settings.protection, Protection::Guarded) || !network.is_public();
+    match Server::bind_on(network, &peer.to_string()).await {
+        Ok(second) if may_be_public || second.local_addr().ip().is_loopback() => {
+            return server.merge(second);
+        }
+        Ok(_) => tracing::warn!(
+            "not listening on raft_addr {peer}: other machines could reach it, and the node has neither a token nor \
+             INSECURE_NETWORK; a proxy must forward it to {own}"
+        ),
+        Err(error) => {
+            let cause =
+                std::error::Error::source(&error).map_or_else(|| error.to_string(), describe);
+            tracing::info!(
+                "not listening on raft_addr {peer} ({cause}): a proxy or NAT must forward it to {own}"
+            );
+        }
+    }
+    server
+}
+
+/// Returns the node that answers at `address`, if there is one.
+async fn who_has(transport: &HttpTransport, address: &str) -> Option<Peer> {
+    let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
+    let asked = transport.send(&peer, kind, Bytes::new());
+    let answer = tokio::time::timeout(IDENTIFY_LIMIT, asked)
+        .await
+        .ok()?
+        .ok()?;
+    let greeting: Greeting = decode(kind, &answer).ok()?;
+    Some(greeting.from)
+}
+
+pub(crate) fn copy_of(storage: &dyn Storage, original: &Peer) -> StartError {
+    StartError::Copy {
+        path: storage.location(),
+        node: original.node.clone(),
+        address: original.address.to_string(),
+    }
+}

@@ -1,0 +1,48 @@
+//! What answers the messages and requests of a program: see `mail.rs` and `tower.rs`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit_core::id::RaftId;
+use clusterkit_http::server::Handler;
+
+use crate::rt::runtime::Runtimes;
+
+/// Makes what answers the requests to paths that are not the cluster's, once the node has its runtimes.
+pub(crate) type Program = Arc<dyn Fn(&Runtimes) -> Arc<dyn Handler> + Send + Sync>;
+
+/// Answers the messages of the same program on other members: see [`Options::answer`](crate::Options::answer).
+#[async_trait]
+pub trait Answerer: Send + Sync + 'static {
+    /// Answers `message`, which the member `from` has sent.
+    ///
+    /// # Errors
+    /// A text for the log of the sender.
+    ///
+    /// # Cancel safety
+    /// The future is dropped when the sender does not wait any more.
+    async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String>;
+}
+
+/// The answerers of a program by protocol.
+#[derive(Clone, Default)]
+pub(crate) struct Answerers(BTreeMap<String, Arc<dyn Answerer>>);
+
+impl Answerers {
+    pub(crate) fn set(&mut self, protocol: &str, answerer: Arc<dyn Answerer>) {
+        self.0.insert(protocol.to_owned(), answerer);
+    }
+
+    pub(crate) fn get(&self, protocol: &str) -> Option<&Arc<dyn Answerer>> {
+        self.0.get(protocol)
+    }
+}
+
+impl fmt::Debug for Answerers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}

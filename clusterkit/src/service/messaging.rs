@@ -1,0 +1,96 @@
+//! Messages of the program between members, over the connections of the cluster.
+//!
+//! A program needs no port and no connections of its own for them, and only members can send them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::text::describe;
+use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport, TransportError};
+
+use crate::member::codec::unavailable;
+use crate::member::inner::{Inner, Phase};
+use crate::node::ClusterKit;
+
+/// The longest name of a protocol, in bytes.
+const PROTOCOL_MAX_BYTES: usize = 64;
+
+/// The reason why a message has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum AskError {
+    /// The message was not delivered. A retry can help.
+    #[error("the message was not delivered: {0}")]
+    NotDelivered(String),
+    /// The message may have been delivered, but no answer came.
+    #[error("no answer to the message: {0}")]
+    Unanswered(String),
+}
+
+impl ClusterKit {
+    /// Sends `message` to the member `to`, where the program has set an [`Answerer`](crate::Answerer) for
+    /// `protocol`. Waits for the answer for at most `limit`.
+    ///
+    /// # Errors
+    /// [`AskError`], which says whether the message may have been delivered.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may have been delivered.
+    pub async fn ask(
+        &self,
+        to: RaftId,
+        protocol: &str,
+        message: Bytes,
+        limit: Duration,
+    ) -> Result<Bytes, AskError> {
+        let inner = self.inner();
+        let me = inner.raft_id().filter(|_| inner.phase() == Phase::Member);
+        let me = me.ok_or_else(|| AskError::NotDelivered("this node is not a member".into()))?;
+        let view = inner.view();
+        let Some(node) = view.state.node(to) else {
+            return Err(AskError::NotDelivered(format!(
+                "no member has the number {to}"
+            )));
+        };
+        let peer = PeerAddress::member(to, node.peer_address());
+        let length = u8::try_from(protocol.len()).ok();
+        let length = length.filter(|length| usize::from(*length) <= PROTOCOL_MAX_BYTES);
+        let length = length.ok_or_else(|| {
+            AskError::NotDelivered(format!(
+                "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
+            ))
+        })?;
+        let from = me.0.to_be_bytes();
+        let body = [&from[..], &[length], protocol.as_bytes(), &message].concat();
+        let sent = inner.transport.send(&peer, RpcKind::Program, body.into());
+        match inner.runtimes.timeout(limit, sent).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(
+                error @ (TransportError::Unreachable { .. } | TransportError::Refused { .. }),
+            )) => Err(AskError::NotDelivered(describe(&error))),
+            Ok(Err(error)) => Err(AskError::Unanswered(describe(&error))),
+            Err(_) => Err(AskError::Unanswered(format!("no answer within {limit:?}"))),
+        }
+    }
+}
+
+impl Inner {
+    /// Passes a message of the program on another member to the [`Answerer`] of its protocol.
+    pub(crate) async fn answer_program(
+        &self,
+        from: RaftId,
+        protocol: &str,
+        message: Bytes,
+    ) -> Result<Bytes, PeerError> {
+        let Some(answerer) = self.settings.answerers.get(protocol).cloned() else {
+            let reason = format!("this program does not speak `{protocol}`");
+            return Err(PeerError::Refused { reason });
+        };
+        if self.phase() != Phase::Member {
+            return Err(unavailable("this node is not a member"));
+        }
+        let answer = answerer.answer(from, message).await;
+        answer.map_err(|reason| unavailable(&reason))
+    }
+}

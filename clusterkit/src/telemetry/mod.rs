@@ -1,0 +1,4 @@
+//! Metrics and log lines of a node.
+
+pub(crate) mod logging;
+pub(crate) mod metrics;
