@@ -6,11 +6,11 @@ use clusterkit::Execution;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 
-use crate::disk::Disk;
-use crate::journal::{self, Journal};
+use crate::persist::wal::{self, Journal};
+use crate::persist::writer::Disk;
 
 /// The name of the WAL.
-pub const FILE: &str = journal::FILE;
+pub const FILE: &str = wal::FILE;
 
 /// Appends `records` with valid checksums, whatever they contain.
 pub fn append(directory: &Arc<dyn Directory>, records: &[&[u8]]) -> Result<(), StorageError> {

@@ -8,33 +8,17 @@
 //! `docs/replicate.md` leads from a `BTreeMap` in one process to a replicated service.
 
 mod ack;
-mod budget;
-mod calls;
-mod catch_up;
-mod checkpoints;
-mod compare;
-mod copy;
-mod disk;
 mod engine;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
-mod journal;
-mod links;
-mod log;
-mod message;
-mod metrics;
-mod orphans;
-mod outgoing;
-mod peers;
+mod monitor;
+mod net;
+mod persist;
 mod position;
-mod relay;
+mod protocol;
 mod replica;
-mod restore;
-mod space;
 mod store;
-mod tasks;
-mod watchdog;
 
 pub use ack::Ack;
 pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartError, UnixMillis};

@@ -13,12 +13,12 @@ use clusterkit::{
 use clusterkit_raft::codec;
 
 use crate::ack::Ack;
-use crate::disk::Disk;
 use crate::engine::{Encoded, Engine, HANDLERS, OPERATION_MAX_BYTES, WAIT_MAX};
 use crate::error::Error;
-use crate::message::{Request, Response};
+use crate::net::envelope::{Request, Response};
+use crate::persist::restore::{expect_empty, restore};
+use crate::persist::writer::Disk;
 use crate::position::{Position, Written};
-use crate::restore::{expect_empty, restore};
 use crate::store::{Store, StoreError};
 
 /// The pause before a job that has ended early begins again, while this node still owns its partition.

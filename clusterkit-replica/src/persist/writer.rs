@@ -19,14 +19,14 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
-use crate::copy::{Checkpoint, Copy, Mark, Quorum};
 use crate::engine::Engine;
-use crate::journal::{FILE, Journal};
-use crate::log::Entry;
+use crate::engine::tasks::run_apart;
+use crate::persist::space::Space;
+use crate::persist::wal::{FILE, Journal};
 use crate::position::Position;
-use crate::space::Space;
+use crate::protocol::log::Entry;
+use crate::protocol::{Checkpoint, Copy, Mark, Quorum};
 use crate::store::{PAGE_BYTES, Store, StoreError};
-use crate::tasks::run_apart;
 
 /// What has changed in the copy of a partition, or in the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

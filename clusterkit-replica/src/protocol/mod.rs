@@ -27,11 +27,12 @@ use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::planted::{Bug as Simulated, pick};
 use clusterkit_core::time::Instant;
 
-use crate::log::{Entry, Log};
 use crate::position::Position;
+use crate::protocol::log::{Entry, Log};
 
 #[cfg(test)]
 mod formats;
+pub(crate) mod log;
 mod messages;
 mod minimum;
 #[cfg(test)]

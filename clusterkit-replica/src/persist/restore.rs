@@ -6,8 +6,8 @@ use bytes::Bytes;
 use clusterkit::PartitionId;
 use clusterkit_raft::codec;
 
-use crate::disk::Stored;
-use crate::journal::FILE;
+use crate::persist::wal::FILE;
+use crate::persist::writer::Stored;
 use crate::position::Position;
 use crate::store::{Store, StoreError};
 

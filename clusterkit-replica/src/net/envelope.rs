@@ -4,9 +4,9 @@ use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-use crate::copy::{Append, NotFollowed, Reply};
-use crate::log::Entry;
 use crate::position::Position;
+use crate::protocol::log::Entry;
+use crate::protocol::{Append, NotFollowed, Reply};
 
 /// The name under which members exchange these messages.
 pub(crate) const PROTOCOL: &str = "replica-1";

@@ -1,11 +1,11 @@
-//! What a primary and its replicas send each other about one partition. `crate::message` wraps it.
+//! What a primary and its replicas send each other about one partition. `crate::net::envelope` wraps it.
 
 use clusterkit::{Epoch, PartitionId, StageId};
 use serde::{Deserialize, Serialize};
 
 use super::record::Quorum;
-use crate::log::Entry;
 use crate::position::Position;
+use crate::protocol::log::Entry;
 
 /// Operations for another copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,6 +3,13 @@
 //! `copy` has the rules. Each access to a copy first shows it the newest record of its partition, and then applies what
 //! has been committed. `links` sends operations to other nodes, `catch_up` makes copies.
 
+pub(crate) mod budget;
+pub(crate) mod catch_up;
+pub(crate) mod compare;
+pub(crate) mod lag;
+pub(crate) mod orphans;
+pub(crate) mod tasks;
+
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,20 +23,20 @@ use clusterkit_raft::codec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::ack::Ack;
-use crate::budget::WriteBudget;
-use crate::calls::Watched;
-use crate::copy::{Copy, Record};
-use crate::disk::{Change, Disk, Stored};
+use crate::engine::budget::WriteBudget;
+use crate::engine::tasks::Tasks;
 use crate::error::Error;
-use crate::log::Entry;
-use crate::message::{Request, Response};
-use crate::metrics::Metrics;
-use crate::outgoing::{Outbox, Sending};
+use crate::monitor::calls::Watched;
+use crate::monitor::metrics::Metrics;
+use crate::net::envelope::{Request, Response};
+use crate::net::outgoing::{Outbox, Sending};
+use crate::net::relay::Routes;
+use crate::persist::space::Admission;
+use crate::persist::writer::{Change, Disk, Stored};
 use crate::position::{Position, Write, Written};
-use crate::relay::Routes;
-use crate::space::Admission;
+use crate::protocol::log::Entry;
+use crate::protocol::{Copy, Record};
 use crate::store::{Store, StoreError};
-use crate::tasks::Tasks;
 
 /// The longest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
 pub(crate) const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);

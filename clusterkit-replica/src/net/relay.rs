@@ -16,7 +16,7 @@ use clusterkit_raft::codec;
 use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 
-use crate::message::{PROTOCOL, Request, Response};
+use crate::net::envelope::{PROTOCOL, Request, Response};
 
 /// How long a request may take before its route is probed.
 const DOUBT_AFTER: Duration = Duration::from_millis(400);

@@ -11,11 +11,11 @@ use std::time::Duration;
 use clusterkit::{Epoch, PartitionId, RaftId, View};
 use futures_util::future::join_all;
 
-use crate::copy::Copy;
 use crate::engine::{Engine, Held};
-use crate::log::Entry;
-use crate::message::{Request, Response};
+use crate::net::envelope::{Request, Response};
 use crate::position::Position;
+use crate::protocol::Copy;
+use crate::protocol::log::Entry;
 use crate::store::{Store, StoreError};
 
 /// How long the partitions of this node wait, after its start, for members that do not answer yet.

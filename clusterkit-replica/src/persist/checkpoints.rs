@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::disk::Change;
 use crate::engine::Engine;
+use crate::persist::writer::Change;
 use crate::store::Store;
 
 /// The time between two rounds of checkpoints. Each round is one WAL record.

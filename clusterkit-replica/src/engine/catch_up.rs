@@ -18,16 +18,16 @@ use clusterkit::{
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 
-use crate::copy::{Append, Copy, NotFollowed, Reply};
-use crate::disk::Change;
 use crate::engine::{Engine, Held, WAIT_MAX};
-use crate::log::Entry;
-use crate::message::{PROTOCOL, Request, Response};
-use crate::outgoing::Sending;
+use crate::net::envelope::{PROTOCOL, Request, Response};
+use crate::net::outgoing::Sending;
+use crate::net::relay;
+use crate::persist::restore::fill;
+use crate::persist::space::needs_full_replicas;
+use crate::persist::writer::Change;
 use crate::position::Position;
-use crate::relay;
-use crate::restore::fill;
-use crate::space::needs_full_replicas;
+use crate::protocol::log::Entry;
+use crate::protocol::{Append, Copy, NotFollowed, Reply};
 use crate::store::{PAGE_BYTES, Store, StoreError};
 
 /// How long the primary may take to answer.

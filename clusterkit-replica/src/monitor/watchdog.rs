@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::Engine;
-use crate::space::FULL_REASON;
+use crate::engine::tasks::repeat;
+use crate::persist::space::FULL_REASON;
 use crate::store::Store;
-use crate::tasks::repeat;
 
 const TICK: Duration = Duration::from_millis(250);
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clusterkit::{PartitionId, View};
 use futures_util::future::join_all;
 
-use crate::catch_up::Fetched;
+use crate::engine::catch_up::Fetched;
 use crate::engine::{Engine, Held};
 use crate::position::Position;
 use crate::store::Store;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use clusterkit::{PartitionId, RaftId};
 use clusterkit_core::time::Instant;
 
-use crate::copy::Reply;
 use crate::engine::Engine;
-use crate::message::{Request, Response};
-use crate::outgoing::Outbox;
+use crate::net::envelope::{Request, Response};
+use crate::net::outgoing::Outbox;
+use crate::protocol::Reply;
 use crate::store::Store;
 
 /// The size of a request, in bytes.

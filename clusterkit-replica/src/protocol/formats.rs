@@ -9,8 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::*;
-use crate::disk::{Change, Owner};
-use crate::message::{Request, Response};
+use crate::net::envelope::{Request, Response};
+use crate::persist::writer::{Change, Owner};
 
 const P: PartitionId = PartitionId(3);
 const STAGE: StageId = StageId(40);

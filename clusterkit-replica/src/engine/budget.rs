@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::log::Entry;
+use crate::protocol::log::Entry;
 
 /// The size of each budget, in bytes.
 const BUDGET_BYTES: usize = 64 << 20;

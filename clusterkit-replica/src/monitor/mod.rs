@@ -1,0 +1,5 @@
+//! Metrics, and the detection of a hung or full disk.
+
+pub(crate) mod calls;
+pub(crate) mod metrics;
+pub(crate) mod watchdog;

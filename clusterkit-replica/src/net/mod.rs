@@ -1,0 +1,6 @@
+//! Replication traffic between nodes.
+
+pub(crate) mod envelope;
+pub(crate) mod outgoing;
+pub(crate) mod relay;
+pub(crate) mod sender;
