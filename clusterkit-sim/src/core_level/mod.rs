@@ -14,35 +14,10 @@
 //! Processes request leases as the embedded node does (`tokens`). The program of this level does
 //! not use tokens, so its fencing by epochs is checked on its own.
 
-mod app;
-mod check;
-mod consensus;
-mod decisions;
-mod disk;
-mod drive;
-mod event;
-mod facts;
 mod faults;
-mod founding;
-mod hooks;
-mod jobs;
-mod join;
-mod judge;
-mod keys;
-mod log;
-mod net;
-mod operator;
-mod parts;
-mod process;
-mod quiet;
-mod search;
-mod settle;
-mod setup;
-mod stops;
-mod tokens;
-mod twin;
+mod node;
+mod oracles;
 mod world;
-mod writes;
 
 use crate::run::{RunOptions, SeedReport};
 use crate::{Level, SeedOutcome};
@@ -50,7 +25,7 @@ use crate::{Level, SeedOutcome};
 /// Runs `seed` at the core level.
 #[must_use]
 pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
-    let mut world = setup::build(seed, options);
+    let mut world = world::setup::build(seed, options);
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
     let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);

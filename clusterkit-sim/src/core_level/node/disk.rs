@@ -1,0 +1,55 @@
+//! [`Disk`]: the data directory of a node.
+
+use std::sync::Arc;
+
+use clusterkit_core::id::{ClusterId, DiskId, EventSeq, Incarnation, RaftId};
+use clusterkit_core::lease::Farewell;
+use clusterkit_core::member::joining::Peer;
+use clusterkit_core::store::Label;
+
+/// Data that survives the process.
+#[derive(Clone, Debug)]
+pub(crate) struct Disk {
+    pub(crate) id: DiskId,
+    pub(crate) raft_id: Option<RaftId>,
+    /// The present or last cluster, and whether it is settled.
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) settled: bool,
+    pub(crate) incarnation: Incarnation,
+    /// The last process that belonged to the cluster.
+    pub(crate) active: Incarnation,
+    /// The last known record of this node, and the addresses of the other members.
+    pub(crate) original: Option<Peer>,
+    pub(crate) others: Vec<Arc<str>>,
+    /// Whether the operator allows a process on this disk to form a cluster.
+    pub(crate) may_form: bool,
+    /// Proof of the last clean shutdown that the lease was over.
+    pub(crate) farewell: Option<Farewell>,
+    /// The hooks have handled all events up to this one.
+    pub(crate) cursor: Option<EventSeq>,
+    /// The label in the program's store. The store can be lost alone.
+    pub(crate) label: Option<Label>,
+    /// The first process that can report that the store was lost or replaced.
+    pub(crate) told_from: Option<Incarnation>,
+}
+
+impl Disk {
+    /// Returns an empty data directory.
+    pub(crate) fn new(id: DiskId) -> Self {
+        Self {
+            id,
+            raft_id: None,
+            cluster: None,
+            settled: false,
+            incarnation: Incarnation::default(),
+            active: Incarnation::default(),
+            original: None,
+            others: Vec::new(),
+            may_form: true,
+            farewell: None,
+            cursor: None,
+            label: None,
+            told_from: None,
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Checks the decisions of leaders, from the reports that each of them has received.
+
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::member::message::Report;
+use clusterkit_core::node::NodeStatus;
+use clusterkit_core::partition::{Joining, Stage};
+use clusterkit_core::time::Instant;
+
+use super::violation::{Broken, Check, ensure};
+use crate::core_level::node::parts::Seen;
+use crate::core_level::world::World;
+use crate::core_level::world::agenda::Slot;
+
+/// Number of reports whose times are kept for each node. A few can arrive between a decision and its proposal.
+const TIMES_KEPT: usize = 8;
+
+impl World {
+    /// Records a report that the leader `slot` has counted.
+    pub(crate) fn note_report(&mut self, slot: Slot, report: &Report) {
+        let now = self.now;
+        let sightings = report.sightings.iter().filter_map(|seen| {
+            let process = self.runs_as(seen.node)?;
+            let is_present = self.process(process.0).disk.incarnation == seen.incarnation;
+            let asked_at = now.saturating_sub(seen.age);
+            is_present.then_some((seen.node, asked_at, process))
+        });
+        let sightings: Vec<_> = sightings.collect();
+        let process = self.process_mut(slot);
+        let told_at = process.clock.monotonic(now);
+        let judged = &mut process.judged;
+        if report.health.health == clusterkit_core::health::Health::Down {
+            // Such a node does not count as heard and gets no lease.
+            judged.heard.remove(&report.node);
+            judged.gone.insert(report.node, told_at);
+            return;
+        }
+        let heard = judged.heard.entry(report.node).or_default();
+        heard.push_back(told_at);
+        if heard.len() > TIMES_KEPT {
+            heard.pop_front();
+        }
+        for (of, asked_at, process) in sightings {
+            let seen = Seen {
+                asked_at,
+                process,
+                told_at,
+            };
+            judged.seen.insert((report.node, of), seen);
+        }
+    }
+
+    /// Checks a command that the leader `slot` proposes. Returns the nodes that it marks down for the first time.
+    pub(crate) fn judge_decision(
+        &mut self,
+        slot: Slot,
+        command: &Command,
+    ) -> Result<Vec<RaftId>, Broken> {
+        self.check_named(slot, command)?;
+        match command {
+            Command::MarkDown { nodes, .. } => return self.check_marked_down(slot, nodes),
+            Command::Evict { .. } => {
+                let all = self.log.state.partitions_by_id().map(|(id, _)| id);
+                self.check_protected(slot, "an eviction", all)?;
+            }
+            Command::StartMoves { moves, .. } => {
+                let copying = moves.iter().filter(|start| !start.sources.is_empty());
+                self.check_protected(slot, "copying", copying.map(|it| it.partition))?;
+            }
+            Command::Revert { stages, .. } => {
+                self.process_mut(slot).judged.reverted.extend(stages);
+            }
+            _ => {}
+        }
+        Ok(Vec::new())
+    }
+
+    /// Checks that the log names a leader before this leader proposes anything else.
+    fn check_named(&self, slot: Slot, command: &Command) -> Check {
+        let process = self.process(slot);
+        let state = &process.view;
+        let is_named = process.leads.is_none_or(|term| state.term() >= term);
+        let names = matches!(command, Command::Lead { .. }) || state.feature_level() == 0;
+        ensure(is_named || names, "leader-is-named-first", || {
+            format!("n{slot} proposes {command:?} before the log names it as leader")
+        })
+    }
+
+    /// Checks that a leader marks no node down that has reported within its lease.
+    fn check_marked_down(&mut self, slot: Slot, nodes: &[RaftId]) -> Result<Vec<RaftId>, Broken> {
+        // A node whose disk is gone has ended, whenever it reported last.
+        let nodes = nodes.iter().copied();
+        let nodes: Vec<RaftId> = nodes.filter(|&node| self.home_of(node).is_some()).collect();
+        let patience = self.settings.detector.lease;
+        let process = self.process_mut(slot);
+        let Some(member) = &process.member else {
+            return Ok(Vec::new());
+        };
+        // The process may have applied more since then.
+        let (decided_at, known) = (member.decided_at(), member.decided_on());
+        let judged = &mut process.judged;
+        judged.marked_down.retain(|&node, entry| match entry {
+            Some(entry) => known.applied() < *entry,
+            None => known.is_live(node),
+        });
+        let mut fresh = Vec::new();
+        for node in nodes {
+            let heard = judged.heard_before(node, decided_at);
+            let silent = heard.is_none_or(|at| decided_at.saturating_since(at) >= patience);
+            let silent = silent || judged.gone.get(&node) == Some(&decided_at);
+            let again = judged.marked_down.contains_key(&node);
+            judged.marked_down.entry(node).or_default();
+            ensure(silent || again, "heard-is-not-marked-down", || {
+                format!(
+                    "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
+                )
+            })?;
+            if !again {
+                fresh.push(node);
+            }
+        }
+        for &node in &fresh {
+            self.check_unseen(slot, node, decided_at)?;
+        }
+        Ok(fresh)
+    }
+
+    /// Checks that a leader does not mark `node` down while a member that it hears has seen the
+    /// same process of the node recently. After the limit for silent nodes it may.
+    fn check_unseen(&self, slot: Slot, node: RaftId, decided_at: Instant) -> Check {
+        let (process, config) = (self.process(slot), &self.settings.detector);
+        let heard_within = |id: RaftId, limit: Duration| {
+            let heard = process.judged.heard_before(id, decided_at);
+            heard.is_some_and(|at| decided_at.saturating_since(at) < limit)
+        };
+        // A leader that never heard the node counts from its own start, which is later.
+        let is_gone = process.judged.gone.get(&node) == Some(&decided_at);
+        if !self.trusts_clocks || is_gone || !heard_within(node, config.seen_by_others_limit) {
+            return Ok(());
+        }
+        let speaks = |&(&(by, of), seen): &(&(RaftId, RaftId), &Seen)| {
+            of == node
+                && seen.told_at <= decided_at
+                && process.view.is_live(by)
+                && heard_within(by, config.lease)
+                && self.now.saturating_sub(seen.asked_at) < config.lease
+                && self.runs_as(of) == Some(seen.process)
+        };
+        let speaks = process.judged.seen.iter().find(speaks);
+        ensure(speaks.is_none(), "seen-is-not-marked-down", || {
+            format!("n{slot} marks {node} down in spite of the sighting {speaks:?}")
+        })
+    }
+
+    /// Checks that, while too many nodes are down, the leader copies `partitions` only if they lack `min_in_sync`.
+    pub(crate) fn check_protected(
+        &self,
+        slot: Slot,
+        what: &str,
+        partitions: impl Iterator<Item = PartitionId>,
+    ) -> Check {
+        let Some(member) = &self.process(slot).member else {
+            return Ok(());
+        };
+        let view = member.decided_on();
+        let mut partitions = partitions.filter_map(|id| view.partition(id));
+        if partitions.all(|it| view.usable_replicas(it) < view.replicas_needed(it)) {
+            return Ok(());
+        }
+        let down = view
+            .nodes()
+            .filter(|node| node.status == NodeStatus::Down && !node.evicted);
+        let (down, total) = (down.count(), view.nodes().len());
+        let is_fine = down * 1_000 <= view.config().max_down_permille as usize * total;
+        ensure(is_fine, "protected-copies-nothing", || {
+            format!("{down} of {total} nodes are down, and n{slot} decides {what}")
+        })
+    }
+
+    /// Checks that a leader with nothing left to propose has cancelled the moves to nodes that are
+    /// down.
+    pub(crate) fn check_reverted(&self, slot: Slot) -> Check {
+        let process = self.process(slot);
+        let Some(member) = &process.member else {
+            return Ok(());
+        };
+        if process.leads.is_none() || !process.judged.open.is_empty() {
+            return Ok(());
+        }
+        let view = member.decided_on();
+        for (id, partition) in view.partitions().unsettled() {
+            let Stage::Syncing(migration) = &partition.stage else {
+                continue;
+            };
+            let gone = |joining: &Joining| !view.is_live(joining.node);
+            let is_fine = !migration.joining.iter().any(gone)
+                || process.judged.reverted.contains(&(id, migration.id));
+            ensure(is_fine, "moves-to-dead-nodes-are-cancelled", || {
+                format!("{id}: {migration:?}")
+            })?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! [`Judge`]: the facts that the judge keeps between steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clusterkit_core::command::{Applied, Command, Rejected};
+use clusterkit_core::id::{DiskId, Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
+use clusterkit_core::state::ClusterState;
+
+use super::violation::{Check, ensure};
+
+/// One command with its result and the state before and after it.
+#[derive(Debug)]
+pub(crate) struct Step<'a> {
+    pub(crate) before: &'a ClusterState,
+    pub(crate) command: &'a Command,
+    pub(crate) outcome: &'a Result<Applied, Rejected>,
+    pub(crate) after: &'a ClusterState,
+}
+
+/// Facts that the judge keeps between steps.
+#[derive(Debug, Default)]
+pub(crate) struct Judge {
+    /// The newest copy that each node was asked for and has not reported.
+    pub(crate) asked: BTreeMap<(RaftId, PartitionId), StageId>,
+    /// The last copy that each node has reported.
+    pub(crate) reported: BTreeMap<(RaftId, PartitionId), StageId>,
+    /// Nodes that have joined, and whether they are up.
+    pub(crate) up: BTreeMap<RaftId, bool>,
+    pub(crate) admitted: BTreeMap<RaftId, DiskId>,
+    pub(crate) plan: Option<PlanId>,
+    /// Whether a plan was cancelled and no plan was made since.
+    pub(crate) plan_cancelled: bool,
+    /// When nodes said goodbye.
+    pub(crate) stopped: BTreeMap<RaftId, Duration>,
+    /// The epochs of all ownerships of each partition.
+    pub(crate) ownerships: BTreeMap<PartitionId, BTreeSet<Epoch>>,
+    /// The writes that were acknowledged when a member last fell behind.
+    pub(crate) held_when_behind: BTreeMap<(RaftId, PartitionId), u128>,
+    /// The partitions that have lost acknowledged writes together with every disk that held them.
+    pub(crate) excused: BTreeSet<PartitionId>,
+    /// Number of commands so far.
+    pub(crate) steps: u64,
+}
+
+impl Judge {
+    /// Returns true if partitions may be unbalanced because the operator cancelled a plan.
+    pub(crate) const fn is_plan_cancelled(&self) -> bool {
+        self.plan_cancelled
+    }
+
+    /// Checks that the id of a new member was never used before.
+    pub(crate) fn admitted(&mut self, node: RaftId, disk: DiskId, at: LogIndex) -> Check {
+        if let Some(known) = self.admitted.get(&node) {
+            return ensure(*known == disk, "raft-ids-are-never-reused", || {
+                format!("id {node} is given to another disk at log index {at}")
+            });
+        }
+        let newest = self.admitted.last_key_value().map(|(newest, _)| *newest);
+        ensure(
+            newest.is_none_or(|newest| newest < node),
+            "raft-ids-are-never-reused",
+            || format!("id {node} is given out after {newest:?} at log index {at}"),
+        )?;
+        self.admitted.insert(node, disk);
+        Ok(())
+    }
+
+    /// Checks that a `Synced` report is accepted only if it answers the newest request.
+    pub(crate) fn check_answers(&mut self, command: &Command, applied: &Applied) -> Check {
+        let (node, stages) = match command {
+            Command::Synced { node, stages, .. } => (node, stages.clone()),
+            Command::Admitted { node, stages, .. } => {
+                let stages = stages.iter().map(|&(id, stage, _)| (id, stage));
+                (node, stages.collect())
+            }
+            _ => return Ok(()),
+        };
+        for (at, (id, stage)) in stages.iter().enumerate() {
+            if applied.refused.contains(&(*id, *stage)) || stages[..at].contains(&(*id, *stage)) {
+                continue;
+            }
+            let asked = self.asked.remove(&(*node, *id));
+            // A joining node that has reported stays requested in the state, so its report may come
+            // twice.
+            ensure(
+                asked.is_none_or(|asked| asked == *stage),
+                "late-answers-are-refused",
+                || format!("{node} reported stage {stage} of {id}, but was asked for {asked:?}"),
+            )?;
+            ensure(
+                asked.is_some() || self.reported.get(&(*node, *id)) == Some(stage),
+                "late-answers-are-refused",
+                || format!("{node} reported stage {stage} of {id}, but was not asked for it"),
+            )?;
+            self.reported.insert((*node, *id), *stage);
+        }
+        Ok(())
+    }
+}
