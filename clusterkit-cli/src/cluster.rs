@@ -17,8 +17,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
+use crate::args::common::{Common, Format, USUAL};
 use crate::clock::{POLL, Stopwatch, human};
-use crate::common::{Common, Format, USUAL};
 use crate::failure::Failure;
 use crate::output;
 

@@ -4,18 +4,12 @@
 //! custom data and tokens, and `dev` runs a program as a local cluster. `cluster` sends the requests. No rule about clusters
 //! is here: the nodes judge, plan and explain.
 
-mod act;
 mod args;
 mod clock;
 mod cluster;
-mod common;
-mod data;
-mod dev;
+mod commands;
 mod failure;
-mod look;
 mod output;
-mod shell;
-mod typed;
 
 use std::process::ExitCode;
 
@@ -29,8 +23,8 @@ use failure::{Answer, Failure};
 fn main() -> ExitCode {
     // Answers the shell if it asks for completions, and ends then.
     CompleteEnv::with_factory(Cli::command).complete();
-    typed::warn_of_misspelt_variables(&Cli::command());
-    let matches = typed::without_unset_variables(Cli::command()).try_get_matches();
+    args::normalize::warn_of_misspelt_variables(&Cli::command());
+    let matches = args::normalize::without_unset_variables(Cli::command()).try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
@@ -67,46 +61,50 @@ fn main() -> ExitCode {
 
 async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
     if let Command::Dev(args) = command {
-        return dev::run(args).await;
+        return commands::dev::run(args).await;
     }
     if let Command::Completions { shell } = command {
-        return shell::print_registration(&shell);
+        return commands::completions::print_registration(&shell);
     }
     if let Command::Token(TokenCommand::Generate) = command {
-        return data::generate_token();
+        return commands::data::generate_token();
     }
     let cluster = Cluster::new(&common, command.waits()).await?;
     match command {
-        Command::Status(args) => look::status(&cluster, &args).await,
-        Command::Ready { wait } => look::ready(&cluster, wait).await,
-        Command::Watch => look::watch(&cluster).await,
-        Command::Nodes(args) => look::nodes(&cluster, &args).await,
-        Command::Partitions(args) => look::partitions(&cluster, &args).await,
-        Command::Locate(args) => look::locate(&cluster, &args).await,
-        Command::Explain(args) => look::explain(&cluster, &args).await,
-        Command::Events(args) => look::events(&cluster, &args).await,
-        Command::Operations(args) => look::operations(&cluster, &args).await,
-        Command::Pauses => look::pauses(&cluster).await,
+        Command::Status(args) => commands::inspect::status(&cluster, &args).await,
+        Command::Ready { wait } => commands::inspect::ready(&cluster, wait).await,
+        Command::Watch => commands::inspect::watch(&cluster).await,
+        Command::Nodes(args) => commands::inspect::nodes(&cluster, &args).await,
+        Command::Partitions(args) => commands::inspect::partitions(&cluster, &args).await,
+        Command::Locate(args) => commands::inspect::locate(&cluster, &args).await,
+        Command::Explain(args) => commands::inspect::explain(&cluster, &args).await,
+        Command::Events(args) => commands::inspect::events(&cluster, &args).await,
+        Command::Operations(args) => commands::inspect::operations(&cluster, &args).await,
+        Command::Pauses => commands::inspect::pauses(&cluster).await,
         Command::MayStop {
             nodes,
             wait,
             reserve,
         } => match reserve {
-            Some(time) => act::reserve_stop(&cluster, &nodes, time, wait).await,
-            None => look::may_stop(&cluster, &nodes, wait).await,
+            Some(time) => commands::change::reserve_stop(&cluster, &nodes, time, wait).await,
+            None => commands::inspect::may_stop(&cluster, &nodes, wait).await,
         },
-        Command::Plan(args) => act::plan(&cluster, &args).await,
-        Command::Apply { id, wait } => act::apply(&cluster, &id, wait).await,
-        Command::Set(args) => act::set(&cluster, &args).await,
-        Command::Drain(args) => act::drain(&cluster, &args).await,
-        Command::Remove(args) => act::remove(&cluster, &args).await,
-        Command::Recover { lost, dry_run, yes } => act::recover(&cluster, lost, dry_run, yes).await,
-        Command::Handover(args) => act::handover(&cluster, &args).await,
-        Command::Pause { work, reason } => act::pause(&cluster, &work, reason).await,
-        Command::Resume { work, dry_run } => act::resume(&cluster, &work, dry_run).await,
-        Command::Data(command) => data::data(&cluster, command).await,
-        Command::Token(command) => data::token(&cluster, command).await,
-        Command::Authority(command) => data::authority(&cluster, command).await,
+        Command::Plan(args) => commands::change::plan(&cluster, &args).await,
+        Command::Apply { id, wait } => commands::change::apply(&cluster, &id, wait).await,
+        Command::Set(args) => commands::change::set(&cluster, &args).await,
+        Command::Drain(args) => commands::change::drain(&cluster, &args).await,
+        Command::Remove(args) => commands::change::remove(&cluster, &args).await,
+        Command::Recover { lost, dry_run, yes } => {
+            commands::change::recover(&cluster, lost, dry_run, yes).await
+        }
+        Command::Handover(args) => commands::change::handover(&cluster, &args).await,
+        Command::Pause { work, reason } => commands::change::pause(&cluster, &work, reason).await,
+        Command::Resume { work, dry_run } => {
+            commands::change::resume(&cluster, &work, dry_run).await
+        }
+        Command::Data(command) => commands::data::data(&cluster, command).await,
+        Command::Token(command) => commands::data::token(&cluster, command).await,
+        Command::Authority(command) => commands::data::authority(&cluster, command).await,
         Command::Dev(_) | Command::Completions { .. } => Ok(Answer::Yes),
     }
 }

@@ -22,10 +22,10 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::args::DevArgs;
+use crate::args::common::USUAL;
 use crate::clock::Stopwatch;
-use crate::common::USUAL;
+use crate::commands::inspect::headline;
 use crate::failure::{Answer, Failure};
-use crate::look::headline;
 use crate::output::{note, tell};
 use process::{Node, Place};
 

@@ -7,8 +7,8 @@ use clap::builder::EnumValueParser;
 use clap::{Args, ValueEnum};
 use clusterkit_http::input;
 
+use crate::args::normalize::{Lenient, name};
 use crate::clock::duration;
-use crate::typed::{Lenient, name};
 
 /// Where a cluster is looked for if the user names no node: the usual port, and the first nodes of `clusterkit dev`.
 pub(crate) const USUAL: [&str; 4] = [

@@ -1,5 +1,8 @@
 //! The commands and their options.
 
+pub(crate) mod common;
+pub(crate) mod normalize;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,10 +13,10 @@ use clusterkit_http::input;
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
+use crate::args::common::Common;
+use crate::args::normalize::{Lenient, keyword, name, node_id};
 use crate::clock::duration;
-use crate::common::Common;
-use crate::shell::nodes;
-use crate::typed::{Lenient, keyword, name, node_id};
+use crate::commands::completions::nodes;
 
 /// The work that can be paused.
 const WORK: [&str; 3] = ["repair", "drain", "balance"];

@@ -19,14 +19,14 @@ use console::{Term, style};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::act::{NONE, done, first_reason};
+use crate::args::common::Format;
 use crate::args::{
     EventsArgs, ExplainArgs, LocateArgs, NodesArgs, OperationsArgs, OperationsCommand,
     PartitionsArgs, StatusArgs,
 };
 use crate::clock::{POLL, Stopwatch, human, local, since, stamp};
 use crate::cluster::{Cluster, Document};
-use crate::common::Format;
+use crate::commands::change::{NONE, done, first_reason};
 use crate::failure::{Answer, Failure};
 use crate::output::{escaped_lines, say, table, tell};
 

@@ -12,10 +12,10 @@ use clusterkit_http::headers::REVISION;
 use clusterkit_http::input::escaped;
 use clusterkit_http::query::escape;
 
-use crate::act::{NONE, done};
 use crate::args::{AuthorityCommand, DataCommand, TokenCommand};
 use crate::clock::{human, local, stamp};
 use crate::cluster::{Cluster, Document};
+use crate::commands::change::{NONE, done};
 use crate::failure::{Answer, Failure};
 use crate::output::{say, table, tell};
 

@@ -8,11 +8,11 @@ use clap_complete::env::Shells;
 use clusterkit_http::api::v1::NodeListDocument;
 use tokio::time::timeout;
 
+use crate::args::common::Common;
+use crate::args::normalize::without_unset_variables;
 use crate::cluster::{Cluster, Document};
-use crate::common::Common;
 use crate::failure::{Answer, Failure};
 use crate::output;
-use crate::typed::without_unset_variables;
 
 /// The longest time that a shell waits for the names of nodes.
 const COMPLETION_MAX: Duration = Duration::from_millis(200);
