@@ -37,7 +37,7 @@ use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Work;
 use crate::placement::{MinimalMove, PlacementStrategy};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 use deadlines::Deadlines;
@@ -560,13 +560,14 @@ fn expire(state: &ClusterState, now: Instant, wall: UnixMillis, decision: &mut L
 
 /// Cancels moves to nodes that are not live.
 fn revert(state: &ClusterState, wall: UnixMillis, decision: &mut LeaderDecision) {
+    planted!(NeverRevert => return);
     let stages = migrating(state, |_, partition| {
         partition
             .joining()
             .iter()
             .any(|joining| !state.is_live(joining.node))
     });
-    if !stages.is_empty() && !planted::is_on(Bug::NeverRevert) {
+    if !stages.is_empty() {
         decision.commands.push(Command::Revert {
             stages,
             at: wall,

@@ -38,7 +38,7 @@ use core::time::Duration;
 
 use crate::config::ConfigError;
 use crate::id::{Incarnation, RaftId};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::time::Instant;
 
 mod config;
@@ -277,8 +277,8 @@ impl Detector {
     pub fn confirm(&mut self, begun_at: Instant, now: Instant) {
         let Some(me) = self.leading else { return };
         let is_long = |since: Instant| {
+            planted!(CountUnconfirmedSilence => return false);
             now.saturating_since(since) > self.config.lease / CONFIRMED_PART
-                && !planted::is_on(Bug::CountUnconfirmedSilence)
         };
         if is_long(begun_at) {
             self.unconfirmed = true;
@@ -293,9 +293,8 @@ impl Detector {
 
     /// Returns whether a majority has confirmed this leader, and the last confirmation was recent when it was checked.
     fn is_confirmed(&self) -> bool {
-        let is_first_missing =
-            self.awaits_first_since.is_some() && !planted::is_on(Bug::CountUnconfirmedSilence);
-        !self.unconfirmed && !is_first_missing
+        planted!(CountUnconfirmedSilence => return !self.unconfirmed);
+        !self.unconfirmed && self.awaits_first_since.is_none()
     }
 
     /// Stops detection: this process lost leadership.

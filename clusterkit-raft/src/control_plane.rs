@@ -15,6 +15,7 @@ use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::control::{Confirmation, ControlPlane, ControlStats, ProposeError, View};
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::node::NodeSpec;
+use clusterkit_core::planted;
 use clusterkit_core::security::Proof;
 use clusterkit_core::time::UnixMillis;
 use futures_util::future::BoxFuture;
@@ -48,7 +49,6 @@ use crate::rpc::peers::Peers;
 use crate::rt::clock;
 use crate::rt::tasks::{self, Tasks};
 use crate::storage::{Storage, StorageError, WriteOp};
-use crate::tamper;
 use crate::transport::{PeerError, PeerHandler, RpcKind, Transport};
 use crate::types::{CommandBytes, LogId, TypeConfig};
 
@@ -409,9 +409,12 @@ impl RaftControlPlane {
         }
         match kind {
             RpcKind::Append => {
-                let (_, mut request) =
+                let (_, request) =
                     peers.receive::<AppendEntriesRequest<TypeConfig>>(kind, message, takes_part)?;
-                tamper::commit_all(&mut request);
+                planted!(ApplyUncommitted => let request = AppendEntriesRequest {
+                    leader_commit: request.entries.last().map(|it| it.log_id).or(request.leader_commit),
+                    ..request
+                });
                 Peers::answer(kind, &local.append(request).await?)
             }
             RpcKind::Reverted => {

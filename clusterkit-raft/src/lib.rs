@@ -47,7 +47,6 @@ mod recovery;
 mod rpc;
 mod rt;
 pub mod storage;
-mod tamper;
 pub mod testing;
 pub mod transport;
 mod types;

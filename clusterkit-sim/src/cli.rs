@@ -37,7 +37,7 @@ pub(crate) struct Cli {
     /// Plant each known bug in turn and check that the simulator finds it.
     #[arg(long, conflicts_with = "seed")]
     pub(crate) planted: bool,
-    /// Plant this bug. Only in builds with the feature `planted`.
+    /// Plant this bug. Only in builds with `--cfg clusterkit_planted`, as `cargo xtask sim` makes them.
     #[arg(long)]
     pub(crate) plant: Option<String>,
     /// Number of seeds that run at the same time.

@@ -59,21 +59,21 @@ fn main() -> ExitCode {
 }
 
 /// Plants the bug called `name` in this process.
-#[cfg(feature = "planted")]
+#[cfg(clusterkit_planted)]
 fn plant(name: Option<&str>) -> Result<(), String> {
     let Some(name) = name else { return Ok(()) };
     let bug = clusterkit_core::planted::Bug::from_name(name);
     let bug = bug.ok_or_else(|| format!("unknown bug `{name}`"))?;
-    clusterkit_core::planted::plant(bug);
+    clusterkit_core::planted::plant(Some(bug));
     Ok(())
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(clusterkit_planted))]
 fn plant(name: Option<&str>) -> Result<(), String> {
     match name {
         None => Ok(()),
         Some(name) => Err(format!(
-            "cannot plant `{name}`: this build lacks the feature `planted`"
+            "cannot plant `{name}`: this build has no planted bugs; run `cargo xtask sim`"
         )),
     }
 }

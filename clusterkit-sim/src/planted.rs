@@ -390,7 +390,7 @@ mod tests {
 
     #[test]
     fn every_bug_that_can_be_planted_is_in_the_table() {
-        for bug in Bug::ALL {
+        for bug in Bug::SIMULATED {
             let row = TABLE.iter().find(|row| row.name == bug.name());
             assert!(row.is_some(), "{}", bug.name());
         }

@@ -96,13 +96,11 @@ pub(crate) fn run(args: &SimArgs) -> anyhow::Result<()> {
         "sim",
         "--package",
         "clusterkit-sim",
-        // One build for all runs. Without `--plant`, no bug is planted.
-        "--features",
-        "planted",
     ]);
-    // Lets the simulator seed the random choices of the async runtime.
+    // The first lets the simulator seed tokio's random choices. The second compiles the planted bugs, which
+    // stay off without `--plant`.
     let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    flags.push_str(" --cfg tokio_unstable");
+    flags.push_str(" --cfg tokio_unstable --cfg clusterkit_planted");
     let status = cargo
         .env("RUSTFLAGS", flags.trim())
         .arg("--")

@@ -13,7 +13,7 @@ use crate::event::LeaveReason;
 use crate::id::RaftId;
 use crate::node::{Drain, Node, NodeStatus};
 use crate::pause::Work;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
@@ -152,8 +152,8 @@ impl Coordinator {
         });
         let down = down.count() * 1_000;
         let limit = state.config().max_down_permille as usize * total;
-        let limit = planted::pick(Bug::MaxDownOffByOne, limit + 1_000, limit);
-        let limit = planted::pick(Bug::CopyWhileProtected, 1_000 * total, limit);
+        planted!(MaxDownOffByOne => let limit = limit + 1_000);
+        planted!(CopyWhileProtected => let limit = 1_000 * total);
         if down > limit {
             self.protected = true;
             self.calm_since = None;

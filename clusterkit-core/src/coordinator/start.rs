@@ -18,7 +18,7 @@ use crate::command::MoveStart;
 use crate::id::{PartitionId, PlanId, RaftId};
 use crate::partition::Partition;
 use crate::placement::{PlacementInput, Rows, plan_steps};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::state::{ActivePlan, ClusterState};
 
 /// The moves of one plan in the order in which they should begin.
@@ -53,10 +53,8 @@ impl Agenda {
         let mut load = None;
         let mut moves = Vec::new();
         let held = state.paused_partitions();
-        let held = |id: PartitionId| {
-            held.binary_search_by_key(&id, |&(held, _)| held).is_ok()
-                && !planted::is_on(Bug::IgnorePause)
-        };
+        planted!(IgnorePause => let held = Vec::new());
+        let held = |id: PartitionId| held.binary_search_by_key(&id, |&(held, _)| held).is_ok();
         for &id in self.order.iter().filter(|&&id| !held(id) && may_start(id)) {
             let (Some(row), Some(partition)) = (plan.targets.get(&id), state.partition(id)) else {
                 continue;

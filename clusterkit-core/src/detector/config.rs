@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use crate::config::ConfigError;
 use crate::lease::LeaseTiming;
-use crate::planted::{self, Bug};
+use crate::planted;
 
 /// The default `seen_by_others_limit`, as a multiple of the lease plus the drift margin.
 const VOUCHED_PATIENCES: u32 = 20;
@@ -142,7 +142,7 @@ impl DetectorConfig {
 
     /// Returns how long a node may be silent before it is suspect.
     pub(super) fn patience(&self) -> Duration {
-        let patience = self.lease + self.drift_margin;
-        planted::pick(Bug::MarkDownTheHeard, self.lease / 10, patience)
+        planted!(MarkDownTheHeard => return self.lease / 10);
+        self.lease + self.drift_margin
     }
 }

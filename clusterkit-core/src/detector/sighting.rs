@@ -14,7 +14,7 @@ use core::time::Duration;
 
 use super::{Detector, Heard};
 use crate::id::{Incarnation, RaftId};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::time::Instant;
 
 /// One node was seen by another node.
@@ -102,8 +102,8 @@ impl Detector {
             let until = newest + patience;
             Some((id, Vouched { until }))
         });
-        let seen = seen_by_others.filter(|_| !planted::is_on(Bug::MarkDownDespiteSighting));
-        seen.collect()
+        planted!(MarkDownDespiteSighting => return seen_by_others.take(0).collect());
+        seen_by_others.collect()
     }
 
     /// Returns the members that hear nodes of `lost`, those that hear most first. Counts only

@@ -10,7 +10,7 @@ use core::time::Duration;
 use super::{Farewell, LeadershipProof, LeaseGrant, LeaseRequest, LeaseTiming};
 use crate::id::{Epoch, Incarnation, LogIndex, RaftId};
 use crate::node::NodeStatus;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::Instant;
 
@@ -410,7 +410,6 @@ impl LeaseBook {
         incarnation: Incarnation,
         now: Instant,
     ) -> Option<LeaseGrant> {
-        let unproven = planted::is_on(Bug::GrantOnDeposedLeader);
         let fence = self.known_fence(now);
         let era = self.era.as_mut()?;
         if era.marking_down.contains_key(&node) {
@@ -418,7 +417,10 @@ impl LeaseBook {
         }
         let proven_at = era.proven_at;
         let holder = era.holders.get_mut(&(node, incarnation))?;
-        let covered = |(_, received): &&(u64, Instant)| unproven || Some(*received) <= proven_at;
+        let covered = |(_, received): &&(u64, Instant)| {
+            planted!(GrantOnDeposedLeader => return true);
+            Some(*received) <= proven_at
+        };
         let &(number, received) = holder.pending.iter().rev().find(covered)?;
         // Keep this request: a second grant for it can carry a newer fence.
         holder.pending.retain(|(_, other)| *other >= received);
@@ -550,12 +552,14 @@ impl LeaseBook {
     }
 
     fn wait(&self) -> Duration {
-        planted::pick(Bug::ForgetMargin, self.timing.lease, self.timing.wait())
+        planted!(ForgetMargin => return self.timing.lease);
+        self.timing.wait()
     }
 
     fn predecessors_wait(&self) -> Duration {
+        planted!(SkipLeaseWait => return Duration::ZERO);
         let inherits_none = self.era.as_ref().is_some_and(|era| era.inherits_none);
-        match inherits_none || planted::is_on(Bug::SkipLeaseWait) {
+        match inherits_none {
             true => Duration::ZERO,
             false => self.wait(),
         }

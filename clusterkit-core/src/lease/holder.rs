@@ -9,7 +9,7 @@ use core::time::Duration;
 use super::{Farewell, LeaseGrant, LeaseRequest};
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::partition::Partition;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
@@ -187,10 +187,10 @@ impl Lease {
         let owned = changed.filter(|(_, _, was)| was.primary == Some(self.view.me));
         let lost = owned.filter(|(_, is, was)| (is.primary, is.epoch) != (was.primary, was.epoch));
         let mut ownerships = Vec::new();
-        for (id, is, was) in lost {
+        for (id, _, was) in lost {
             // Other nodes may have been the primary between these two states.
-            let before = Epoch(is.epoch.0.saturating_sub(1));
-            let last = planted::pick(Bug::ReleaseByPresentEpoch, before, known.epoch());
+            let last = known.epoch();
+            planted!(ReleaseByPresentEpoch => let last = Epoch(state.partitions()[id.index()].epoch.0.saturating_sub(1)));
             self.unended.insert((id, was.epoch), last);
             ownerships.push((id, was.epoch));
         }
@@ -208,8 +208,8 @@ impl Lease {
     /// in this epoch or a later one.
     #[must_use]
     pub fn released(&self) -> Epoch {
+        planted!(ReleaseBeforeWorkEnds => return self.state.epoch());
         let unended = self.unended.values().min();
-        let unended = unended.filter(|_| !planted::is_on(Bug::ReleaseBeforeWorkEnds));
         unended.copied().unwrap_or_else(|| self.state.epoch())
     }
 
@@ -258,13 +258,13 @@ impl Lease {
             return;
         };
         self.asked.retain(|(number, ..)| *number > grant.number);
-        let from = planted::pick(Bug::RenewAfterExpiry, now, sent);
+        planted!(RenewAfterExpiry => let sent = now);
         if view.until.is_none_or(|until| until <= now) {
             view.begun += 1;
         }
-        let until = from + self.lease;
+        let until = sent + self.lease;
         view.until = Some(view.until.map_or(until, |known| known.max(until)));
-        view.sent = wall.map(|wall| (from, wall));
+        view.sent = wall.map(|wall| (sent, wall));
     }
 
     /// Ends the lease for good: later grants do not renew it, no token is made, and existing tokens
@@ -382,7 +382,9 @@ impl LeaseView {
         }
         let valid_until = self.until.filter(|&until| now < until && !self.ended);
         let valid_until = valid_until.ok_or(NoToken::LeaseOver)?;
-        if record.epoch > self.fence && !planted::is_on(Bug::IgnoreFence) {
+        let is_released = record.epoch <= self.fence;
+        planted!(IgnoreFence => let is_released = true);
+        if !is_released {
             return Err(NoToken::NotReleased {
                 partition,
                 epoch: record.epoch,

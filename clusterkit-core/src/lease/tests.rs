@@ -47,7 +47,7 @@ fn no_two_live_tokens_of_one_partition_overlap() {
 
 /// Returns the first seed that shows a violation.
 fn found(bug: Bug, seeds: u64) -> Option<u64> {
-    planted::plant(bug);
+    planted::plant(Some(bug));
     (0..seeds).find(|&seed| World::new(seed).run().is_err())
 }
 

@@ -21,7 +21,7 @@ use crate::control::ProposeError;
 use crate::id::{Incarnation, LogIndex, RaftId};
 use crate::lease::Farewell;
 use crate::node::{Node, NodeSpec, NodeStatus};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::time::Instant;
 
 /// The most nodes that one leader admits at the same time. Others are told to ask again.
@@ -175,7 +175,8 @@ impl Member {
             let is_elsewhere = *known.address != *spec.peer_address();
             is_elsewhere && known.incarnation != spec.incarnation
         });
-        match known.filter(|_| !planted::is_on(Bug::RunCopies)) {
+        planted!(RunCopies => let known = None);
+        match known {
             Some(known) => {
                 let to = Receiver::Address(Arc::clone(&known.address));
                 self.identify(id, to, time.now);

@@ -31,7 +31,7 @@ use core::cmp::Reverse;
 use core::time::Duration;
 
 use crate::id::{ClusterId, DiskId, Incarnation, NodeId, RaftId};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::text::{clean, escaped};
 use crate::time::Instant;
 
@@ -447,9 +447,9 @@ impl ClusterSearch {
     /// Returns the next step after a round. `is_alone`: whether this node founded its cluster and
     /// is its only member.
     pub fn decide(&mut self, is_alone: bool, now: Instant) -> Next {
+        planted!(RunCopies => self.copy = None);
         if !self.takes_part
             && let Some(copy) = self.copy.take()
-            && !planted::is_on(Bug::RunCopies)
         {
             return Next::Copy(copy);
         }
@@ -501,7 +501,9 @@ impl ClusterSearch {
                 "the cluster of node `{node}` has stopped; if it is gone for good, restart this node"
             ));
         }
-        if self.is_first() || planted::is_on(Bug::TwoBootstraps) {
+        let is_first = self.is_first();
+        planted!(TwoBootstraps => let is_first = true);
+        if is_first {
             self.forms = true;
             return Next::Form;
         }
@@ -526,7 +528,8 @@ impl ClusterSearch {
         let (backers, others): (Vec<&Met>, Vec<&Met>) =
             self.lookers(now).partition(|met| is_recent(met.backed_at));
         let (here, needed) = (1 + backers.len(), self.majority());
-        if here < needed && !planted::is_on(Bug::ForgetBackers) {
+        planted!(ForgetBackers => let needed = 0);
+        if here < needed {
             let expect = self.rules.expect;
             return Next::Wait(format!(
                 "{here} of {expect} expected nodes agree on the founder, {needed} are needed"
@@ -744,7 +747,8 @@ impl ClusterSearch {
 
     /// Returns how many nodes have to agree, including this one.
     fn majority(&self) -> usize {
-        if self.insists() || self.is_first() || planted::is_on(Bug::TwoBootstraps) {
+        planted!(TwoBootstraps => return 1);
+        if self.insists() || self.is_first() {
             return 1;
         }
         self.rules.expect.max(1) / 2 + 1

@@ -3,7 +3,7 @@
 use super::token::{Grant, Permission, TokenFlaw};
 use super::{Claim, KeyProof, Signer};
 use crate::id::{KeyId, RaftId, TokenId};
-use crate::planted::{Bug, is_on};
+use crate::planted;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
@@ -90,8 +90,8 @@ impl Trust<'_> {
             return Err(Stranger::Unknown);
         }
         if since > self.state.applied() {
+            planted!(RefuseNewerMember => return Err(Stranger::Unknown));
             return match proof.signer {
-                _ if is_on(Bug::RefuseNewerMember) => Err(Stranger::Unknown),
                 // Also after the authority was replaced while this node was off. Once the log has the admission of the
                 // member, it also knows whether it was removed.
                 _ if member.0 > self.state.applied().0
@@ -107,10 +107,10 @@ impl Trust<'_> {
                 _ => Err(Stranger::Unknown),
             };
         }
+        planted!(AcceptRemovedKey if self.state.node(member).is_none() => return Ok(Standing::Member(member)));
         match self.state.node(member) {
             Some(node) if node.key == Some(proof.key) => Ok(Standing::Member(member)),
             Some(_) => Err(Stranger::OtherKey(member)),
-            None if is_on(Bug::AcceptRemovedKey) => Ok(Standing::Member(member)),
             None => match self.state.node_record(member) {
                 Some(node) if node.key == Some(proof.key) => Ok(Standing::Former(member)),
                 _ => Err(Stranger::Removed(member)),

@@ -17,7 +17,7 @@ use crate::event::{EventKind, LeaderChanged, NodeJoined};
 use crate::id::{ClusterId, LogIndex, RaftId};
 use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::partition::Partition;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::time::UnixMillis;
 
 impl ClusterState {
@@ -257,7 +257,7 @@ impl ClusterState {
         }
         if term > self.term {
             self.term = term;
-            self.plan = planted::pick(Bug::ForgetPlan, None, self.plan.take());
+            planted!(ForgetPlan => self.plan = None);
             change.emit(EventKind::LeaderChanged(LeaderChanged { node, term }));
         }
         Ok(())

@@ -15,7 +15,7 @@ use crate::event::{
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use crate::level::CHANGES_TOLD;
 use crate::partition::Partition;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::time::UnixMillis;
 
 /// The effects of the command at `index` up to now.
@@ -126,8 +126,8 @@ impl Change {
             let kind = EventKind::PartitionsChanged(changed);
             self.kinds.insert(self.changes_at, kind);
         }
-        let is_hidden = planted::is_on(Bug::EpochStandsStill) && self.kinds.is_empty();
-        if self.published && !is_hidden {
+        planted!(EpochStandsStill if self.kinds.is_empty() => self.next = state.epoch);
+        if self.published {
             state.epoch = self.next;
         }
         if self.published || self.health_may_differ {

@@ -10,7 +10,7 @@ use crate::id::{Epoch, PartitionId, RaftId};
 use crate::level::ELIGIBLE_REPLICAS;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Behind, Joining, Partition, Stage};
-use crate::planted::{self, Bug};
+use crate::planted;
 
 impl ClusterState {
     /// Removes `node` permanently, even if it has copies.
@@ -100,8 +100,8 @@ impl ClusterState {
         partition: &mut Partition,
         change: &mut Change,
     ) -> Option<RaftId> {
-        let waits =
-            self.feature_level >= ELIGIBLE_REPLICAS && !planted::is_on(Bug::PreferLiveReplica);
+        let waits = self.feature_level >= ELIGIBLE_REPLICAS;
+        planted!(PreferLiveReplica => let waits = false);
         if waits && let Some(successor) = self.restore_eligible(id, partition) {
             return Some(successor);
         }

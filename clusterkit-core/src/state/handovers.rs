@@ -18,7 +18,7 @@ use crate::event::{ChangeReason, Role};
 use crate::id::{PartitionId, RaftId, StageId};
 use crate::level::HANDOVERS_WAIT;
 use crate::partition::{Partition, Stage};
-use crate::planted::{self, Bug};
+use crate::planted;
 
 impl ClusterState {
     /// Returns the open handover of `partition`: its primary lets its work end before another node takes over.
@@ -60,13 +60,14 @@ impl ClusterState {
         };
         // A primary that is asked again gets no more time than it had.
         let asked_at = self.handover(id).map_or(change.at, |known| known.asked_at);
+        planted!(HandoverForgetsLimit => let asked_at = change.at);
         let handover = Handover {
             primary,
             epoch: partition.epoch,
             successor,
             stage: change.stage(),
             reason,
-            asked_at: planted::pick(Bug::HandoverForgetsLimit, change.at, asked_at),
+            asked_at,
         };
         change.emit_release(id, partition, &handover);
         Arc::make_mut(&mut self.handovers).insert(id, handover);

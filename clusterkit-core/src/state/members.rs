@@ -18,7 +18,7 @@ use crate::event::{
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
 use crate::node::{Drain, NODE_TEXT_MAX_BYTES, Node, NodeSpec, NodeStatus};
 use crate::partition::{Behind, Partition, Stage};
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::store;
 use crate::time::UnixMillis;
 
@@ -64,7 +64,7 @@ impl ClusterState {
             self.expel(&holder, LeaveReason::Removed, change);
         }
         let id = RaftId(change.index.0);
-        let id = planted::pick(Bug::ReuseRaftId, replaces.unwrap_or(id), id);
+        planted!(ReuseRaftId => let id = replaces.unwrap_or(id));
         let node = Node::new(id, spec.clone(), change.at);
         change.node = Some(node.raft_id);
         change.published = true;
@@ -410,8 +410,9 @@ impl ClusterState {
             }
             if orphaned {
                 set_primary(&mut partition, successor);
-                let epoch = partition.epoch;
-                partition.epoch = planted::pick(Bug::FailoverKeepsEpoch, epoch, change.next);
+                let epoch = change.next;
+                planted!(FailoverKeepsEpoch => let epoch = partition.epoch);
+                partition.epoch = epoch;
                 self.primaries_outdated = true;
             }
             if partition.primary.is_none() {
@@ -469,8 +470,8 @@ impl ClusterState {
                     .behind
                     .iter()
                     .find(|behind| behind.node == raft_id);
+                planted!(RejoinIsCurrent => let behind = None);
                 let verdict = match behind {
-                    _ if planted::is_on(Bug::RejoinIsCurrent) => CopyState::Current,
                     None => CopyState::Current,
                     Some(behind) if behind.diverged => CopyState::Diverged,
                     Some(behind) => CopyState::Behind(behind.since),

@@ -26,7 +26,6 @@ mod refit;
 mod security;
 mod stops;
 mod stores;
-mod tamper;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -45,7 +44,7 @@ use crate::intent::DeclaredIntent;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::security::Security;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
@@ -369,8 +368,8 @@ impl ClusterState {
             .events
             .front()
             .map_or(self.last_event.0 + 1, |event| event.seq.0);
-        let skipped = planted::pick(Bug::SkipEventOnResume, cursor.0.min(1), 0);
-        let next = cursor.0.saturating_add(1 + skipped);
+        let next = cursor.0.saturating_add(1);
+        planted!(SkipEventOnResume if cursor.0 > 0 => let next = next.saturating_add(1));
         let missed = next < oldest;
         let skip = usize::try_from(next.saturating_sub(oldest)).unwrap_or(usize::MAX);
         (self.events.iter().skip(skip).cloned().collect(), missed)
@@ -467,13 +466,18 @@ impl ClusterState {
         without: &[RaftId],
         now: UnixMillis,
     ) -> Option<RaftId> {
-        let is_fit = |node| partition.is_in_sync(node) || planted::is_on(Bug::PromoteOutOfSync);
+        let is_fit = |node| {
+            planted!(PromoteOutOfSync => return true);
+            partition.is_in_sync(node)
+        };
         let fit = partition
             .members()
             .filter(|node| is_fit(*node) && self.is_live(*node) && !without.contains(node));
-        let differs = planted::differs_by_process();
+        planted!(ApplyDependsOnProcess if planted::alternates() => {
+            return fit.min_by_key(|&node| (node.0 % 2 == 0, self.reluctance(node, now)));
+        });
         // `min_by_key` returns the first of equally suited members.
-        fit.min_by_key(|&node| (differs && node.0 % 2 == 0, self.reluctance(node, now)))
+        fit.min_by_key(|&node| self.reluctance(node, now))
     }
 
     fn compute_health(&self) -> ClusterHealth {

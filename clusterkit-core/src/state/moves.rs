@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use super::change::{Change, What};
 use super::home::Home;
 use super::members::mark_behind;
-use super::{Absence, ActivePlan, ClusterState, tamper};
+use super::{Absence, ActivePlan, ClusterState};
 use crate::command::{MoveStart, Rejected};
 use crate::config::REPLICATION_FACTOR_MAX;
 use crate::event::{
@@ -22,7 +22,7 @@ use crate::event::{
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
 use crate::node::Node;
 use crate::partition::{Behind, Joining, Migration, Partition, Stage, has_duplicates};
-use crate::planted::{self, Bug};
+use crate::planted;
 
 impl ClusterState {
     pub(super) fn accept_plan(
@@ -32,7 +32,8 @@ impl ClusterState {
         targets: &[(PartitionId, Vec<RaftId>)],
         change: &mut Change,
     ) -> Result<(), Rejected> {
-        if base != self.epoch && !planted::is_on(Bug::PlanOnAnyEpoch) {
+        planted!(PlanOnAnyEpoch => let base = self.epoch);
+        if base != self.epoch {
             return Err(Rejected::StaleEpoch {
                 base,
                 current: self.epoch,
@@ -206,7 +207,8 @@ impl ClusterState {
                 .as_ref()
                 .and_then(|active| active.targets.get(&start.partition).cloned());
             let held = held.binary_search_by_key(&start.partition, |&(id, _)| id);
-            let free = held.is_err() || planted::is_on(Bug::IgnorePause);
+            let free = held.is_err();
+            planted!(IgnorePause => let free = true);
             if let Some(row) = row.filter(|_| free) {
                 self.start_move(start, &row, reason, change);
             }
@@ -267,7 +269,12 @@ impl ClusterState {
             let what = what(ChangeStage::Syncing, stage, role, reason, partition.primary);
             change.emit_partition(id, partition, joining.node, what);
         }
-        tamper::release_early(id, partition, row, reason, change);
+        planted!(ReleaseBeforeSwitch => {
+            for node in partition.members().filter(|node| !row.contains(node)) {
+                let what = what(ChangeStage::Cleanup, change.stage(), Role::None, reason, None);
+                change.emit_partition(id, partition, node, what);
+            }
+        });
         change.published = true;
     }
 
@@ -277,9 +284,8 @@ impl ClusterState {
         stages: &[(PartitionId, StageId)],
         change: &mut Change,
     ) {
-        for &(id, mut stage) in stages {
-            let asked = self.partition(id).and_then(|it| it.stage_of(node));
-            stage = planted::pick(Bug::AcceptLateAnswer, asked.unwrap_or(stage), stage);
+        for &(id, stage) in stages {
+            planted!(AcceptLateAnswer => let stage = self.partition(id).and_then(|it| it.stage_of(node)).unwrap_or(stage));
             let open = self
                 .partition(id)
                 .is_some_and(|partition| partition.is_syncing(node, stage));
@@ -324,7 +330,8 @@ impl ClusterState {
         for &(id, stage, epoch) in stages {
             let open = self.partition(id).filter(|it| it.is_syncing(node, stage));
             let current = open.map_or(epoch, |partition| partition.epoch);
-            if current == epoch || planted::is_on(Bug::AdmissionOutlivesPrimary) {
+            planted!(AdmissionOutlivesPrimary => let current = epoch);
+            if current == epoch {
                 self.synced(node, &[(id, stage)], change);
                 continue;
             }
@@ -371,9 +378,10 @@ impl ClusterState {
 
     /// Tells whether all copies of `migration` are complete, and the switch keeps enough copies.
     pub(super) fn is_complete(&self, partition: &Partition, migration: &Migration) -> bool {
-        let blind = planted::is_on(Bug::SwitchBeforeSynced);
-        let synced = |joining: &Joining| joining.synced || blind;
-        let ready = |joining: &Joining| synced(joining) && self.is_live(joining.node);
+        let ready = |joining: &Joining| {
+            planted!(SwitchBeforeSynced => return self.is_live(joining.node));
+            joining.synced && self.is_live(joining.node)
+        };
         let (target, joining) = (&migration.target, &migration.joining);
         joining.iter().all(ready) && self.keeps_copies(partition, target, joining)
     }
@@ -569,7 +577,8 @@ impl ClusterState {
         let Stage::Syncing(migration) = core::mem::take(&mut partition.stage) else {
             return None;
         };
-        partition.epoch = planted::pick(Bug::RevertKeepsEpoch, partition.epoch, change.next);
+        partition.epoch = change.next;
+        planted!(RevertKeepsEpoch => partition.epoch = self.partitions[id.index()].epoch);
         let copied = migration.joining.iter().map(|joining| joining.node);
         let copied = copied.chain(migration.leaving.iter().copied());
         let leaving: Vec<RaftId> = copied.filter(|&node| self.is_live(node)).collect();

@@ -14,7 +14,7 @@ use super::moves::what;
 use crate::event::{ChangeReason, ChangeStage, Event, EventKind, NodeLeft, PartitionChanged, Role};
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use crate::partition::{Partition, Stage};
-use crate::planted::{self, Bug};
+use crate::planted;
 
 /// The replacement for events after a cursor that were dropped, completely or without their changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,8 +72,9 @@ impl ClusterState {
             (node, what(switched, StageId(0), role, reason, None))
         });
         let mut told: Vec<(RaftId, What)> = roles.collect();
-        let open = open_stages(partition).into_iter();
-        told.extend(open.filter(|_| !planted::is_on(Bug::ForgetDroppedStages)));
+        let open = open_stages(partition);
+        planted!(ForgetDroppedStages => let open = Vec::new());
+        told.extend(open);
         let told = told.into_iter();
         let told = told.map(|(node, what)| changed(id, partition, node, what));
         let handover = self.handover(id);

@@ -10,7 +10,7 @@ use crate::config::ConfigError;
 use crate::id::{KeyId, TokenId};
 use crate::level::AUTHORITY_CHANGES;
 use crate::node::{NODE_TEXT_MAX_BYTES, Node, NodeSpec};
-use crate::planted::{Bug, is_on, pick};
+use crate::planted;
 use crate::security::{
     Authority, DROPPED_MAX, Grant, SPENT_MAX, Security, Succession, TOKENS_MAX, TokenFlaw,
     TokenRecord,
@@ -48,9 +48,8 @@ impl ClusterState {
     /// Returns the member that has `key`. Only its members get certificates from a cluster.
     #[must_use]
     pub fn member_with(&self, key: &KeyId) -> Option<&Arc<Node>> {
-        let has_key = |node: &&Arc<Node>| node.key.as_ref() == Some(key);
-        self.nodes()
-            .find(|it| has_key(it) || is_on(Bug::CertifyStrangers))
+        planted!(CertifyStrangers => return self.nodes().next());
+        self.nodes().find(|node| node.key.as_ref() == Some(key))
     }
 
     pub(super) fn add_authority(&mut self, authority: &Authority) -> Result<(), Rejected> {
@@ -194,7 +193,8 @@ impl ClusterState {
         if let Some(at) = at
             && let Some(left) = self.security.tokens[at].uses_left
         {
-            let left = pick(Bug::ForgetTokenUses, left, left.saturating_sub(1));
+            planted!(ForgetTokenUses => return Ok(()));
+            let left = left.saturating_sub(1);
             Arc::make_mut(&mut self.security).tokens[at].uses_left = Some(left);
         }
         Ok(())

@@ -9,7 +9,7 @@ use super::change::Change;
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::id::{Incarnation, PartitionId, RaftId};
-use crate::planted::{self, Bug};
+use crate::planted;
 
 impl ClusterState {
     /// Tells whether the last process of `node` has announced its stop. The node is expected back and gets no
@@ -58,7 +58,8 @@ impl ClusterState {
         change: &mut Change,
     ) -> Result<(), Rejected> {
         let checked = self.check_process(node, incarnation);
-        planted::pick(Bug::BelieveLateGoodbye, Ok(()), checked)?;
+        planted!(BelieveLateGoodbye => let checked = Ok(()));
+        checked?;
         self.member(node)?;
         change.node = Some(node);
         self.stops.insert(node, true);

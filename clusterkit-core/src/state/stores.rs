@@ -14,14 +14,15 @@ use super::members::{mark_behind, reopen_joining, set_primary};
 use crate::command::Rejected;
 use crate::id::{Epoch, PartitionId, RaftId};
 use crate::partition::Partition;
-use crate::planted::{self, Bug};
+use crate::planted;
 use crate::store::Kept;
 
 impl ClusterState {
     /// Marks the copies of `node` as behind if its starting process found no store or an old one. `fail_over` and
     /// `revive` change the primaries afterwards.
     pub(super) fn check_store(&mut self, node: RaftId, kept: Kept, change: &mut Change) {
-        if kept == Kept::All || planted::is_on(Bug::MissingStoreIsCurrent) {
+        planted!(MissingStoreIsCurrent => return);
+        if kept == Kept::All {
             return;
         }
         let held = self.partitions_by_id();
@@ -75,8 +76,8 @@ impl ClusterState {
         for &(id, epoch, node) in copies {
             let known = self.partition(id);
             let is_primary = known.is_some_and(|it| {
+                planted!(FormerPrimaryReports if it.primary != Some(node) => return true);
                 (it.primary, it.epoch) == (Some(reporter), epoch)
-                    || (it.primary != Some(node) && planted::is_on(Bug::FormerPrimaryReports))
             });
             if !is_primary || node == reporter {
                 continue;
@@ -85,7 +86,8 @@ impl ClusterState {
             if partition.is_in_sync(node) {
                 let others = partition.in_sync().filter(|&other| other != node);
                 let left = others.filter(|&other| self.is_live(other)).count();
-                let needed = planted::pick(Bug::ReportIgnoresMinimum, 1, self.config.min_in_sync);
+                let needed = self.config.min_in_sync;
+                planted!(ReportIgnoresMinimum => let needed = 1);
                 if left < needed as usize {
                     self.note_broken_link(reporter, node, change);
                     continue;

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use clusterkit_core::id::Epoch;
-use clusterkit_core::planted::{self, Bug};
+use clusterkit_core::planted;
 use serde::de::DeserializeOwned;
 
 use crate::api::{Problem, ProblemCode};
@@ -103,7 +103,7 @@ pub(super) fn accepts(request: &Request, kind: &str) -> bool {
 
 /// Returns the `ETag` of `epoch`.
 pub(super) fn etag(epoch: Epoch) -> String {
-    let epoch = planted::pick(Bug::EtagNeverChanges, Epoch(1), epoch);
+    planted!(EtagNeverChanges => let epoch = Epoch(1));
     format!("\"{epoch}\"")
 }
 

@@ -10,6 +10,7 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use clusterkit_core::planted;
 use clusterkit_core::text::describe;
 use tokio::sync::{mpsc, oneshot};
 
@@ -17,7 +18,6 @@ use crate::log::fsync::FsyncMonitor;
 use crate::rt::execution::Execution;
 use crate::rt::tasks::{self, Worker};
 use crate::storage::{Storage, WriteOp};
-use crate::tamper;
 
 /// Most submissions in the queue. If it is full, [`Writer::submit`] waits.
 const QUEUE_MAX: usize = 4_096;
@@ -172,7 +172,9 @@ async fn write_in_turn(
 ) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.recv().await {
-        if batch.gather(job, &mut jobs) && !tamper::is_answered_early(&mut batch) {
+        if batch.gather(job, &mut jobs) {
+            planted!(AckBeforeFsync => batch.answer());
+            planted!(AckBeforeFsync if batch.ops.len() < 4 => continue);
             let begun = monitor.begin();
             batch.commit(&*storage);
             let late = storage.pending_latency();

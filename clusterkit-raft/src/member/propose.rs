@@ -8,7 +8,7 @@ use std::time::Duration;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::planted::{self, Bug};
+use clusterkit_core::planted;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
@@ -95,13 +95,15 @@ impl Local {
                 ProposeAnswer::Unknown(format!("the leadership of term {term} has ended"))
             }
         };
+        planted!(DecisionOutlivesTerm if !matches!(answer, ProposeAnswer::Done(_)) => {
+            return self.propose_encoded(command).await;
+        });
         match answer {
             ProposeAnswer::Done(Ok(applied)) => {
                 self.wait_applied(applied.index.0, deadline).await;
                 Ok(applied)
             }
             ProposeAnswer::Done(Err(rejected)) => Err(ProposeError::Rejected(rejected)),
-            _ if planted::is_on(Bug::DecisionOutlivesTerm) => self.propose_encoded(command).await,
             ProposeAnswer::Unknown(reason) => Err(ProposeError::Unknown { reason }),
             ProposeAnswer::NotLeader => Err(ProposeError::NotLeading { term }),
         }
@@ -193,9 +195,10 @@ impl Local {
     }
 
     pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
+        planted!(StaleRead => return Ok(()));
         let deadline = clock::now() + self.options.propose_timeout;
         let mut obstacle = String::from("no leader is known");
-        while !planted::is_on(Bug::StaleRead) {
+        loop {
             if let Some(reason) = self.stop_reason() {
                 return Err(ProposeError::Stopped { reason });
             }
@@ -230,7 +233,6 @@ impl Local {
                 }
             }
         }
-        Ok(())
     }
 
     /// Returns the log index that a current read must have applied, if this member can confirm that it is

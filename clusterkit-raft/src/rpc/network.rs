@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
-use clusterkit_core::planted::{self, Bug};
+use clusterkit_core::planted;
 use openraft::entry::RaftEntry;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
@@ -215,6 +215,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             true => self.call(RpcKind::Append, &rpc, option.hard_ttl()).await,
             false => self.replicate(&rpc).await,
         };
+        planted!(QuorumOffByOne if response.is_err() => return Ok(AppendEntriesResponse::Success));
         match (&response, acked) {
             (Ok(AppendEntriesResponse::Success), _) => {
                 let end = rpc.entries.last().map(RaftEntry::log_id).or(prev);
@@ -225,9 +226,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_LIMIT)
                     .await?;
                 return Err(withheld("the member has lost acknowledged entries"));
-            }
-            (Err(_), _) if planted::is_on(Bug::QuorumOffByOne) => {
-                return Ok(AppendEntriesResponse::Success);
             }
             _ => {}
         }

@@ -15,6 +15,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::planted;
 use redb::{
     Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageBackend,
     TableDefinition,
@@ -26,7 +27,6 @@ use super::verify::open_if_intact;
 use super::{LogRecord, Storage, StorageError, WriteOp, lock};
 use crate::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
 use crate::rt::panics::panic_text;
-use crate::tamper;
 
 /// The name of the file within the data directory.
 pub const DATABASE_FILE: &str = "clusterkit.redb";
@@ -372,7 +372,8 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        tamper::sync(|| self.file.sync())?;
+        planted!(SkipFsync => return Ok(()));
+        self.file.sync()?;
         self.progress.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }

@@ -51,7 +51,7 @@ impl<S: Store> Engine<S> {
             outbox.filled().await;
             // Requests that have arrived already can still add their operations.
             tokio::task::yield_now().await;
-            let (due, now) = (outbox.take(BATCH_PARTITIONS), self.now());
+            let due = outbox.take(BATCH_PARTITIONS);
             let (mut batch, mut sent, mut room) = (Vec::new(), Vec::new(), BATCH_BYTES);
             for &partition in &due {
                 if room == 0 {
@@ -59,7 +59,7 @@ impl<S: Store> Engine<S> {
                     continue;
                 }
                 let next = self.peek(partition, |held| {
-                    held.copy.next_append(partition, node, room, now)
+                    held.copy.next_append(partition, node, room)
                 });
                 if let Some(append) = next.flatten() {
                     room = room.saturating_sub(append.size());

@@ -10,6 +10,8 @@
 //! 4. When the ISR has grown, the primary appends an entry and commits nothing before that one is durable. This makes its
 //!    checkpoint void.
 
+use clusterkit_core::planted;
+
 use super::{Checkpoint, Copy};
 
 impl Copy {
@@ -34,6 +36,7 @@ impl Copy {
 
     /// Returns how far the commit index may advance if all required replicas hold the log up to `held`.
     pub(super) fn committable(&self, held: u64) -> u64 {
+        planted!(CommitBelowMinimum => return held);
         let Some(primacy) = self.primacy.as_ref().filter(|_| self.is_below_minimum()) else {
             return held;
         };

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
-use clusterkit_core::planted::{Bug as Simulated, pick};
+use clusterkit_core::planted;
 use clusterkit_core::time::Instant;
 
 use crate::position::Position;
@@ -37,14 +37,12 @@ mod messages;
 mod minimum;
 #[cfg(test)]
 mod model;
-mod planted;
 mod quorum;
 mod record;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use messages::{Append, NotFollowed, Reply, Sent};
-use planted::{Bug, is_on};
 pub(crate) use record::{Checkpoint, Quorum, Record};
 
 /// How long a required copy may stay behind before the cluster is told.
@@ -95,6 +93,15 @@ struct Primacy {
     for_majority: Option<VecDeque<u64>>,
 }
 
+impl Primacy {
+    /// Returns whether this primary appended the entry `seq` itself. As in Raft, entries of earlier epochs
+    /// are committed only with such an entry.
+    fn has_appended(&self, seq: u64) -> bool {
+        planted!(CommitEarlierEpochByCount => return true);
+        seq >= self.first
+    }
+}
+
 /// A point in the log of one copy.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
@@ -139,7 +146,8 @@ impl Copy {
         }
         copy.log.unsaved();
         copy.stored = Some(copy.mark());
-        copy.is_unproven = !is_on(Bug::RestoredStoreIsTruth);
+        copy.is_unproven = true;
+        planted!(RestoredStoreIsTruth => copy.is_unproven = false);
         copy
     }
 
@@ -150,8 +158,8 @@ impl Copy {
 
     /// Returns the last entry that this copy has, on its disk if it has one.
     fn held(&self) -> u64 {
-        let stored = self.stored.filter(|_| !is_on(Bug::HeldBeforeFsync));
-        stored.unwrap_or_else(|| self.mark()).seq
+        planted!(HeldBeforeFsync => return self.mark().seq);
+        self.stored.unwrap_or_else(|| self.mark()).seq
     }
 
     /// Returns whether the log knows `position`.
@@ -386,24 +394,27 @@ impl Copy {
         self.log.last()
     }
 
-    /// Returns the last entry that every required copy has.
+    /// Returns whether a commit must wait for the replica on `node`: it is in the ISR, or admitted to it.
+    fn is_required(&self, node: RaftId, progress: &Progress) -> bool {
+        planted!(AckBeforeCopies => return false);
+        planted!(AckBeforeReported if progress.reported.is_some() => return false);
+        planted!(AdmitLate => return self.record.complete.contains(&node));
+        progress.is_admitted || self.record.complete.contains(&node)
+    }
+
+    /// Returns the last entry that every required replica has.
     fn replicated(&self, primacy: &Primacy) -> u64 {
-        let is_complete = |node| self.record.complete.contains(node);
         let others = primacy.others.iter();
-        let required = others.filter(|(node, it)| it.is_admitted || is_complete(node));
-        let required = required.filter(|(node, it)| !planted::forgets(it, is_complete(node)));
-        let own = self.held();
-        let held = required.map(|(_, it)| it.held).fold(own, u64::min);
-        pick(Simulated::AckBeforeCopies, own, held)
+        let required = others.filter(|(node, it)| self.is_required(**node, it));
+        required.map(|(_, it)| it.held).fold(self.held(), u64::min)
     }
 
     /// Commits what every required copy has.
     fn advance(&mut self) {
         let Some(primacy) = &self.primacy else { return };
         let held = self.replicated(primacy);
-        if held >= primacy.first || is_on(Bug::CommitEarlierEpochByCount) {
-            let committable = pick(Simulated::CommitBelowMinimum, held, self.committable(held));
-            self.commit = self.commit.max(committable);
+        if primacy.has_appended(held) {
+            self.commit = self.commit.max(self.committable(held));
         }
         if let Some(primacy) = &mut self.primacy {
             while primacy.may_be_lost.first() <= Some(&self.commit)
@@ -437,9 +448,8 @@ impl Copy {
         partition: PartitionId,
         node: RaftId,
         max_bytes: usize,
-        now: Instant,
     ) -> Option<Append> {
-        planted::keep_all(self, node, now)?;
+        planted!(AckBeforeCopies if self.is_established() => self.primacy.as_ref()?.others.get(&node)?.follows?);
         let quorum = self.own_quorum();
         let primacy = self.primacy.as_mut()?;
         let progress = primacy.others.get_mut(&node)?;
@@ -496,7 +506,9 @@ impl Copy {
 
     /// Takes operations from a primary.
     pub(crate) fn handle_append(&mut self, append: Append) -> Reply {
-        if append.epoch < self.obeyed && !is_on(Bug::ObeyLowerEpoch) {
+        let is_stale = append.epoch < self.obeyed;
+        planted!(ObeyLowerEpoch => let is_stale = false);
+        if is_stale {
             return Reply::Refused;
         }
         if !self.record.takes_part {
@@ -504,11 +516,12 @@ impl Copy {
         }
         if append.epoch > self.obeyed {
             (self.obeyed, self.primacy) = (append.epoch, None);
-            planted::cut_at_own_commit(self);
+            planted!(CutAtOwnCommit => self.cut_after(self.commit));
         }
         let after = append.after;
         let known = self.log.position(after.seq);
-        if known != Some(after) && !(known.is_some() && is_on(Bug::NoLogMatching)) {
+        planted!(NoLogMatching => let known = known.and(Some(after)));
+        if known != Some(after) {
             return match self.log.common(after) {
                 Some(common) if common.seq >= self.applied.seq => Reply::Differs(common),
                 _ => Reply::Useless,
@@ -619,6 +632,7 @@ impl Copy {
         let mut stuck = Vec::new();
         let is_long_ago = |at: Instant| now.saturating_since(at) >= PATIENCE;
         for (node, progress) in &mut primacy.others {
+            planted!(AckBeforeCopies if progress.held < last => progress.refuses_since.get_or_insert(now));
             let is_required = progress.is_admitted || self.record.complete.contains(node);
             let silent_since = silent_since.get(node).copied();
             let mut since = silent_since.into_iter().chain(progress.refuses_since);

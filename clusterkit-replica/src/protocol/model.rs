@@ -3,11 +3,11 @@
 //! Every copy must apply the same operations in the same order, whatever fails. A lost acknowledged operation shows as a
 //! different one in its place, or as a log that ends too early. After the last fault, all copies must become the same.
 
+use clusterkit_core::planted::{Bug, is_on, plant};
 use std::collections::BTreeSet;
 
 use clusterkit_core::partition::{Behind, Joining, Migration, Partition, Stage};
 
-use super::planted::plant;
 use super::*;
 
 mod control;
@@ -268,7 +268,7 @@ impl World {
             let it = &mut self.nodes[node];
             let max_bytes = self.rng.usize(1..4 * self.op_bytes + 100);
             if !it.busy.contains(&number(to))
-                && let Some(append) = it.copy.next_append(P, to, max_bytes, self.now)
+                && let Some(append) = it.copy.next_append(P, to, max_bytes)
             {
                 it.busy.insert(number(to));
                 it.asked.entry(to).or_insert(self.now);
@@ -684,20 +684,7 @@ fn no_schedule_loses_or_reorders_operations() {
 
 #[test]
 fn the_schedules_find_every_planted_bug() {
-    let bugs = [
-        Bug::AckBeforeReported,
-        Bug::AdmitLate,
-        Bug::ObeyLowerEpoch,
-        Bug::NoLogMatching,
-        Bug::CutAtOwnCommit,
-        Bug::CommitEarlierEpochByCount,
-        Bug::HeldBeforeFsync,
-        Bug::RestoredStoreIsTruth,
-        Bug::QuorumAsksInSyncOnly,
-        Bug::QuorumSkipsUnawareCopy,
-        Bug::EmptiedCopyCounts,
-    ];
-    for bug in bugs {
+    for &bug in Bug::REPLICA_MODEL {
         plant(Some(bug));
         let found = (0..2_000).find_map(|seed| Some((seed, run(seed, false).err()?)));
         plant(None);

@@ -15,8 +15,8 @@
 //! members, operations wait until they are committed.
 
 use super::Copy;
-use super::planted::{Bug, is_on};
 use super::record::Quorum;
+use clusterkit_core::planted;
 
 impl Copy {
     /// Lets the operation that was added last be applied as soon as more than half of the members have it.
@@ -50,15 +50,14 @@ impl Copy {
 
     /// Returns whether this copy still has every acknowledged operation that it once had.
     pub(crate) fn is_intact(&self) -> bool {
-        (self.record.is_trusted && self.log.last().seq > 0) || is_on(Bug::EmptiedCopyCounts)
+        planted!(EmptiedCopyCounts => return true);
+        self.record.is_trusted && self.log.last().seq > 0
     }
 
     /// Returns whether a comparison may end after the answers of `answered` other members, `intact` of which are intact.
     pub(crate) fn has_heard_enough(&self, answered: usize, intact: usize) -> bool {
-        let members = match is_on(Bug::QuorumAsksInSyncOnly) {
-            true => self.record.complete.len() + 1,
-            false => self.record.members,
-        };
+        let members = self.record.members;
+        planted!(QuorumAsksInSyncOnly => let members = self.record.complete.len() + 1);
         intact >= self.may_lack() || answered + 1 >= members
     }
 
@@ -115,7 +114,8 @@ impl Copy {
         }
         let mut lacking = primacy.others.values().filter(|it| it.held < seq);
         let holders = 1 + primacy.others.len() - lacking.clone().count();
-        holders + quorum.may_lack >= self.record.members
-            && lacking.all(|it| it.keeps == Some(quorum) || is_on(Bug::QuorumSkipsUnawareCopy))
+        let all_aware = lacking.all(|it| it.keeps == Some(quorum));
+        planted!(QuorumSkipsUnawareCopy => let all_aware = true);
+        holders + quorum.may_lack >= self.record.members && all_aware
     }
 }

@@ -32,7 +32,7 @@ fn copy(record: Record) -> Copy {
 /// Sends what `to`, the copy on `node`, lacks. Returns false if it must copy everything again.
 fn send(from: &mut Copy, to: &mut Copy, node: u64) -> bool {
     let (node, now) = (RaftId(node), Instant::ZERO);
-    while let Some(append) = from.next_append(P, node, 1 << 20, now) {
+    while let Some(append) = from.next_append(P, node, 1 << 20) {
         let sent = append.sent();
         let reply = to.handle_append(append);
         if !from.handle_reply(node, sent, reply, now) {
@@ -90,7 +90,7 @@ fn a_new_primary_removes_operations_that_were_never_committed() {
     assert_eq!(apply(&mut third), ["kept", "next"]);
     // The old primary does not know its successor yet, and cannot commit anything.
     write(&mut old, b"late");
-    let late = old.next_append(P, RaftId(3), 1 << 20, Instant::ZERO);
+    let late = old.next_append(P, RaftId(3), 1 << 20);
     assert_eq!(third.handle_append(late.unwrap()), Reply::Refused);
     assert_eq!(apply(&mut old), ["kept"]);
 }
@@ -193,7 +193,7 @@ fn a_copy_that_restarts_continues_after_its_log() {
     primary.take_record(record(1, true, &[], &[(2, 7)]), WALL);
     write(&mut primary, b"b");
     primary.follow(node, stage, restarted.ends()).unwrap();
-    let append = primary.next_append(P, node, 1 << 20, Instant::ZERO);
+    let append = primary.next_append(P, node, 1 << 20);
     assert_eq!(
         append.unwrap().entries.len(),
         1,
@@ -249,7 +249,7 @@ fn a_late_answer_about_an_earlier_stage_does_not_end_the_next_one() {
     assert!(other.is_admitted(StageId(7), Epoch(1)));
     // The answer to this admission is on its way while the copy is reported and begins again.
     follow(&mut primary, &other, 7);
-    let late = primary.next_append(P, node, 1 << 20, now).unwrap();
+    let late = primary.next_append(P, node, 1 << 20).unwrap();
     let (sent, reply) = (late.sent(), other.handle_append(late));
     assert!(sent.tells_admission);
     primary.take_record(record(1, true, &[], &[(2, 8)]), WALL);
@@ -265,14 +265,14 @@ fn a_late_answer_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     let mut primary = copy(record(1, true, &[2], &[]));
     let mut other = copy(record(1, false, &[], &[]));
     write(&mut primary, b"a");
-    let append = primary.next_append(P, node, 1 << 20, now).unwrap();
+    let append = primary.next_append(P, node, 1 << 20).unwrap();
     let (sent, reply) = (append.sent(), other.handle_append(append));
     // Node 2 restarts without its data, and follows again before the answer is read.
     let mut other = copy(record(1, false, &[], &[]));
     primary.take_record(record(1, true, &[], &[(2, 7)]), WALL);
     let epoch = primary.follow(node, StageId(7), other.ends()).unwrap();
     assert!(primary.handle_reply(node, sent, reply, now));
-    let next = primary.next_append(P, node, 1 << 20, now).unwrap();
+    let next = primary.next_append(P, node, 1 << 20).unwrap();
     assert_eq!((next.entries.len(), next.admitted), (2, None));
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), epoch));

@@ -13,7 +13,7 @@ use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::{ClusterId, PartitionId};
 use clusterkit_core::lease::{Farewell, LeaseView, NoToken, OwnershipToken};
 use clusterkit_core::member::Input;
-use clusterkit_core::planted::{Bug, is_on};
+use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
@@ -93,9 +93,9 @@ impl Inner {
                 continue;
             }
             let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
+            planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.heard_at()));
             // The clock last: the lease must be live after everything was read.
-            let earlier = is_on(Bug::CheckTokenBeforeRead).then(|| self.heard_at());
-            let now = earlier.unwrap_or_else(|| self.lease_clock(&member.lease));
+            let now = self.lease_clock(&member.lease);
             return proof(&member.lease, &view.state, now);
         }
     }
