@@ -13,7 +13,6 @@ use crate::event::LeaveReason;
 use crate::id::RaftId;
 use crate::node::{Drain, Node, NodeStatus};
 use crate::pause::Work;
-use crate::planted;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
@@ -141,7 +140,6 @@ impl Coordinator {
         now: Instant,
         decision: &mut LeaderDecision,
     ) {
-        let total = state.nodes().len();
         let will_be_down = |node: RaftId| {
             let mut commands = decision.commands.iter();
             commands.any(|command| matches!(command, Command::MarkDown { nodes, .. } if nodes.contains(&node)))
@@ -150,14 +148,11 @@ impl Coordinator {
             let is_down = node.status == NodeStatus::Down || will_be_down(node.raft_id);
             is_down && !node.evicted
         });
-        let down = down.count() * 1_000;
-        let limit = state.config().max_down_permille as usize * total;
-        planted!(MaxDownOffByOne => let limit = limit + 1_000);
-        planted!(CopyWhileProtected => let limit = 1_000 * total);
-        if down > limit {
+        let down = down.count();
+        if state.exceeds_max_down(down) {
             self.protected = true;
             self.calm_since = None;
-        } else if down * 2 <= limit {
+        } else if !state.exceeds_max_down(down * 2) {
             self.protected = false;
             self.calm_since = None;
         } else if self.protected {

@@ -458,6 +458,14 @@ impl ClusterState {
         next.map_or_else(|| self.topology(this), |next| next.seen_by(this))
     }
 
+    /// Returns whether `down` nodes are a larger share of all nodes than `max_down_permille`.
+    pub(crate) fn exceeds_max_down(&self, down: usize) -> bool {
+        let limit = self.config.max_down_permille as usize * self.nodes().len();
+        planted!(MaxDownOffByOne => let limit = limit + 1_000);
+        planted!(CopyWhileProtected => let limit = 1_000 * self.nodes().len());
+        down * 1_000 > limit
+    }
+
     /// Returns the live in-sync member of `partition` that is best suited as primary. Ignores the nodes
     /// `without`.
     fn successor(

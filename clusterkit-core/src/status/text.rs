@@ -24,8 +24,7 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
         );
     }
     let waited_for = down.iter().filter(|node| !node.evicted);
-    let limit = state.config().max_down_permille as usize * state.nodes().len();
-    let is_protected = waited_for.clone().count() * 1_000 > limit;
+    let is_protected = state.exceeds_max_down(waited_for.clone().count());
     let mut all = state.partitions().iter();
     let is_urgent = all.any(|it| it.primary.is_some() && state.is_below_min_in_sync(it));
     if is_protected && !is_urgent {
