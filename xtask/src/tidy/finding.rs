@@ -8,7 +8,6 @@ pub(super) struct Finding {
     pub(super) place: String,
     pub(super) rule: &'static str,
     pub(super) message: String,
-    pub(super) warning: bool,
 }
 
 impl Finding {
@@ -21,18 +20,6 @@ impl Finding {
             place: place.into(),
             rule,
             message: message.into(),
-            warning: false,
-        }
-    }
-
-    pub(super) fn warning(
-        place: impl Into<String>,
-        rule: &'static str,
-        message: impl Into<String>,
-    ) -> Self {
-        Self {
-            warning: true,
-            ..Self::error(place, rule, message)
         }
     }
 }

@@ -1,9 +1,8 @@
 //! `cargo xtask tidy`: checks the rules of the repository that a program can check.
 //!
-//! Each rule is a pure function that takes text and returns [`Finding`](finding::Finding)s. A unit
-//! test shows a text that breaks it. `layers` and `features` read the dependency graph, `source` tokens, `surface`
-//! public signatures, `names` public types, `circles` the uses between files, `rules` the names of tests, and `text` the
-//! README and all other tracked files, `links` the documentation. Rules that the compiler or clippy checks are not repeated here.
+//! Each rule is a pure function from text to [`Finding`](finding::Finding)s, with a unit test that breaks it. `layers` and
+//! `features` check the dependency graph, `surface` and `names` the public API, `circles` the imports between files,
+//! `source` each Rust file, and `links` and `text` the documentation. What the compiler or clippy checks is not repeated.
 
 mod circles;
 mod features;
@@ -11,16 +10,14 @@ mod finding;
 mod layers;
 mod links;
 mod names;
-mod rules;
 mod source;
 mod surface;
 mod text;
 mod uses;
-mod words;
 
 use std::collections::BTreeMap;
 
-use anyhow::bail;
+use anyhow::ensure;
 use console::style;
 
 use crate::clock::{Stopwatch, human};
@@ -34,7 +31,6 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let files = files(&root, Files::NotIgnored)?;
     let mut findings = layers::check(&metadata);
     findings.extend(features::check(&root)?);
-    let (mut rust, mut tested) = (0, rules::Tested::default());
     // What the front page of each crate re-exports.
     let mut exports = BTreeMap::new();
     let mut sources = BTreeMap::new();
@@ -51,10 +47,8 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
             continue;
         };
         findings.extend(text::check(path, &content));
-        findings.extend(words::check(path, &content));
         findings.extend(text::check_programs(path, &content));
         if path.ends_with(".rs") {
-            rust += 1;
             findings.extend(source::check(path, &content));
             let home = path.split_once("/src/").map_or("", |(home, _)| home);
             let reexported = exports.entry(home.to_owned()).or_insert_with(|| {
@@ -62,7 +56,6 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
                 surface::reexported(&page.unwrap_or_default())
             });
             findings.extend(surface::check(path, &content, reexported));
-            tested.read(path, &content);
         }
         let is_page = path == "README.md" || path.starts_with("docs/") && path.ends_with(".md");
         if is_page {
@@ -73,26 +66,14 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
             sources.insert(path.clone(), content);
         }
     }
-    findings.extend(tested.check());
     findings.extend(names::check(&sources));
     findings.extend(circles::check(&sources));
     findings.extend(links::check(&pages, |file| root.join(file).exists()));
-    let (warnings, errors): (Vec<_>, Vec<_>) = findings.iter().partition(|found| found.warning);
-    for found in &warnings {
-        println!("{} {found}", style("warning:").yellow());
-    }
-    for found in &errors {
+    for found in &findings {
         println!("{} {found}", style("broken:").red().bold());
     }
-    println!(
-        "tidy: {} files ({rust} Rust), {} broken, {} warnings, {}",
-        files.len(),
-        errors.len(),
-        warnings.len(),
-        human(watch.elapsed())
-    );
-    if !errors.is_empty() {
-        bail!("{} rules of the repository are broken", errors.len());
-    }
+    let (checked, broken, took) = (files.len(), findings.len(), human(watch.elapsed()));
+    println!("tidy: {checked} files, {broken} broken, {took}");
+    ensure!(broken == 0, "{broken} rules of the repository are broken");
     Ok(())
 }

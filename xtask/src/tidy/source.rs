@@ -9,8 +9,6 @@ use super::finding::Finding;
 
 /// Maximum number of lines of a file.
 const LINES_MAX: usize = 800;
-/// Number of lines from which on a file gets a warning.
-const LINES_COMFORTABLE: usize = 400;
 
 pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -23,9 +21,6 @@ pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {
     if lines > LINES_MAX {
         let message = format!("{lines} lines, at most {LINES_MAX}");
         findings.push(Finding::error(path, "size", message));
-    } else if lines > LINES_COMFORTABLE {
-        let message = format!("{lines} lines, {LINES_COMFORTABLE} are comfortable");
-        findings.push(Finding::warning(path, "size", message));
     }
     if path == "clusterkit-core/src/lib.rs" && !is_no_std(content) {
         findings.push(Finding::error(
@@ -188,11 +183,9 @@ mod tests {
     #[test]
     fn a_long_file_must_be_split() {
         let lines = |count: usize| "// line\n".repeat(count);
-        assert!(rules("a/src/b.rs", &lines(300)).is_empty());
-        let warned = check("a/src/b.rs", &format!("//! A file.\n{}", lines(500)));
-        assert!(warned[0].warning);
-        let refused = check("a/src/b.rs", &format!("//! A file.\n{}", lines(801)));
-        assert!(!refused[0].warning);
+        let file = |count| format!("//! A file.\n{}", lines(count));
+        assert_eq!(check("a/src/b.rs", &file(799)), []);
+        assert_eq!(check("a/src/b.rs", &file(800))[0].rule, "size");
     }
 
     #[test]

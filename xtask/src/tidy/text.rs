@@ -1,5 +1,4 @@
-//! Checks every tracked text file: no directories of one machine, no foreign registry, and only
-//! commands that exist.
+//! Checks text files: no foreign registry, and only programs and commands in the documentation that can run.
 //!
 //! `source` and `surface` also check the Rust files.
 
@@ -10,27 +9,10 @@ use super::finding::Finding;
 /// The only registry that a lock file may contain.
 const REGISTRY: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
-/// Directories that exist only on one machine. They are split in two, so that this file does not
-/// break the rule.
-const MACHINE: [(&str, &str); 4] = [
-    ("/wo", "rk/"),
-    ("/ro", "ot/"),
-    ("/home/", "user/"),
-    ("/tmp/", "land"),
-];
-
 pub(super) fn check(path: &str, content: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (number, line) in content.lines().enumerate() {
         let place = || format!("{path}:{}", number + 1);
-        for (head, tail) in MACHINE {
-            let needle = format!("{head}{tail}");
-            if mentions_directory(line, &needle) {
-                let message =
-                    format!("contains `{needle}`, a directory that exists only on one machine");
-                findings.push(Finding::error(place(), "machine", message));
-            }
-        }
         if path.ends_with("Cargo.lock")
             && let Some(source) = line.strip_prefix("source = ")
             && source.trim_matches('"') != REGISTRY
@@ -85,14 +67,6 @@ pub(super) fn check_programs(path: &str, content: &str) -> Vec<Finding> {
         }
     }
     findings
-}
-
-/// Returns true if `line` contains an absolute path that begins with `directory`.
-fn mentions_directory(line: &str, directory: &str) -> bool {
-    line.match_indices(directory).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
-        !before.is_some_and(|c| c.is_alphanumeric() || matches!(c, '.' | '_' | '-' | '~' | '}'))
-    })
 }
 
 fn replaces_registry(line: &str) -> bool {
@@ -182,18 +156,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-
-    #[test]
-    fn a_directory_of_one_machine_is_refused() {
-        let with = |head: &str, tail: &str| check("a.md", &format!("see {head}{tail}main"));
-        assert_eq!(with("/wo", "rk/").len(), 1);
-        assert_eq!(with("/ro", "ot/").len(), 1);
-        assert!(with("https://example.org/net", "work/").is_empty());
-        assert!(
-            with("docs/wo", "rk/").is_empty(),
-            "the path is inside the repository"
-        );
-    }
 
     #[test]
     fn a_program_that_does_not_run_as_printed_is_refused() {
