@@ -5,6 +5,8 @@
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"
 )]
 
+#[path = "../../../tests/child_process.rs"]
+mod child_process;
 mod earlier;
 mod outside;
 mod printed;

@@ -9,9 +9,11 @@ use std::fs::Permissions;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 
 use tempfile::TempDir;
+
+use crate::child_process::ChildProcess;
 
 /// A program of the documentation: its page and line, its kind, and the function that runs it.
 type Program = (&'static str, usize, Kind, fn() -> ExitCode);
@@ -90,11 +92,11 @@ fn run_programs(is_due: impl Fn(Kind) -> bool) {
             program.args(["--exact", TEST, "--nocapture"]);
             program.env(PROGRAM, number.to_string());
             program.envs([("NODE_ID", "node-1"), ("HTTP_ADDR", NODE), ("PORT", "9000")]);
-            let mut running = program.current_dir(&dir).spawn().unwrap();
+            let mut running = ChildProcess::spawn(program.current_dir(&dir));
             if *kind == Kind::Service {
                 let ready = answer(&format!("{CURL} {NODE}/v1/ready"), dir.path());
                 assert!(ready.contains("true"), "{page}:{line}: {ready}");
-                answer(&format!("kill {}", running.id()), dir.path());
+                running.terminate();
             }
             let ended = running.wait().unwrap();
             assert!(ended.success(), "{page}:{line} fails {time} time");
@@ -178,7 +180,7 @@ fn run_notes() {
         let node = node.replace(run, "exec target/debug/examples/notes");
         let mut shell = Command::new("sh");
         shell.args(["-ec", &format!("{shared}\n{node}")]);
-        running.push(Running(shell.current_dir(&dir).spawn().unwrap()));
+        running.push(ChildProcess::spawn(shell.current_dir(&dir)));
     }
     assert_eq!(running.len(), 3);
     for port in 8080..=8082 {
@@ -219,19 +221,8 @@ fn with_programs(names: &[&str]) -> TempDir {
     dir
 }
 
-/// A process that is killed at the end.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        // It may have ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A running `clusterkit dev`, which stops its nodes at the end.
-struct Cluster(Child);
+struct Cluster(ChildProcess);
 
 impl Cluster {
     /// Runs `command` in `dir`. Returns when the cluster is healthy.
@@ -240,11 +231,7 @@ impl Cluster {
         shell
             .args(["-ec", &format!("exec {command}")])
             .current_dir(dir);
-        let mut running = shell
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut running = ChildProcess::spawn(shell.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut output = BufReader::new(running.stdout.take().unwrap());
         let mut said = String::new();
         while !said.contains("healthy") {

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 
 use clusterkit::testing::ReservedPort;
@@ -10,10 +10,11 @@ use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 
 use crate::LIMIT;
+use crate::child_process::ChildProcess;
 
 /// A process of `kv`. Dropping it kills the process.
 struct Process {
-    child: Child,
+    child: ChildProcess,
     /// What it has logged until it started or exited.
     log: String,
 }
@@ -21,8 +22,8 @@ struct Process {
 impl Process {
     /// Runs `kv` in `dir`, which is also its home directory, until it has started or exited.
     fn run(dir: &Path, variables: &[(&str, &str)], flags: &[&str]) -> Self {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
-            .args(flags)
+        let mut kv = Command::new(env!("CARGO_BIN_EXE_kv"));
+        kv.args(flags)
             .current_dir(dir)
             .env_clear()
             .env("HOME", dir)
@@ -33,9 +34,8 @@ impl Process {
                 ("KV_PORT", "0"),
             ])
             .envs(variables.iter().copied())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .stderr(Stdio::piped());
+        let mut child = ChildProcess::spawn(&mut kv);
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
@@ -68,26 +68,6 @@ impl Process {
     async fn get(&self, path: &str) -> Value {
         let response = self.send("http", HttpRequest::get(path)).await;
         response.json(path).unwrap()
-    }
-
-    /// Sends SIGTERM and waits for the exit.
-    fn terminate(&mut self) {
-        let kill = format!("kill {}", self.child.id());
-        assert!(
-            Command::new("sh")
-                .args(["-c", &kill])
-                .status()
-                .unwrap()
-                .success()
-        );
-        assert!(self.child.wait().unwrap().success());
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -161,7 +141,7 @@ async fn a_stopping_node_leaves_only_with_no_leave_false() {
         tokio::time::timeout(LIMIT, writing).await.unwrap();
         let settling = async { while first.get("/v1/settled").await["settled"] != true {} };
         tokio::time::timeout(LIMIT, settling).await.unwrap();
-        second.terminate();
+        assert!(second.child.terminate().success());
         let count = async || {
             first.get("/v1/nodes").await["nodes"]
                 .as_array()

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use clusterkit::{Options, describe};
@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::LIMIT;
+use crate::child_process::ChildProcess;
 
 /// The release whose samples need `cargo xtask migrate`.
 const FORMAT_1: &str = "f3c2f78";
@@ -104,7 +105,7 @@ impl Sample {
 
 /// A `kv` process. Dropping it is `kill -9`.
 struct Node {
-    process: Child,
+    process: ChildProcess,
     log: tempfile::NamedTempFile,
 }
 
@@ -118,12 +119,11 @@ impl Node {
         kv.envs(variables.filter(|(name, _)| !NOT_PASSED.contains(name)))
             .envs([("HTTP_ADDR", "127.0.0.1:0"), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])
-            .current_dir(folder)
-            .stderr(File::options().append(true).open(&log).unwrap());
+            .current_dir(folder);
         if !seeds.is_empty() {
             kv.env("JOIN_ADDR", seeds.join(","));
         }
-        let process = kv.spawn().unwrap();
+        let process = ChildProcess::spawn_logged(&mut kv, log.path());
         Self { process, log }
     }
 
@@ -149,8 +149,6 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
         if std::thread::panicking() {
             eprintln!("{}", self.log());
         }

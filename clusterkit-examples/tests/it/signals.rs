@@ -1,21 +1,12 @@
 //! SIGTERM at the first moment at which a process says that it is ready.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use clusterkit::testing::ReservedPort;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 
 use crate::LIMIT;
-
-/// Dropping it kills the process.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
+use crate::child_process::ChildProcess;
 
 /// `kv` has `Options::catch_signals`; `hooks` only calls `run_until_signal`.
 #[tokio::test]
@@ -34,17 +25,11 @@ async fn sigterm_right_after_ready_is_a_graceful_shutdown() {
                 .env("CLUSTERKIT_PARTITIONS", "4096")
                 .env("DATA_DIR", dir.path())
                 .stderr(Stdio::null());
-            let mut node = Running(command.spawn().unwrap());
+            let mut node = ChildProcess::spawn(&mut command);
             // The shell is running already, so it sends the signal as soon as its input ends.
-            let script = format!("read line; kill {}", node.0.id());
+            let script = format!("read line; kill {}", node.id());
             let mut shell = Command::new("sh");
-            let mut shell = Running(
-                shell
-                    .args(["-c", &script])
-                    .stdin(Stdio::piped())
-                    .spawn()
-                    .unwrap(),
-            );
+            let mut shell = ChildProcess::spawn(shell.args(["-c", &script]).stdin(Stdio::piped()));
             let (client, address) = (HttpClient::default(), port.address());
             let ready = async {
                 let probe = || client.send(&address, HttpRequest::get("/v1/ready"));
@@ -53,8 +38,8 @@ async fn sigterm_right_after_ready_is_a_graceful_shutdown() {
                 }
             };
             tokio::time::timeout(LIMIT, ready).await.unwrap();
-            assert!(shell.0.wait().unwrap().success());
-            let status = node.0.wait().unwrap();
+            assert!(shell.wait().unwrap().success());
+            let status = node.wait().unwrap();
             assert!(status.success(), "{program}: {status}");
         }
     }

@@ -1,9 +1,9 @@
 //! Tests of `kv` processes that are all killed at once. When they start again, one of them finds no
 //! store, or an old copy of its own. No acknowledged record may be lost.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use clusterkit::testing::ReservedPort;
@@ -11,26 +11,17 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use tempfile::TempDir;
 
 use crate::LIMIT;
+use crate::child_process::ChildProcess;
 
 const NODES: usize = 3;
 const KEYS: usize = 48;
-
-/// A running program. Dropping it is `kill -9`.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
-}
 
 /// Three nodes on fixed addresses, running or not.
 struct Fleet {
     dir: TempDir,
     http: Vec<String>,
     kv: Vec<String>,
-    running: Vec<Process>,
+    running: Vec<ChildProcess>,
     client: HttpClient,
     _ports: Vec<ReservedPort>,
 }
@@ -55,11 +46,6 @@ impl Fleet {
         for node in 0..NODES {
             let home = self.dir.path().join(node.to_string());
             fs::create_dir_all(&home).unwrap();
-            let log = File::options()
-                .append(true)
-                .create(true)
-                .open(home.join("log"))
-                .unwrap();
             let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
             command
                 .args(["--node-id", &format!("node-{}", node + 1)])
@@ -67,20 +53,19 @@ impl Fleet {
                 .args(["--kv-addr", &self.kv[node]])
                 .args(["--data-dir", home.to_str().unwrap()])
                 .args(["--store", "disk"])
-                .args(["--partitions", "16", "--expect", "3"])
-                .stdout(log.try_clone().unwrap())
-                .stderr(log);
+                .args(["--partitions", "16", "--expect", "3"]);
             if node > 0 {
                 command.args(["--join-addr", &self.http[0]]);
             }
-            self.running.push(Process(command.spawn().unwrap()));
+            let process = ChildProcess::spawn_logged(&mut command, &home.join("log"));
+            self.running.push(process);
         }
     }
 
     fn kill_all(&mut self) {
         // All at once: no node may notice that another one has ended.
         for process in &mut self.running {
-            process.0.kill().unwrap();
+            process.kill().unwrap();
         }
         self.running.clear();
     }

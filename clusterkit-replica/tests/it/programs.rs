@@ -1,9 +1,12 @@
 //! The examples as processes that are stopped and killed.
 
+#[path = "../../../tests/child_process.rs"]
+mod child_process;
+
 use std::cell::RefCell;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use clusterkit::testing::ReservedPort;
@@ -12,26 +15,17 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
+use child_process::ChildProcess;
+
 const NODES: usize = 3;
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// A running program. Dropping it is `kill -9`.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The process may have ended.
-        let _ = self.0.kill();
-        self.0.wait().unwrap();
-    }
-}
 
 /// Three nodes of an example on fixed addresses.
 struct Fleet {
     program: PathBuf,
     dir: TempDir,
     addresses: Vec<String>,
-    running: Vec<Option<Process>>,
+    running: Vec<Option<ChildProcess>>,
     client: HttpClient,
     _ports: Vec<ReservedPort>,
 }
@@ -63,11 +57,6 @@ impl Fleet {
     }
 
     fn run(&mut self, node: usize) {
-        let log = File::options()
-            .append(true)
-            .create(true)
-            .open(self.log(node))
-            .unwrap();
         let mut command = Command::new(&self.program);
         command
             .env("NODE_ID", format!("node-{}", node + 1))
@@ -76,10 +65,8 @@ impl Fleet {
             .env("DATA_DIR", self.dir.path().join(node.to_string()))
             .env("LOCKS", self.dir.path())
             .env("OUTPUT", self.dir.path())
-            .env("UNPAID_MS", "3000")
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        self.running[node] = Some(Process(command.spawn().unwrap()));
+            .env("UNPAID_MS", "3000");
+        self.running[node] = Some(ChildProcess::spawn_logged(&mut command, &self.log(node)));
     }
 
     fn kill(&mut self, node: usize) {
@@ -88,10 +75,7 @@ impl Fleet {
 
     /// Stops a node as a supervisor does, and waits for its end.
     fn stop(&mut self, node: usize) {
-        let mut process = self.running[node].take().unwrap();
-        let id = process.0.id().to_string();
-        assert!(Command::new("kill").arg(id).status().unwrap().success());
-        let ended = process.0.wait().unwrap();
+        let ended = self.running[node].take().unwrap().terminate();
         assert!(ended.success(), "{ended}\n{}", self.logs());
     }
 

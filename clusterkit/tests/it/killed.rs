@@ -2,13 +2,18 @@
 //!
 //! The killed process runs this same test program. Its environment tells it to be the node.
 
-use std::fs::{self, File, OpenOptions};
+#[path = "../../../tests/child_process.rs"]
+mod child_process;
+
+use std::fs::{self, OpenOptions};
 use std::future::pending;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use clusterkit::{ClusterKit, Hooks};
+
+use child_process::ChildProcess;
 
 use crate::support::{Nodes, is_settled, options, wait_until};
 
@@ -18,32 +23,16 @@ const SEED: &str = "CLUSTERKIT_TEST_KILLED_SEED";
 /// Names the stage in which the hook for partition 0 never ends.
 const HANGS_IN: &str = "CLUSTERKIT_TEST_KILLED_HANGS_IN";
 
-/// A node in a process of its own. Dropping this value is `kill -9`.
-struct Process(Child);
-
-impl Process {
-    fn start(dir: &Path, seed: &str, hangs_in: &str) -> Self {
-        let this = std::env::current_exe().unwrap();
-        let test = "killed::a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order";
-        let log = File::create(dir.join("log")).unwrap();
-        let child = Command::new(this)
-            .args(["--exact", test, "--nocapture"])
-            .env(DIR, dir)
-            .env(SEED, seed)
-            .env(HANGS_IN, hangs_in)
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn();
-        Self(child.unwrap())
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.0.kill().unwrap();
-        self.0.wait().unwrap();
-    }
+/// Starts the node in a process of its own.
+fn start_node(dir: &Path, seed: &str, hangs_in: &str) -> ChildProcess {
+    let test = "killed::a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order";
+    let mut this = Command::new(std::env::current_exe().unwrap());
+    this.args(["--exact", test, "--nocapture"])
+        .env(DIR, dir)
+        .env(SEED, seed)
+        .env(HANGS_IN, hangs_in)
+        .stdin(Stdio::piped());
+    ChildProcess::spawn_logged(&mut this, &dir.join("log"))
 }
 
 /// Runs the node until the parent process has ended.
@@ -105,11 +94,11 @@ async fn a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order() {
 
     // The process is killed during a copy. The new process is asked for the copy again. As long as
     // the cluster does not know the new process, this may happen under the old stage.
-    let process = Process::start(dir, one.address(), "Syncing");
+    let process = start_node(dir, one.address(), "Syncing");
     first(dir, 1, "begin 0 Syncing").await;
     first(dir, 1, "end 1 Syncing").await;
     drop(process);
-    let process = Process::start(dir, one.address(), "Switched");
+    let process = start_node(dir, one.address(), "Switched");
     first(dir, 2, "begin 0 Syncing").await;
 
     // The process is killed during another hook, after the cursor was saved. The other partition
@@ -119,7 +108,7 @@ async fn a_hook_interrupted_by_kill_9_is_delivered_again_and_in_order() {
     let cursor = dir.join("data").join("hooks.cursor");
     wait_until("the cursor is saved", || cursor.exists()).await;
     drop(process);
-    let process = Process::start(dir, one.address(), "");
+    let process = start_node(dir, one.address(), "");
     let ended = switched.replace("begin", "end");
     assert_eq!(first(dir, 3, &ended).await, ended, "the same stage");
     wait_until("node-2 holds everything", || is_settled(one, 2)).await;
