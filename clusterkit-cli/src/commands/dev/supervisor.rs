@@ -1,0 +1,370 @@
+//! Supervises the nodes of `clusterkit dev`, and takes commands from standard input.
+//!
+//! The application reads its options from the environment; `process` starts and stops it. The cluster's state is only what
+//! the nodes report.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clusterkit_client::http::{HttpClient, HttpRequest};
+use clusterkit_client::secured_http;
+use clusterkit_http::Method;
+use clusterkit_http::api::v1::StatusDocument;
+use clusterkit_http::input;
+use clusterkit_http::query::escape;
+use console::style;
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
+use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::process::{Node, Place};
+use crate::args::DevArgs;
+use crate::args::common::USUAL;
+use crate::clock::Stopwatch;
+use crate::commands::inspect::headline;
+use crate::failure::{Answer, Failure};
+use crate::output::{note, tell};
+
+/// How often the nodes are looked at.
+const LOOK: Duration = Duration::from_millis(250);
+/// The longest time for one look.
+const LOOK_MAX: Duration = Duration::from_millis(400);
+/// A program that does not answer after this time may not be a node.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The longest time for a change.
+const CHANGE_MAX: Duration = Duration::from_secs(10);
+/// How long the nodes may take to stop.
+const STOP_MAX: Duration = Duration::from_secs(15);
+/// A cluster that is not formed after this time has a problem.
+const BEGINNING: Duration = Duration::from_secs(5);
+/// Node N has the port of node 0 plus N; its program has this much more.
+const PROGRAM_PORTS: u16 = 50;
+/// Most nodes: more ports than that are not kept free.
+const NODES_MAX: u16 = PROGRAM_PORTS - 1;
+const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
+
+pub(crate) async fn run(args: DevArgs) -> Result<Answer, Failure> {
+    // A signal may arrive while the nodes start.
+    let signals = Signals::new()?;
+    Dev::start(args)?.run(signals).await
+}
+
+/// The running nodes.
+struct Dev {
+    args: DevArgs,
+    directory: PathBuf,
+    nodes: Vec<Node>,
+    /// What was last said about the cluster.
+    told: String,
+    since_start: Stopwatch,
+    was_healthy: bool,
+}
+
+impl Dev {
+    fn start(args: DevArgs) -> Result<Self, Failure> {
+        let directory = match &args.keep {
+            Some(directory) => directory.clone(),
+            None => {
+                let name = format!("clusterkit-dev-{}-{}", args.port, std::process::id());
+                std::env::temp_dir().join(name)
+            }
+        };
+        // Nodes that were added last time belong to the cluster.
+        let is_kept = |number: &u16| directory.join(format!("node-{number}")).exists();
+        let count = (1..=NODES_MAX).take_while(is_kept).count();
+        let count = u16::try_from(count).unwrap_or(NODES_MAX).max(args.nodes);
+        for number in 1..=count {
+            for port in [args.port + number, args.port + PROGRAM_PORTS + number] {
+                std::net::TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
+                    let text = format!(
+                        "port {port} cannot be used ({error}): choose other ports with --port"
+                    );
+                    Failure::Refused(text)
+                })?;
+            }
+        }
+        let mut dev = Self {
+            directory,
+            nodes: Vec::new(),
+            told: String::new(),
+            since_start: Stopwatch::start(),
+            was_healthy: false,
+            args,
+        };
+        for _ in 0..count {
+            dev.add()?;
+        }
+        Ok(dev)
+    }
+
+    /// Starts one more node.
+    fn add(&mut self) -> Result<(), Failure> {
+        let number = u16::try_from(self.nodes.len() + 1).unwrap_or(u16::MAX);
+        if number > NODES_MAX {
+            return Err(Failure::Refused(format!(
+                "there are {NODES_MAX} nodes, the most that can run"
+            )));
+        }
+        let zones: Vec<&str> = self
+            .args
+            .zones
+            .iter()
+            .flat_map(|it| input::list(it))
+            .collect();
+        let zone = (!zones.is_empty()).then(|| zones[self.nodes.len() % zones.len()].to_owned());
+        let first = self.args.nodes;
+        let seeds: Vec<String> = (1..=first)
+            .map(|seed| format!("127.0.0.1:{}", self.args.port + seed))
+            .collect();
+        let place = Place {
+            number,
+            port: self.args.port + number,
+            program_port: self.args.port + PROGRAM_PORTS + number,
+            directory: self.directory.join(format!("node-{number}")),
+            log: self.directory.join(format!("node-{number}.log")),
+            zone,
+            seeds: seeds.join(","),
+            expected: first,
+        };
+        let node = Node::start(place, &self.args.program)?;
+        note(format!(
+            "{}  http://{}  PORT={}  pid {}",
+            style(node.id()).bold(),
+            node.address(),
+            node.place.program_port,
+            node.pid().unwrap_or_default(),
+        ));
+        self.nodes.push(node);
+        Ok(())
+    }
+
+    async fn run(mut self, mut signals: Signals) -> Result<Answer, Failure> {
+        let mut input = Some(BufReader::new(tokio::io::stdin()).lines());
+        let mut looks = interval(LOOK);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = signals.next() => break,
+                line = next_line(&mut input) => match line {
+                    Some(line) if matches!(line.trim(), "q" | "quit") => break,
+                    Some(line) => {
+                        if let Err(failure) = self.obey(&line).await {
+                            tell(failure);
+                        }
+                    }
+                    // Without a terminal, a signal ends the cluster.
+                    None => input = None,
+                },
+                _ = looks.tick() => {
+                    self.look().await;
+                    if !self.was_healthy && self.nodes.iter().all(|node| node.pid().is_none()) {
+                        let logs = self.directory.display();
+                        let text = format!("every node has ended. Their logs are in {logs}");
+                        return Err(Failure::Refused(text));
+                    }
+                }
+            }
+        }
+        self.stop(signals).await
+    }
+
+    /// Carries out one line of input.
+    async fn obey(&mut self, line: &str) -> Result<(), Failure> {
+        let mut words = line.split_whitespace();
+        let (word, number) = (words.next().unwrap_or_default(), words.next());
+        if word.is_empty() {
+            return Ok(());
+        }
+        if word == "a" {
+            return self.add();
+        }
+        let number = number.map(|it| it.trim_start_matches("node-").parse::<usize>());
+        let node = match number {
+            Some(Ok(number @ 1..)) => self.nodes.get_mut(number - 1),
+            _ => None,
+        };
+        let Some(node) = node else {
+            let needs_node = ["k", "t", "s", "d", "l"].contains(&word);
+            tell(match number {
+                Some(Ok(number)) => format!("there is no node-{number}"),
+                _ if needs_node => format!("`{word}` needs the number of a node: {word} 2"),
+                _ => String::from(HELP),
+            });
+            return Ok(());
+        };
+        match word {
+            "k" => node.kill().await,
+            "t" => {
+                node.signal(Signal::SIGTERM);
+                match timeout(STOP_MAX, node.wait_for_end()).await {
+                    Ok(()) => note(format!("{} has stopped", node.id())),
+                    Err(_) => node.kill().await,
+                }
+            }
+            "s" => node.start_again(&self.args.program)?,
+            "l" => note(node.last_lines(20)),
+            "d" => {
+                let path = format!("/v1/nodes/{}/drain", escape(&node.id()));
+                self.ask(Method::Post, &path, CHANGE_MAX)
+                    .await
+                    .map(|_| ())?;
+                let node = format!("node-{}", number.map_or(0, Result::unwrap_or_default));
+                note(format!(
+                    "{node} gives its data to the others, until  clusterkit drain {node} --cancel"
+                ));
+            }
+            _ => tell(HELP),
+        }
+        Ok(())
+    }
+
+    /// Says what has changed since the last look.
+    async fn look(&mut self) {
+        for node in &mut self.nodes {
+            if let Some(ended) = node.has_ended() {
+                note(format!(
+                    "{} ended by itself: {ended}. Its last lines:\n{}",
+                    node.id(),
+                    node.last_lines(8)
+                ));
+            }
+        }
+        let Ok(status) = self.ask(Method::Get, "/v1/status", LOOK_MAX).await else {
+            if self.told.is_empty() && self.since_start.elapsed() > SILENCE {
+                self.told = String::from("silent");
+                note("No node answers yet. `l 1` shows the log of node-1.");
+            }
+            return;
+        };
+        let Ok(status) = serde_json::from_slice::<StatusDocument>(&status) else {
+            return;
+        };
+        let key = format!("{}{}", status.state, status.text);
+        // Nodes that have just started do not know each other yet.
+        let begins = !self.was_healthy && self.since_start.elapsed() < BEGINNING;
+        if key == self.told || begins && status.state == "unavailable" {
+            return;
+        }
+        self.told = key;
+        note(headline(&status));
+        if status.state == "healthy" && !self.was_healthy {
+            self.was_healthy = true;
+            let took = self.since_start.elapsed().as_millis();
+            note(format!("  after {}.{} s", took / 1_000, took % 1_000 / 100));
+            match self.ask(Method::Get, "/ui/", CHANGE_MAX).await {
+                Ok(_) => {
+                    let address = self.nodes[0].address();
+                    note(format!("  dashboard  http://{address}/ui/"));
+                }
+                Err(Failure::Unreachable(_) | Failure::Unknown(_)) => {}
+                Err(_) => {
+                    note("  no dashboard: the program has turned off the feature `dashboard`")
+                }
+            }
+            if !USUAL.contains(&self.nodes[0].address().as_str()) {
+                let all: Vec<String> = self.nodes.iter().map(Node::address).collect();
+                let connect = all.join(",");
+                note(format!(
+                    "  other terminals need  export CLUSTERKIT_CONNECT={connect}"
+                ));
+            }
+            tell(HELP);
+        }
+    }
+
+    /// Asks the running nodes one after the other, until one answers.
+    async fn ask(&self, method: Method, path: &str, limit: Duration) -> Result<Vec<u8>, Failure> {
+        let mut failed = Failure::Unreachable(String::from("no node runs"));
+        for node in self.nodes.iter().filter(|node| node.pid().is_some()) {
+            let sent = client(&node.place.directory);
+            let sent = sent
+                .send(
+                    &node.address(),
+                    HttpRequest::new(method, path).within(limit),
+                )
+                .await;
+            match sent.and_then(|answer| answer.require_success(&node.address())) {
+                Ok(answer) => return Ok(answer.into_body().to_vec()),
+                // Another node must not repeat what this one may have done.
+                Err(error) if method != Method::Get && !error.is_retryable() => {
+                    return Err(error.into());
+                }
+                Err(error) => failed = error.into(),
+            }
+        }
+        Err(failed)
+    }
+
+    async fn stop(mut self, mut signals: Signals) -> Result<Answer, Failure> {
+        note("stopping");
+        for node in &self.nodes {
+            node.signal(Signal::SIGTERM);
+        }
+        let ends = join_all(self.nodes.iter_mut().map(Node::wait_for_end));
+        let is_over = tokio::select! {
+            ended = timeout(STOP_MAX, ends) => ended.is_ok(),
+            () = signals.next() => false,
+        };
+        if !is_over {
+            for node in &mut self.nodes {
+                node.kill().await;
+            }
+        }
+        if self.args.keep.is_none() {
+            remove(&self.directory)?;
+        }
+        Ok(Answer::Yes)
+    }
+}
+
+/// Returns a client for the node with this data directory. A secured node has written a token for operators there.
+fn client(directory: &Path) -> HttpClient {
+    let token = std::fs::read_to_string(directory.join("operator"));
+    let secured = token.ok().and_then(|token| secured_http(token.trim()).ok());
+    secured.unwrap_or_default()
+}
+
+fn remove(directory: &Path) -> Result<(), Failure> {
+    match std::fs::remove_dir_all(directory) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            let text = format!("cannot delete {}: {error}", directory.display());
+            Err(Failure::Refused(text))
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn next_line(input: &mut Option<Lines<BufReader<Stdin>>>) -> Option<String> {
+    match input {
+        Some(lines) => lines.next_line().await.ok().flatten(),
+        None => std::future::pending().await,
+    }
+}
+
+/// The signals that end the cluster.
+struct Signals([unix::Signal; 3]);
+
+impl Signals {
+    fn new() -> Result<Self, Failure> {
+        let listen = |kind| {
+            signal(kind)
+                .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))
+        };
+        Ok(Self([
+            listen(SignalKind::interrupt())?,
+            listen(SignalKind::terminate())?,
+            listen(SignalKind::hangup())?,
+        ]))
+    }
+
+    async fn next(&mut self) {
+        let [interrupt, terminate, hangup] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    }
+}
