@@ -1,4 +1,4 @@
-//! [`Node`]: a process of the user's program, with its options in the environment and its output in a file.
+//! [`Node`]: a process of the application, with its options in the environment and its output in a file.
 
 use std::fs::OpenOptions;
 use std::os::unix::process::ExitStatusExt;
@@ -28,12 +28,12 @@ const FIXED: [&str; 10] = [
     "RAFT_ADDR",
 ];
 
-/// What is fixed for a node, also when it starts again.
+/// The settings of a node, which stay the same across restarts.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct NodeConfig {
     pub(super) number: u16,
     pub(super) port: u16,
-    pub(super) program_port: u16,
+    pub(super) app_port: u16,
     pub(super) directory: PathBuf,
     pub(super) log: PathBuf,
     pub(super) zone: Option<String>,
@@ -44,20 +44,20 @@ pub(super) struct Place {
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub(super) place: Place,
+    pub(super) config: NodeConfig,
     child: Option<Child>,
-    /// The process with those that it has started. A shell script ends before its program does.
+    /// The process group: a wrapper script may exit before the application does.
     group: Option<Pid>,
 }
 
-/// How often and for how long a node waits for the end of processes that its program has left behind.
-const REST: Duration = Duration::from_millis(20);
-const RESTS: usize = 250;
+/// How often, and how many times, the process group is polled after its leader has exited.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const GROUP_POLLS_MAX: usize = 250;
 
 impl Node {
-    pub(super) fn start(place: Place, program: &[String]) -> Result<Self, Failure> {
+    pub(super) fn start(config: NodeConfig, program: &[String]) -> Result<Self, Failure> {
         let mut node = Self {
-            place,
+            config,
             child: None,
             group: None,
         };
@@ -68,7 +68,7 @@ impl Node {
     fn spawn(&mut self, program: &[String]) -> Result<(), Failure> {
         // What the last process may have left behind.
         self.signal(Signal::SIGKILL);
-        let child = spawn(&self.place, program)?;
+        let child = spawn(&self.config, program)?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         self.group = pid.map(Pid::from_raw);
         self.child = Some(child);
@@ -76,11 +76,11 @@ impl Node {
     }
 
     pub(super) fn id(&self) -> String {
-        format!("node-{}", self.place.number)
+        format!("node-{}", self.config.number)
     }
 
     pub(super) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.place.port)
+        format!("127.0.0.1:{}", self.config.port)
     }
 
     /// Returns the id of the process, `None` if it does not run.
@@ -88,9 +88,12 @@ impl Node {
         self.child.as_ref()?.id()
     }
 
-    pub(super) fn start_again(&mut self, program: &[String]) -> Result<(), Failure> {
+    pub(super) fn restart(&mut self, program: &[String]) -> Result<(), Failure> {
         if self.child.is_some() {
-            return Err(Failure::Refused(format!("{} runs already", self.id())));
+            return Err(Failure::Refused(format!(
+                "{} is already running",
+                self.id()
+            )));
         }
         self.spawn(program)?;
         note(format!(
@@ -112,15 +115,15 @@ impl Node {
         }
     }
 
-    /// Returns how the process ended, once, if nothing had asked it to.
-    pub(super) fn has_ended(&mut self) -> Option<String> {
+    /// Returns the exit status, once, if the process has exited on its own.
+    pub(super) fn take_exit(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
         self.child = None;
-        self.forget_ended_group();
+        self.forget_exited_group();
         Some(describe(status))
     }
 
-    /// Sends `signal` to the process and to those that it has started.
+    /// Sends `signal` to the process group.
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(group) = self.group {
             // It fails if all of them have ended.
@@ -128,30 +131,30 @@ impl Node {
         }
     }
 
-    /// Another program may get the number of a group that has ended.
-    fn forget_ended_group(&mut self) {
+    /// The id of a process group that has exited may be reused.
+    fn forget_exited_group(&mut self) {
         self.group = self.group.filter(|group| killpg(*group, None).is_ok());
     }
 
-    /// Waits until the process has ended, with those that it has started.
-    pub(super) async fn wait_for_end(&mut self) {
+    /// Waits until the whole process group has exited.
+    pub(super) async fn wait_for_exit(&mut self) {
         if let Some(child) = &mut self.child {
             let _ = child.wait().await;
             self.child = None;
         }
-        for _ in 0..RESTS {
-            self.forget_ended_group();
+        for _ in 0..GROUP_POLLS_MAX {
+            self.forget_exited_group();
             if self.group.is_none() {
                 return;
             }
-            sleep(REST).await;
+            sleep(GROUP_POLL_INTERVAL).await;
         }
         self.signal(Signal::SIGKILL);
         self.group = None;
     }
 
     pub(super) fn last_lines(&self, count: usize) -> String {
-        let text = std::fs::read(&self.place.log).unwrap_or_default();
+        let text = std::fs::read(&self.config.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         let last = &lines[lines.len().saturating_sub(count)..];
@@ -160,45 +163,45 @@ impl Node {
     }
 }
 
-fn spawn(place: &Place, program: &[String]) -> Result<Child, Failure> {
+fn spawn(config: &NodeConfig, program: &[String]) -> Result<Child, Failure> {
     let (name, args) = program
         .split_first()
         .ok_or_else(|| Failure::Usage(String::from("give the program after `--`")))?;
-    let log = std::fs::create_dir_all(&place.directory).and_then(|()| {
+    let log = std::fs::create_dir_all(&config.directory).and_then(|()| {
         OpenOptions::new()
             .create(true)
             .append(true)
-            .open(&place.log)
+            .open(&config.log)
     });
     let logs = log.and_then(|log| Ok((log.try_clone()?, log)));
     let (output, errors) = logs.map_err(|error| {
-        Failure::Refused(format!("cannot write {}: {error}", place.log.display()))
+        Failure::Refused(format!("cannot write {}: {error}", config.log.display()))
     })?;
     let mut command = Command::new(name);
     for fixed in FIXED {
-        // Those of the user's shell would count more.
+        // The prefixed variables of the user's shell would take precedence.
         command
             .env_remove(fixed)
             .env_remove(format!("CLUSTERKIT_{fixed}"));
     }
     command
         .args(args)
-        .env("NODE_ID", format!("node-{}", place.number))
-        .env("HTTP_ADDR", format!("127.0.0.1:{}", place.port))
-        .env("JOIN_ADDR", &place.seeds)
-        .env("EXPECT", place.expected.to_string())
-        .env("DATA_DIR", &place.directory)
-        .env("PORT", place.program_port.to_string())
+        .env("NODE_ID", format!("node-{}", config.number))
+        .env("HTTP_ADDR", format!("127.0.0.1:{}", config.port))
+        .env("JOIN_ADDR", &config.seeds)
+        .env("EXPECT", config.expected.to_string())
+        .env("DATA_DIR", &config.directory)
+        .env("PORT", config.app_port.to_string())
         .env("NO_COLOR", "1")
-        // Errors are one line. A panic still shows its place.
+        // Errors are one line. A panic still shows its location.
         .env("RUST_LIB_BACKTRACE", "0")
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors)
-        // Ctrl-C reaches only this program, which stops the nodes in good order.
+        // Ctrl-C reaches only this process, which shuts the nodes down gracefully.
         .process_group(0)
         .kill_on_drop(true);
-    if let Some(zone) = &place.zone {
+    if let Some(zone) = &config.zone {
         command.env("ZONE", zone);
     }
     command

@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::process::{Node, Place};
+use super::process::{Node, NodeConfig};
 use crate::args::DevArgs;
 use crate::args::common::USUAL;
 use crate::clock::Stopwatch;
@@ -27,22 +27,20 @@ use crate::commands::inspect::headline;
 use crate::failure::{Answer, Failure};
 use crate::output::{note, tell};
 
-/// How often the nodes are looked at.
-const LOOK: Duration = Duration::from_millis(250);
-/// The longest time for one look.
-const LOOK_MAX: Duration = Duration::from_millis(400);
-/// A program that does not answer after this time may not be a node.
-const SILENCE: Duration = Duration::from_secs(10);
-/// The longest time for a change.
-const CHANGE_MAX: Duration = Duration::from_secs(10);
-/// How long the nodes may take to stop.
-const STOP_MAX: Duration = Duration::from_secs(15);
-/// A cluster that is not formed after this time has a problem.
-const BEGINNING: Duration = Duration::from_secs(5);
-/// Node N has the port of node 0 plus N; its program has this much more.
-const PROGRAM_PORTS: u16 = 50;
-/// Most nodes: more ports than that are not kept free.
-const NODES_MAX: u16 = PROGRAM_PORTS - 1;
+/// How often the status is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_TIMEOUT: Duration = Duration::from_millis(400);
+/// An application that has not responded by then may not embed a node.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node that has not shut down by then is killed.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Until then, the status `unavailable` is expected and not printed.
+const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
+/// Node N listens on the base port plus N, and its application this much above.
+const APP_PORT_OFFSET: u16 = 50;
+/// With more nodes, their ports would collide with those of the applications.
+const NODES_MAX: u16 = APP_PORT_OFFSET - 1;
 const HELP: &str = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
 
 pub(crate) async fn run(args: DevArgs) -> Result<Answer, Failure> {
@@ -56,8 +54,8 @@ struct Dev {
     args: DevArgs,
     directory: PathBuf,
     nodes: Vec<Node>,
-    /// What was last said about the cluster.
-    told: String,
+    /// The status that was printed last.
+    last_status: String,
     since_start: Stopwatch,
     was_healthy: bool,
 }
@@ -76,7 +74,7 @@ impl Dev {
         let count = (1..=NODES_MAX).take_while(is_kept).count();
         let count = u16::try_from(count).unwrap_or(NODES_MAX).max(args.nodes);
         for number in 1..=count {
-            for port in [args.port + number, args.port + PROGRAM_PORTS + number] {
+            for port in [args.port + number, args.port + APP_PORT_OFFSET + number] {
                 std::net::TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
                     let text = format!(
                         "port {port} cannot be used ({error}): choose other ports with --port"
@@ -88,7 +86,7 @@ impl Dev {
         let mut dev = Self {
             directory,
             nodes: Vec::new(),
-            told: String::new(),
+            last_status: String::new(),
             since_start: Stopwatch::start(),
             was_healthy: false,
             args,
@@ -104,7 +102,7 @@ impl Dev {
         let number = u16::try_from(self.nodes.len() + 1).unwrap_or(u16::MAX);
         if number > NODES_MAX {
             return Err(Failure::Refused(format!(
-                "there are {NODES_MAX} nodes, the most that can run"
+                "there are {NODES_MAX} nodes, which is the maximum"
             )));
         }
         let zones: Vec<&str> = self
@@ -118,22 +116,22 @@ impl Dev {
         let seeds: Vec<String> = (1..=first)
             .map(|seed| format!("127.0.0.1:{}", self.args.port + seed))
             .collect();
-        let place = Place {
+        let config = NodeConfig {
             number,
             port: self.args.port + number,
-            program_port: self.args.port + PROGRAM_PORTS + number,
+            app_port: self.args.port + APP_PORT_OFFSET + number,
             directory: self.directory.join(format!("node-{number}")),
             log: self.directory.join(format!("node-{number}.log")),
             zone,
             seeds: seeds.join(","),
             expected: first,
         };
-        let node = Node::start(place, &self.args.program)?;
+        let node = Node::start(config, &self.args.program)?;
         note(format!(
             "{}  http://{}  PORT={}  pid {}",
             style(node.id()).bold(),
             node.address(),
-            node.place.program_port,
+            node.config.app_port,
             node.pid().unwrap_or_default(),
         ));
         self.nodes.push(node);
@@ -142,26 +140,26 @@ impl Dev {
 
     async fn run(mut self, mut signals: Signals) -> Result<Answer, Failure> {
         let mut input = Some(BufReader::new(tokio::io::stdin()).lines());
-        let mut looks = interval(LOOK);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut polls = interval(POLL_INTERVAL);
+        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = signals.next() => break,
                 line = next_line(&mut input) => match line {
                     Some(line) if matches!(line.trim(), "q" | "quit") => break,
                     Some(line) => {
-                        if let Err(failure) = self.obey(&line).await {
+                        if let Err(failure) = self.execute(&line).await {
                             tell(failure);
                         }
                     }
                     // Without a terminal, a signal ends the cluster.
                     None => input = None,
                 },
-                _ = looks.tick() => {
-                    self.look().await;
+                _ = polls.tick() => {
+                    self.poll().await;
                     if !self.was_healthy && self.nodes.iter().all(|node| node.pid().is_none()) {
                         let logs = self.directory.display();
-                        let text = format!("every node has ended. Their logs are in {logs}");
+                        let text = format!("every node has exited. Their logs are in {logs}");
                         return Err(Failure::Refused(text));
                     }
                 }
@@ -170,8 +168,8 @@ impl Dev {
         self.stop(signals).await
     }
 
-    /// Carries out one line of input.
-    async fn obey(&mut self, line: &str) -> Result<(), Failure> {
+    /// Executes one line of input.
+    async fn execute(&mut self, line: &str) -> Result<(), Failure> {
         let mut words = line.split_whitespace();
         let (word, number) = (words.next().unwrap_or_default(), words.next());
         if word.is_empty() {
@@ -198,21 +196,21 @@ impl Dev {
             "k" => node.kill().await,
             "t" => {
                 node.signal(Signal::SIGTERM);
-                match timeout(STOP_MAX, node.wait_for_end()).await {
+                match timeout(SHUTDOWN_TIMEOUT, node.wait_for_exit()).await {
                     Ok(()) => note(format!("{} has stopped", node.id())),
                     Err(_) => node.kill().await,
                 }
             }
-            "s" => node.start_again(&self.args.program)?,
+            "s" => node.restart(&self.args.program)?,
             "l" => note(node.last_lines(20)),
             "d" => {
                 let path = format!("/v1/nodes/{}/drain", escape(&node.id()));
-                self.ask(Method::Post, &path, CHANGE_MAX)
+                self.request(Method::Post, &path, REQUEST_TIMEOUT)
                     .await
                     .map(|_| ())?;
                 let node = format!("node-{}", number.map_or(0, Result::unwrap_or_default));
                 note(format!(
-                    "{node} gives its data to the others, until  clusterkit drain {node} --cancel"
+                    "{node} is draining; to undo it:  clusterkit drain {node} --cancel"
                 ));
             }
             _ => tell(HELP),
@@ -220,21 +218,21 @@ impl Dev {
         Ok(())
     }
 
-    /// Says what has changed since the last look.
-    async fn look(&mut self) {
+    /// Prints what has changed since the last poll.
+    async fn poll(&mut self) {
         for node in &mut self.nodes {
-            if let Some(ended) = node.has_ended() {
+            if let Some(ended) = node.take_exit() {
                 note(format!(
-                    "{} ended by itself: {ended}. Its last lines:\n{}",
+                    "{} exited unexpectedly: {ended}. Its last lines:\n{}",
                     node.id(),
                     node.last_lines(8)
                 ));
             }
         }
-        let Ok(status) = self.ask(Method::Get, "/v1/status", LOOK_MAX).await else {
-            if self.told.is_empty() && self.since_start.elapsed() > SILENCE {
-                self.told = String::from("silent");
-                note("No node answers yet. `l 1` shows the log of node-1.");
+        let Ok(status) = self.request(Method::Get, "/v1/status", POLL_TIMEOUT).await else {
+            if self.last_status.is_empty() && self.since_start.elapsed() > UNRESPONSIVE_AFTER {
+                self.last_status = String::from("silent");
+                note("No node responds yet. `l 1` shows the log of node-1.");
             }
             return;
         };
@@ -243,24 +241,24 @@ impl Dev {
         };
         let key = format!("{}{}", status.state, status.text);
         // Nodes that have just started do not know each other yet.
-        let begins = !self.was_healthy && self.since_start.elapsed() < BEGINNING;
-        if key == self.told || begins && status.state == "unavailable" {
+        let begins = !self.was_healthy && self.since_start.elapsed() < BOOTSTRAP_GRACE;
+        if key == self.last_status || begins && status.state == "unavailable" {
             return;
         }
-        self.told = key;
+        self.last_status = key;
         note(headline(&status));
         if status.state == "healthy" && !self.was_healthy {
             self.was_healthy = true;
             let took = self.since_start.elapsed().as_millis();
             note(format!("  after {}.{} s", took / 1_000, took % 1_000 / 100));
-            match self.ask(Method::Get, "/ui/", CHANGE_MAX).await {
+            match self.request(Method::Get, "/ui/", REQUEST_TIMEOUT).await {
                 Ok(_) => {
                     let address = self.nodes[0].address();
                     note(format!("  dashboard  http://{address}/ui/"));
                 }
                 Err(Failure::Unreachable(_) | Failure::Unknown(_)) => {}
                 Err(_) => {
-                    note("  no dashboard: the program has turned off the feature `dashboard`")
+                    note("  no dashboard: the application has turned off the feature `dashboard`")
                 }
             }
             if !USUAL.contains(&self.nodes[0].address().as_str()) {
@@ -274,19 +272,24 @@ impl Dev {
         }
     }
 
-    /// Asks the running nodes one after the other, until one answers.
-    async fn ask(&self, method: Method, path: &str, limit: Duration) -> Result<Vec<u8>, Failure> {
-        let mut failed = Failure::Unreachable(String::from("no node runs"));
+    /// Sends a request to the running nodes in turn, until one responds.
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        limit: Duration,
+    ) -> Result<Vec<u8>, Failure> {
+        let mut failed = Failure::Unreachable(String::from("no node is running"));
         for node in self.nodes.iter().filter(|node| node.pid().is_some()) {
-            let sent = client(&node.place.directory);
+            let sent = client(&node.config.directory);
             let sent = sent
                 .send(
                     &node.address(),
                     HttpRequest::new(method, path).within(limit),
                 )
                 .await;
-            match sent.and_then(|answer| answer.require_success(&node.address())) {
-                Ok(answer) => return Ok(answer.into_body().to_vec()),
+            match sent.and_then(|response| response.require_success(&node.address())) {
+                Ok(response) => return Ok(response.into_body().to_vec()),
                 // Another node must not repeat what this one may have done.
                 Err(error) if method != Method::Get && !error.is_retryable() => {
                     return Err(error.into());
@@ -302,9 +305,9 @@ impl Dev {
         for node in &self.nodes {
             node.signal(Signal::SIGTERM);
         }
-        let ends = join_all(self.nodes.iter_mut().map(Node::wait_for_end));
+        let ends = join_all(self.nodes.iter_mut().map(Node::wait_for_exit));
         let is_over = tokio::select! {
-            ended = timeout(STOP_MAX, ends) => ended.is_ok(),
+            ended = timeout(SHUTDOWN_TIMEOUT, ends) => ended.is_ok(),
             () = signals.next() => false,
         };
         if !is_over {
