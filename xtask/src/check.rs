@@ -13,7 +13,7 @@ use crate::clock::{Stopwatch, human};
 use crate::migrate::converter_cargo;
 use crate::skipped::Skipped;
 use crate::workspace::{self, run_cargo, run_command};
-use crate::{compat, tidy};
+use crate::{compat, dev, packages, tidy};
 
 /// Options of `cargo xtask test`.
 #[derive(Args)]
@@ -34,7 +34,7 @@ pub(crate) struct TestArgs {
 enum Step {
     /// `cargo fmt --all --check`
     Fmt,
-    /// Rules of the repository that a program can check.
+    /// `cargo xtask tidy`
     Tidy,
     /// Unit and integration tests, with nextest if it is installed.
     Tests,
@@ -46,13 +46,13 @@ enum Step {
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
-    /// The programs and the public interface of the releases.
+    /// `cargo xtask compat`
     Compat,
     /// The converter for format 1, and `kv` on what it makes of the samples. Needs the git history.
     Migrate,
     /// Short scenarios of `cluster-test`.
     Scenarios,
-    /// The three replication strategies of `cargo xtask example`.
+    /// `cargo xtask dev`, and the three replication strategies of `cargo xtask example`.
     Examples,
     /// The dashboard in a browser. Needs chromedriver.
     Dashboard,
@@ -68,6 +68,8 @@ enum Step {
     Book,
     /// The programs of the documentation in packages outside the workspace, which compile all dependencies again.
     Outside,
+    /// An application and the CLI, built outside the checkout from the packages and from a git URL.
+    Packages,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
     /// The files of `deploy` as containers. Needs Docker.
@@ -139,9 +141,12 @@ impl Step {
                 "copied-directory",
                 "lose-one-store",
             ]),
-            Self::Examples => ["sync", "async", "server-side"]
-                .into_iter()
-                .try_for_each(|strategy| xtask(&format!("example {strategy}"))),
+            Self::Examples => {
+                dev::check()?;
+                ["sync", "async", "server-side"]
+                    .into_iter()
+                    .try_for_each(|strategy| xtask(&format!("example {strategy}")))
+            }
             Self::Dashboard => {
                 needs("chromedriver --version")?;
                 scenarios(&["dashboard"])
@@ -172,6 +177,7 @@ impl Step {
                 run_command(command("mdbook build docs --dest-dir").arg(book.path()))
             }
             Self::Outside => cargo(&format!("test --workspace --tests --locked {OUTSIDE}")),
+            Self::Packages => packages::check(),
             Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-kv"]),
             Self::Containers => {
                 needs("docker info")?;

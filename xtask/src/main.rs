@@ -1,7 +1,7 @@
-//! Development tasks of ClusterKit: `cargo xtask test`, `tidy`, `demo`, `cluster-test`.
+//! Development tasks of ClusterKit: `cargo xtask dev`, `test`, `tidy`, `demo`, `cluster-test`.
 //!
 //! This file only reads the command line. Each task has its own module. These tasks are not part of
-//! the product: users run `demo` and `cluster-test`, and CI runs `.ci/run`, which calls them.
+//! the product: users run `dev`, `demo` and `cluster-test`, and CI runs `.ci/run`, which calls them.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -14,11 +14,13 @@ mod check;
 mod clock;
 mod compat;
 mod demo;
+mod dev;
 mod draw;
 mod example;
 mod harness;
 mod kv;
 mod migrate;
+mod packages;
 mod picture;
 mod place;
 mod random;
@@ -46,11 +48,13 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
+    /// Build and run a local cluster of `kv`, with its dashboard.
+    Dev(dev::DevArgs),
     /// Run every check: format, lints, tests, doctests, docs, repository rules.
     Test(check::TestArgs),
-    /// Check the rules of the repository that a program can check.
+    /// Check the repository's layers, public API, import circles and documentation links.
     Tidy,
-    /// Check that the programs and the public interface of the releases still hold.
+    /// Check that applications written against a release still compile, and that its public API is intact.
     Compat,
     /// Form a cluster of real processes, load data, break it and show that it recovers.
     Demo(demo::DemoArgs),
@@ -62,7 +66,7 @@ enum Task {
     Bench(bench::BenchArgs),
     /// Compute placements for your own scenarios: JSON lines in, rows out.
     Place(place::PlaceArgs),
-    /// Simulate clusters with faults from seeds, and check their promises.
+    /// Simulate clusters with faults from seeds, and check their guarantees.
     Sim(sim::SimArgs),
     /// Draw the pictures of the documentation, or check that they are up to date.
     Draw(draw::DrawArgs),
@@ -74,6 +78,7 @@ enum Task {
 
 fn main() -> ExitCode {
     let outcome = match Cli::parse().task {
+        Task::Dev(args) => dev::run(&args),
         Task::Test(args) => check::run(&args, &Cli::command()),
         Task::Tidy => tidy::run(&Cli::command()),
         Task::Compat => compat::run(),

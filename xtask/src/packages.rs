@@ -1,0 +1,103 @@
+//! The step `packages` of `cargo xtask test`: uses ClusterKit as a user does, from outside the checkout.
+//!
+//! An application is built and the CLI is installed twice: from the unpacked output of `cargo package`, and from a git URL,
+//! which has what is committed. Each pair then runs three nodes.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::dev::check_three_nodes;
+use crate::workspace::{cargo, root, run_cargo, run_command};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const CLI: &str = "clusterkit-cli";
+/// What the application depends on. These crates depend on all our other libraries.
+const DEPENDENCIES: [&str; 3] = ["clusterkit", "clusterkit-replica", "clusterkit-sim"];
+
+pub(crate) fn check() -> anyhow::Result<()> {
+    let (root, outside) = (root()?, tempfile::tempdir()?);
+    let (unpacked, git) = (outside.path().join("crates"), outside.path().join("git"));
+
+    let patches = unpack(&root, &unpacked)?;
+    let cli = unpacked.join(format!("{CLI}-{VERSION}"));
+    let install = ["--path", &cli.to_string_lossy(), "--config", &patches];
+    let source = format!("version = {VERSION:?}");
+    use_from(&unpacked, &source, &["--config", &patches], &install)?;
+
+    let url = format!("file://{}", root.display());
+    let install = ["--git", &url, "--locked", CLI];
+    use_from(&git, &format!("git = {url:?}"), &[], &install)
+}
+
+/// Packages the workspace and unpacks it in `directory`. Returns the path of a Cargo configuration that puts these packages
+/// in the place of those on crates.io.
+fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
+    // Building the application and the CLI verifies the packages.
+    let package = "package --workspace --no-verify --allow-dirty --locked --quiet --target-dir target/packages";
+    run_cargo(&Vec::from_iter(package.split(' ')), &[])?;
+    fs::create_dir_all(directory)?;
+    let mut patches = String::from("[patch.crates-io]\n");
+    for entry in fs::read_dir(root.join("target/packages/package"))? {
+        let archive = entry?.path();
+        let file = archive.file_name().unwrap_or_default().to_string_lossy();
+        let name = file.strip_suffix(&format!("-{VERSION}.crate"));
+        let Some(name) = name.filter(|name| name.starts_with("clusterkit")) else {
+            continue;
+        };
+        // `-m`: the files of an archive have a fixed date, by which cargo would take them for unchanged.
+        let mut tar = Command::new("tar");
+        run_command(tar.arg("-xmzf").arg(&archive).arg("-C").arg(directory))?;
+        let package = directory.join(format!("{name}-{VERSION}"));
+        for file in ["README.md", "LICENSE"] {
+            anyhow::ensure!(package.join(file).is_file(), "{name} has no {file}");
+        }
+        if name != CLI {
+            patches += &format!("{name} = {{ path = {package:?} }}\n");
+        }
+    }
+    let config = directory.join("patches.toml");
+    fs::write(&config, patches)?;
+    Ok(config.to_string_lossy().into_owned())
+}
+
+/// Builds an application in `directory` that gets our crates from `source`, installs the CLI there, and runs three nodes.
+fn use_from(
+    directory: &Path,
+    source: &str,
+    build_args: &[&str],
+    install_args: &[&str],
+) -> anyhow::Result<()> {
+    let (root, app) = (root()?, directory.join("app"));
+    let ours = DEPENDENCIES.map(|name| format!("{name} = {{ {source} }}\n"));
+    let manifest = format!(
+        "[package]\nname = \"app\"\nedition = \"2024\"\n\n[dependencies]\n{}\
+         tokio = {{ version = \"1\", features = [\"macros\", \"rt-multi-thread\"] }}\n\
+         tracing-subscriber = {{ version = \"0.3\", default-features = false, features = [\"fmt\"] }}\n",
+        ours.concat()
+    );
+    fs::create_dir_all(app.join("src"))?;
+    fs::write(app.join("Cargo.toml"), manifest)?;
+    let service = root.join("clusterkit-cli/examples/service.rs");
+    fs::copy(service, app.join("src/main.rs"))?;
+    // The versions of third-party crates that the workspace is tested with.
+    fs::copy(root.join("Cargo.lock"), app.join("Cargo.lock"))?;
+
+    // One target directory, so that both sources share the third-party crates.
+    let target = root.join("target/packages");
+    let cargo = |subcommand: &str| {
+        let mut cargo = cargo();
+        cargo.env("CARGO_PROFILE_DEV_DEBUG", "0");
+        cargo.args([subcommand, "--target-dir"]).arg(&target);
+        cargo
+    };
+    let mut build = cargo("build");
+    build.arg("--manifest-path").arg(app.join("Cargo.toml"));
+    run_command(build.args(build_args))?;
+    let mut install = cargo("install");
+    install.args(["--debug", "--root"]).arg(directory);
+    run_command(install.args(install_args))?;
+
+    let (cli, app) = (directory.join("bin/clusterkit"), target.join("debug/app"));
+    check_three_nodes(&cli, &mut Command::new(&cli), Some(&app))
+}
