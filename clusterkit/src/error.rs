@@ -14,7 +14,7 @@ use clusterkit_core::text::describe;
 use clusterkit_core::topology::LookupError;
 
 /// An error that prevented a node from starting. The node holds no port and no file, and is not a
-/// member. Only after [`JoinError::Timeout`] may it be a member, because an answer may have been
+/// member. Only after [`JoinError::Timeout`] may it be a member, because a response may have been
 /// lost.
 ///
 /// Its `Debug` text is for people too, because a `main` that returns the error prints that: the
@@ -44,9 +44,9 @@ pub enum StartError {
         /// The cause, and what to do.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The program's own store cannot be read or written. A retry can help when the store works
+    /// The application's own store cannot be read or written. A retry can help when the store works
     /// again.
-    #[error("the program's store failed: its label could not be {doing}")]
+    #[error("the application's store failed: its label could not be {doing}")]
     Store {
         /// `read`, `written` or `renewed`.
         doing: &'static str,
@@ -54,9 +54,9 @@ pub enum StartError {
         source: Box<dyn Error + Send + Sync>,
     },
     /// The data directory is a copy, and a process still runs on the original. Nothing was changed
-    /// in the cluster. This node can start after the other process has stopped for good.
+    /// in the cluster. This node can start after the other process has stopped permanently.
     #[error(
-        "the data directory {} is a copy: node `{node}` runs on the original and answers at {address}",
+        "the data directory {} is a copy: node `{node}` is running on the original at {address}",
         path.display()
     )]
     Copy {
@@ -64,12 +64,12 @@ pub enum StartError {
         path: PathBuf,
         /// The node that both directories belong to.
         node: NodeId,
-        /// The address at which the other process answers.
+        /// The address at which the other process responds.
         address: String,
     },
-    /// The node may not form a cluster, and has no seed through which it could join one.
+    /// The node may not bootstrap a cluster, and has no seed through which it could join one.
     #[error(
-        "node `{node}` has no seeds and may not form a cluster: name a seed, or allow bootstrap"
+        "node `{node}` has no seeds and may not bootstrap a cluster: name a seed, or allow bootstrap"
     )]
     NothingToJoin {
         /// The node.
@@ -77,7 +77,7 @@ pub enum StartError {
     },
     /// The node would listen on an address that other machines reach, and its cluster is not secured.
     #[error(
-        "node `{node}` would listen on {address}, where every program that reaches the port could remove nodes: add `.secure()` on \
+        "node `{node}` would listen on {address}, where anyone who reaches the port could remove nodes: add `.secure()` on \
          the first node and `.join_with(address, token)` on the others, or set TOKEN on all of them, or listen on 127.0.0.1. If \
          something else guards this network, add `.insecure_network()` or set INSECURE_NETWORK=true"
     )]
@@ -98,7 +98,7 @@ pub enum StartError {
         /// What to do.
         advice: &'static str,
     },
-    /// The keys of the node cannot be read or made.
+    /// The keys of the node cannot be read or generated.
     #[error("the keys of the node cannot be used")]
     Keys {
         /// The cause.
@@ -107,7 +107,7 @@ pub enum StartError {
     /// The node could not become a member.
     #[error(transparent)]
     Join(JoinError),
-    /// The control plane could not be opened or formed; the source says why.
+    /// The control plane could not be opened or bootstrapped; the source says why.
     #[error("the control plane did not start")]
     Control {
         /// The cause.
@@ -126,13 +126,13 @@ impl fmt::Debug for StartError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// No seed admitted the node in time. An answer may have been lost, so the node may be a
+    /// No seed admitted the node in time. A response may have been lost, so the node may be a
     /// member. A retry is safe.
     #[error("could not join within {after:?}: {}", attempts.join("; "))]
     Timeout {
         /// How long the node tried.
         after: Duration,
-        /// The last answer of each seed.
+        /// The last response of each seed.
         attempts: Vec<String>,
     },
     /// A live node has the same id. A retry cannot help.
@@ -157,22 +157,22 @@ pub enum JoinError {
     /// member. Move the directory aside to join as a new node.
     #[error("{reason}: move the data directory aside to join as a new node")]
     Removed {
-        /// The answer of the cluster.
+        /// The response of the cluster.
         reason: String,
     },
-    /// The cluster does not accept the token of the node. Make another one on any member.
-    #[error("{reason}: make a new token on any member, with `create_token` or `POST /v1/tokens`")]
+    /// The cluster rejects the node's join token. Create another one on any member.
+    #[error("{reason}: create a new token on any member, with `create_token` or `POST /v1/tokens`")]
     Token {
-        /// The answer of the cluster.
+        /// The response of the cluster.
         reason: String,
     },
     /// The cluster removed this node before it was ever active: the node was admitted, and then
-    /// silent for longer than the repair delay. Or the node has joined again since, with another data
+    /// unreachable for longer than the repair delay. Or the node has joined again since, with another data
     /// directory, and this one is an old copy. When it starts again, it joins as a new node;
     /// [`ClusterKit::start`](crate::ClusterKit::start) does this by itself.
     #[error("{reason}: start the node again to join as a new node")]
     Dismissed {
-        /// The answer of the cluster.
+        /// The response of the cluster.
         reason: String,
     },
     /// The cluster uses features that this node does not know, or does not announce. Start a newer
@@ -191,7 +191,7 @@ pub enum JoinError {
     /// The cluster refused for another reason.
     #[error("the cluster refused: {reason}")]
     Refused {
-        /// The answer of the cluster.
+        /// The response of the cluster.
         reason: String,
     },
 }
@@ -214,7 +214,7 @@ pub enum GuardError {
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// The lookup found no answer.
+    /// The lookup failed.
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// The change was not confirmed; the variant says whether anything may have changed.
@@ -248,11 +248,11 @@ pub enum NodeError {
     /// A value is out of bounds. A retry cannot help.
     #[error(transparent)]
     Invalid(ConfigError),
-    /// The cluster has a majority, so no node has to be given up. Nothing was changed.
-    #[error("the cluster has a majority: remove single nodes with `remove`")]
+    /// The cluster has a quorum, so it needs no recovery. Nothing was changed.
+    #[error("the cluster has a quorum: remove single nodes with `remove`")]
     HasMajority,
-    /// The node runs, so it is not lost. Nothing was changed.
-    #[error("node `{node}` answers at {address}: stop it first, if it is to be given up")]
+    /// The node is running, so it is not lost. Nothing was changed.
+    #[error("node `{node}` is running at {address}: stop it before you declare it lost")]
     StillRuns {
         /// The id of the node.
         node: String,
@@ -268,19 +268,17 @@ pub enum NodeError {
     /// The cluster is not secured, so it has no tokens.
     #[error("this cluster is not secured, so it has no tokens")]
     NotSecured,
-    /// The node has just started, and does not know the cluster's authority yet.
-    #[error(
-        "this node does not know the cluster's authority yet: try again, or ask another member"
-    )]
+    /// The node has just started, and does not know the cluster's CA yet.
+    #[error("this node does not know the cluster's CA yet: retry, or use another member")]
     NoAuthority,
-    /// The authority of the cluster was not replaced. Nothing was changed.
-    #[error("the authority was not replaced: {reason}")]
+    /// The cluster's CA was not rotated. Nothing was changed.
+    #[error("the CA was not rotated: {reason}")]
     Authority {
         /// The cause, and what to do.
         reason: String,
     },
     /// The operating system gave the node no random numbers.
-    #[error("no key could be made: {reason}")]
+    #[error("cannot generate a key: {reason}")]
     Keys {
         /// The cause.
         reason: String,
@@ -299,7 +297,7 @@ pub enum NodeError {
     Timeout {
         /// The condition that the operation waited for.
         what: String,
-        /// The time limit.
+        /// The timeout.
         after: Duration,
     },
 }

@@ -1,6 +1,6 @@
-//! [`TestCluster`]: a cluster in one process, for the integration tests of a program.
+//! [`TestCluster`]: a cluster in one process, for the integration tests of an application.
 //!
-//! Its nodes are real: they use disks, sockets and the log. Only the links between them can be cut. To test a program under
+//! Its nodes are real: they use disks, sockets and Raft. Only the links between them can be cut. To test an application under
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
 use std::collections::BTreeSet;
@@ -127,7 +127,7 @@ impl TestCluster {
         Self::start_with(count, |_, options| options).await
     }
 
-    /// Starts a cluster whose nodes have the options that `change` returns: for example with the hooks of the program. It gets the
+    /// Starts a cluster whose nodes have the options that `change` returns: for example with the application's hooks. It gets the
     /// number of the node, from 1 on, and is called for each start of a node.
     ///
     /// # Errors
@@ -220,7 +220,7 @@ impl TestCluster {
         self.nodes.iter().map(|node| node.address.clone()).collect()
     }
 
-    /// Ends a node as a crash would: the others hear nothing from it any more. The code of the program ends in good order, so test
+    /// Kills a node: the others hear nothing more from it. The application's code still shuts down gracefully, so test
     /// with real processes what a crash does to its files.
     pub async fn kill(&mut self, number: usize) {
         let node = self.take(number);
@@ -232,7 +232,7 @@ impl TestCluster {
         *locked(&self.cuts) = before;
     }
 
-    /// Stops a node as an update of the program does: its roles move to other nodes first.
+    /// Shuts a node down gracefully, as in a rolling upgrade: its roles move to other nodes first.
     pub async fn stop(&mut self, number: usize) {
         self.take(number).shutdown().await;
     }
@@ -243,7 +243,7 @@ impl TestCluster {
         node
     }
 
-    /// Starts a node again that was killed or stopped, with its data.
+    /// Restarts a node that was killed or stopped, with its data.
     ///
     /// # Errors
     /// The node does not start.
@@ -276,18 +276,18 @@ impl TestCluster {
         locked(&self.cuts).extend(links.filter(|&(from, to)| is_cut(from, to)));
     }
 
-    /// Mends all links.
+    /// Heals all links.
     pub fn heal_network(&self) {
         locked(&self.cuts).clear();
     }
 
-    /// Stops all nodes. Dropping the cluster ends them without order.
+    /// Shuts all nodes down gracefully. Dropping the cluster aborts them.
     pub async fn shutdown(&self) {
         join_all(self.running().map(ClusterKit::shutdown)).await;
     }
 
-    /// Waits until all running nodes know the same topology, each partition has a primary among them, and their copies are complete.
-    /// Mend the network first: a node that is cut off does not know the newest topology.
+    /// Waits until all running nodes know the same topology, each partition has a primary among them, and their replicas are in sync.
+    /// Heal the network first: a node that is cut off does not know the newest topology.
     ///
     /// # Panics
     /// When that takes longer than a minute.
@@ -312,7 +312,7 @@ impl TestCluster {
         );
     }
 
-    /// Waits until the log has all its voters. Before that, it may not survive the loss of a node.
+    /// Waits until Raft has all its voters. Before that, it may not survive the loss of a node.
     async fn all_vote(&self) {
         let is_complete = |node: &ClusterKit| {
             let most = node.inner().settings.max_voters as usize;
@@ -327,7 +327,10 @@ impl TestCluster {
             }
         };
         let is_over = timeout(LIMIT, waiting).await.is_err();
-        assert!(!is_over, "the log has not all its voters within {LIMIT:?}");
+        assert!(
+            !is_over,
+            "Raft does not have all its voters within {LIMIT:?}"
+        );
     }
 
     /// Returns what keeps the cluster from being settled.

@@ -379,7 +379,7 @@ fn the_last_node_goes_on_without_a_lost_majority() {
     wait_for_voters(|| dev.ask(0, &["status"]));
     assert!(dev.ask(0, &["ready", "--wait"]).contains("ready"));
     let refused = dev.ask(1, &["recover", "node-3", "--yes"]);
-    assert!(refused.contains("the cluster has a majority"), "{refused}");
+    assert!(refused.contains("the cluster has a quorum"), "{refused}");
     let kill = |dev: &mut Dev| {
         for node in ["2", "3"] {
             dev.tell(&format!("k {node}"));

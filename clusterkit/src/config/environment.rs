@@ -19,7 +19,7 @@ use crate::rt::clock::{Clock, SystemClock};
 pub struct Environment {
     /// The network over which the node connects to others.
     pub network: Arc<dyn Network>,
-    /// The clock. Time limits also depend on the timers of the async runtime.
+    /// The clock. Timeouts also depend on the timers of the async runtime.
     pub clock: Arc<dyn Clock>,
     /// The source of random identities.
     pub entropy: Arc<dyn Entropy>,
@@ -40,7 +40,7 @@ impl Default for Environment {
 
 /// A source of random identities.
 pub trait Entropy: Debug + Send + Sync + 'static {
-    /// Returns 16 bytes that are unique in the world.
+    /// Returns 16 bytes that are globally unique.
     fn id(&self) -> [u8; 16];
 
     /// Returns a random number that distinguishes this process from one on a copy of its directory.

@@ -137,7 +137,7 @@ pub struct Settings {
     pub(crate) answerers: Answerers,
     pub(crate) program: Option<Program>,
     pub(crate) environment: Environment,
-    /// The network without the protection of the cluster, for ports of the program.
+    /// The network without the cluster's TLS, for the application's ports.
     #[cfg(feature = "tower")]
     pub(crate) open_network: Arc<dyn Network>,
     pub(crate) protection: Protection,
@@ -145,7 +145,7 @@ pub struct Settings {
     pub(crate) reception: Reception,
 }
 
-/// Cluster settings that the program set explicitly. A cluster with other values refuses the node.
+/// Cluster settings that the application set explicitly. A cluster with other values rejects the node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fixed {
     pub(crate) cluster_name: Option<String>,
@@ -175,19 +175,19 @@ impl fmt::Debug for Settings {
 }
 
 impl Settings {
-    /// Returns the number of partitions of a cluster that this node forms.
+    /// Returns the number of partitions of a cluster that this node bootstraps.
     #[must_use]
     pub const fn partitions(&self) -> u32 {
         self.config.partition_count
     }
 
-    /// Returns the directory of the node's files. The program may keep files of its own there.
+    /// Returns the node's data directory. The application may keep files of its own there.
     #[must_use]
     pub fn directory(&self) -> Arc<dyn Directory> {
         Arc::clone(&self.directory)
     }
 
-    /// Returns the network of the node. The program may listen on ports of its own there.
+    /// Returns the network of the node. The application may listen on ports of its own there.
     #[must_use]
     pub fn network(&self) -> Arc<dyn Network> {
         Arc::clone(&self.environment.network)
@@ -210,7 +210,7 @@ impl Settings {
 impl Options {
     /// Returns the options of the node `id`, which listens on `address` (`host:port`, or `:port`
     /// for every interface). With an empty data directory and without [`join`](Self::join), the
-    /// node forms a new cluster.
+    /// node bootstraps a new cluster.
     pub fn new(id: impl Into<String>, address: impl Into<String>) -> Self {
         Self {
             id: id.into(),
@@ -256,7 +256,7 @@ impl Options {
         }
     }
 
-    /// Returns the host of the address on which the node listens, for other ports of the program. Empty for every interface.
+    /// Returns the host on which the node listens, for the application's other ports. Empty for every interface.
     #[must_use]
     pub fn host(&self) -> &str {
         let parts = self.address.rsplit_once(':');
@@ -267,9 +267,9 @@ impl Options {
     /// nodes may have the same list, in any order, and the list may include the node itself.
     ///
     /// The node asks its seeds for a cluster to join. If no seed knows a cluster, the nodes that
-    /// have found each other agree on one node that forms it: at once when all seeds have answered,
+    /// have discovered each other agree on one node that bootstraps it: at once when all seeds have responded,
     /// otherwise after 3 s. With [`expect`](Self::expect), they agree as soon as more than half of
-    /// the expected nodes are present. A node that is in no list of seeds never forms a cluster; it
+    /// the expected nodes are present. A node that is in no seed list never bootstraps a cluster; it
     /// only joins one.
     pub fn join(mut self, seed: impl Into<String>) -> Self {
         self.seeds.push(seed.into());
@@ -297,12 +297,12 @@ impl Options {
         self
     }
 
-    /// Sets whether this node may form the cluster. Default: the nodes agree which one does, see
+    /// Sets whether this node may bootstrap the cluster. Default: the nodes agree which one does, see
     /// [`join`](Self::join).
     ///
-    /// With `false`, the node only joins a cluster. With `true`, it forms one if its seeds know
-    /// none: it does not wait for [`expect`](Self::expect), and waits at most 3 s for seeds that do
-    /// not answer. A data directory that belonged to a cluster never forms another one.
+    /// With `false`, the node only joins a cluster. With `true`, it bootstraps one if its seeds know
+    /// none: it does not wait for [`expect`](Self::expect), and waits at most 3 s for unreachable
+    /// seeds. A data directory that belonged to a cluster never bootstraps another one.
     pub fn bootstrap(mut self, bootstrap: bool) -> Self {
         self.bootstrap = Some(bootstrap);
         self
@@ -310,20 +310,22 @@ impl Options {
 
     /// Sets the number of nodes that the cluster starts with. Default 1.
     ///
-    /// With seeds, a cluster forms only when more than half of these nodes agree. So two halves
-    /// that cannot reach each other never form two clusters. A smaller number than that of the nodes
-    /// that start does not protect from that. Until enough nodes agree, a node waits without a time
-    /// limit. A cluster also does not form while so many seeds are silent that they can have formed
-    /// one, so name all these nodes as seeds. If half of `nodes` or fewer are left in an old cluster and all of them are down, that does not
-    /// protect it: then start new nodes with `bootstrap(false)`. The leader places the first data when `nodes` nodes have become active, so that
-    /// no partition is copied again while the cluster forms. A node that was active and has been
-    /// removed also counts.
+    /// With seeds, a cluster bootstraps only when more than half of these nodes agree, so a network partition cannot
+    /// cause a split brain. A number below that of the starting nodes does not give this protection. Until enough nodes
+    /// agree, a node waits without a timeout.
+    ///
+    /// A cluster also does not bootstrap while so many seeds are unreachable that they may have formed one, so list all
+    /// these nodes as seeds. An old cluster that has shrunk to half of `nodes` or fewer, all of them down, is not
+    /// protected by that: then start new nodes with `bootstrap(false)`.
+    ///
+    /// The leader places the first data when `nodes` nodes have become active, so that no partition moves while the
+    /// cluster forms. A node that was active and has been removed also counts.
     pub fn expect(mut self, nodes: usize) -> Self {
         self.expect = nodes;
         self
     }
 
-    /// Sets the directory that holds the node's identity and log. Default `./clusterkit-data`.
+    /// Sets the directory that holds the node's identity and Raft log. Default `./clusterkit-data`.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = dir.into();
         self
@@ -351,7 +353,7 @@ impl Options {
         self
     }
 
-    /// Sets the number of copies of each partition, 1 to 7. Default 3. Applies when the cluster is
+    /// Sets the number of replicas of each partition, including the primary: 1 to 7. Default 3. Applies when the cluster is
     /// formed; a node that joins uses the value of the cluster.
     /// [`Admin::set_replication_factor`](crate::Admin::set_replication_factor) changes it
     /// later.
@@ -370,7 +372,7 @@ impl Options {
 
     /// Sets whether a part of a key in braces alone chooses the partition: `{user:1}:cart` and `{user:1}:name` are then
     /// on the same nodes. Default false. Fixed for the life of the cluster; a cluster without key groups refuses the
-    /// node. Clients of earlier releases do not know them.
+    /// node. Clients of the Go library do not know them.
     pub fn key_groups(mut self, groups: bool) -> Self {
         self.config.hash.key_groups = groups;
         self
@@ -401,15 +403,15 @@ impl Options {
     }
 
     /// Sets how long a node may take to copy a partition. After that, the leader cancels the move
-    /// and tries again later. If the program reports progress ([`Copying`](crate::Copying)), the
-    /// limit applies to the time without progress. Default 1 h; 1 s or more. Applies when the
+    /// and retries later. If the application reports progress ([`Copying`](crate::Copying)), the
+    /// deadline applies to the time without progress. Default 1 h; 1 s or more. Applies when the
     /// cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn copy_deadline(mut self, limit: Duration) -> Self {
         self.config.copy_deadline_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         self
     }
 
-    /// Sets how long the cluster waits for a former member of a partition to delete its copy.
+    /// Sets how long the cluster waits for a former member of a partition to delete its replica.
     /// Default 10 min; 1 s or more. Applies when the cluster is formed;
     /// [`Admin::configure`](crate::Admin::configure) changes it later.
     pub fn cleanup_deadline(mut self, limit: Duration) -> Self {
@@ -417,8 +419,8 @@ impl Options {
         self
     }
 
-    /// Sets how long a primary may take to let its work end before another node takes over its role as
-    /// planned: in a balance, a handover or a stop. Default 10 s; with zero, roles change at once.
+    /// Sets how long a primary may take to finish its work before a planned change of the primary: in a
+    /// rebalance, a handover or a graceful shutdown. Default 10 s; with zero, roles change at once.
     /// Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure) changes it
     /// later.
     pub fn handover_deadline(mut self, limit: Duration) -> Self {
@@ -426,21 +428,21 @@ impl Options {
         self
     }
 
-    /// Sets the minimum number of in-sync copies of a partition: with fewer, repair starts without
-    /// waiting for [`repair_delay`](Self::repair_delay), and `clusterkit-replica` takes no writes.
-    /// The copy of the primary counts. With 2, every acknowledged write is on two disks. Where a
-    /// partition has fewer members, all of them are enough. Default 1, with which repair always
-    /// waits; `clusterkit-replica` takes 2 from a replication factor of 3 on. 1 to the replication
-    /// factor. Applies when the cluster is formed;
-    /// [`Admin::configure`](crate::Admin::configure) changes it later.
+    /// Sets the minimum size of a partition's in-sync replica set (ISR), including the primary. Below it, repair starts
+    /// without waiting for [`repair_delay`](Self::repair_delay), and `clusterkit-replica` rejects writes.
+    ///
+    /// With 2, every acknowledged write is on two disks. Where a partition has fewer members, all of them are enough.
+    /// Default 1, with which repair always waits; `clusterkit-replica` defaults to 2 from a replication factor of 3 on.
+    /// 1 to the replication factor. Applies when the cluster is formed; [`Admin::configure`](crate::Admin::configure)
+    /// changes it later.
     pub fn min_in_sync(mut self, copies: u32) -> Self {
         self.config.min_in_sync = copies;
         self.is_min_in_sync_set = true;
         self
     }
 
-    /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts the node of a program.
-    /// `default` gets the replication factor. A value that the program has set stays.
+    /// Replaces the default of [`min_in_sync`](Self::min_in_sync), for a library that starts an application's node.
+    /// `default` gets the replication factor. A value that the application has set stays.
     pub fn default_min_in_sync(mut self, default: impl FnOnce(u32) -> u32) -> Self {
         if !self.is_min_in_sync_set {
             self.config.min_in_sync = default(self.config.replication_factor);
@@ -453,7 +455,7 @@ impl Options {
     /// acting as primary within one lease.
     ///
     /// With false, primaries *keep serving* by the last topology that they know, even when the
-    /// cluster has lost its majority. A primary that is cut off then serves at the same time as its
+    /// cluster has lost its quorum. A primary that is cut off then serves at the same time as its
     /// successor, so use false only for data that tolerates two writers. Ownership tokens expire
     /// with the lease in both cases. Applies when the cluster is formed.
     pub fn strict_lease(mut self, strict: bool) -> Self {
@@ -463,14 +465,14 @@ impl Options {
 
     /// Sets how many events the cluster keeps for slow hooks and watchers, and how many changes of
     /// partitions in all these events together. Default 8,192; 1 to 65,536. For older events, hooks
-    /// receive the present state of the partitions, and [`EventStream`](crate::EventStream) reports
+    /// receive the current state of the partitions, and [`EventStream`](crate::EventStream) reports
     /// a gap. Every node keeps all these events in memory. Applies when the cluster is formed.
     pub fn events_kept(mut self, events: u32) -> Self {
         self.config.events_kept = events;
         self
     }
 
-    /// Announces a service of the program on this node: its name, and `host:port` or `:port`.
+    /// Announces a service of the application on this node: its name, and `host:port` or `:port`.
     ///
     /// Other nodes and clients find the address with [`Node::service`](crate::Node::service). If
     /// the address means every interface (`:9080`, `0.0.0.0:9080`), they receive the host of this
@@ -505,13 +507,13 @@ impl Options {
         self
     }
 
-    /// Sets the maximum number of voters: 1, 3, 5 or 7. Default 5. Use the same value on all nodes.
+    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. Use the same value on all nodes.
     pub fn max_voters(mut self, count: u32) -> Self {
         self.max_voters = count;
         self
     }
 
-    /// Sets the number of standbys, which replace voters that fail: 1 or 2. Default 2. Use the same
+    /// Sets the number of standbys (Raft learners that replace failed voters): 1 or 2. Default 2. Use the same
     /// value on all nodes. Every further node is an *observer*: it adds no load to the leader, and
     /// otherwise works like any other node.
     pub fn standbys(mut self, count: u32) -> Self {
@@ -526,7 +528,7 @@ impl Options {
     }
 
     /// Sets how long the node tries to join before its start fails. Default 30 s. With
-    /// [`expect`](Self::expect) above 1, the node tries without a limit. The node waits as long for
+    /// [`expect`](Self::expect) above 1, there is no timeout. The node waits as long for
     /// the name on which it listens, if that does not resolve yet.
     pub fn join_timeout(mut self, limit: Duration) -> Self {
         self.join_timeout = limit;
@@ -542,7 +544,7 @@ impl Options {
 
     /// Sets how long [`ClusterKit::shutdown`](crate::ClusterKit::shutdown) may take, including
     /// hooks and requests in progress. Default [`STOP_LIMIT`], 2 s; 100 ms to 10 minutes. Choose
-    /// less than the time after which a supervisor kills the process. A short limit interrupts
+    /// less than the time after which a supervisor kills the process. A short timeout interrupts
     /// copies and requests that would have finished; with a long one, a hook that hangs delays a
     /// restart.
     pub fn stop_limit(mut self, limit: Duration) -> Self {
@@ -560,16 +562,16 @@ impl Options {
         self
     }
 
-    /// Sets how long the program's async runtime may be blocked before this node reports itself as
+    /// Sets how long the application's async runtime may be blocked before this node reports itself as
     /// unhealthy, so that its primaries move to other nodes. Default 10 s; 1 s to 1 hour. The node
-    /// itself runs on threads of its own and stays a member. A short limit moves primaries because
-    /// of one long computation; a long one leaves them on a node whose program does not answer.
+    /// itself runs on threads of its own and stays a member. A short timeout moves primaries because
+    /// of one long computation; a long one leaves them on a node whose application is unresponsive.
     pub fn blocked_limit(mut self, limit: Duration) -> Self {
         self.blocked_limit = limit;
         self
     }
 
-    /// Sets whether the endpoints of earlier releases return addresses in the form that their
+    /// Sets whether the endpoints of the Go library return addresses in the form that its
     /// clients expect (`:8080`). Changes nothing else. Default false.
     pub fn legacy_addresses(mut self, legacy: bool) -> Self {
         self.legacy_addresses = legacy;
@@ -583,7 +585,7 @@ impl Options {
         self
     }
 
-    /// Puts hooks around those that are set, for a library that handles some events itself. `wrap` gets the present
+    /// Wraps the hooks that are set, for a library that handles some events itself. `wrap` gets the current
     /// hooks, which the new ones should call.
     pub fn wrap_hooks<H: Subscriber>(
         mut self,
@@ -607,21 +609,21 @@ impl Options {
         self
     }
 
-    /// Sets the storage of the log, in place of a redb file in the data directory.
+    /// Sets the storage of the Raft log, in place of a redb file in the data directory.
     pub fn storage(mut self, storage: Arc<dyn Storage>) -> Self {
         self.storage = Some(storage);
         self
     }
 
-    /// Sets the program's own store. The cluster then notices if the store is missing, belongs to
-    /// another node, or is an old copy: see [`ProgramStore`]. Default none: the cluster assumes
+    /// Sets the application's own store. The cluster then detects if the store is missing, belongs to
+    /// another node, or is stale: see [`ProgramStore`]. Default none: the cluster assumes
     /// that a node has its data whenever it has its data directory.
     pub fn store(mut self, store: impl ProgramStore) -> Self {
         self.store = Some(Arc::new(store));
         self
     }
 
-    /// Lets `answerer` answer the messages that the same program on other members sends with
+    /// Registers `answerer` as the handler of the requests that the application on other members sends with
     /// [`ClusterKit::ask`](crate::ClusterKit::ask) under the name `protocol`.
     pub fn answer(mut self, protocol: &str, answerer: impl Answerer) -> Self {
         self.answerers.set(protocol, Arc::new(answerer));
@@ -640,7 +642,7 @@ impl Options {
     /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
     ///
     /// # Errors
-    /// [`ConfigError`] with the first refused field, its value and the limit.
+    /// [`ConfigError`] with the first invalid field, its value and the limit.
     pub fn validate(&self) -> Result<Settings, ConfigError> {
         let id = NodeId::new(clean(&self.id))?;
         let listen = HostPort::parse("http_addr", &self.address)?;
@@ -694,7 +696,7 @@ impl Options {
         }
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
-        // `fixed` keeps the name as given: a node of an earlier release compares it exactly.
+        // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
         let mut config = self.config.clone();
         config.name = clean(&config.name).to_owned();
         config.validate()?;
@@ -756,7 +758,7 @@ impl Options {
     }
 }
 
-/// Returns the default name of a node, as in earlier releases: `node-7`, `server-7` and `7` become
+/// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become
 /// `Server-7`.
 fn default_name(id: &str) -> String {
     let number = id

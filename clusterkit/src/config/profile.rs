@@ -1,4 +1,4 @@
-//! The time limits of a cluster, as named profiles whose values fit together, and those of a stop.
+//! The timeouts of a cluster, as named profiles whose values fit together, and those of a shutdown.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::detector::DetectorConfig;
 use clusterkit_core::lease::LeaseTiming;
 
-/// The maximum duration of a stop, unless [`Options::stop_limit`](crate::Options::stop_limit) sets another one.
+/// The timeout of a graceful shutdown, unless [`Options::stop_limit`](crate::Options::stop_limit) sets another one.
 pub const STOP_LIMIT: Duration = Duration::from_secs(2);
 
-/// One part in this many of the limit is reserved for closing connections and files.
+/// One part in this many of the shutdown timeout is reserved for closing connections and files.
 pub(crate) const CLOSING: u32 = 5;
 
 /// The bounds of `Options::stop_limit`.
@@ -24,7 +24,7 @@ pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
 /// this reason, single values cannot be set.
 ///
 /// A round trip between voters must take less than 50 ms with `Lan`, 20 ms with `Fast` and 250 ms with
-/// `Wan`. A later answer does not confirm the leader, which then grants no leases.
+/// `Wan`. A later response does not confirm the leader, which then grants no leases.
 ///
 /// Up to three other nodes also probe each node, once per heartbeat interval. If only the leader
 /// does not receive the heartbeats of a node, it does not mark the node down, but transfers
@@ -34,13 +34,13 @@ pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
 #[non_exhaustive]
 pub enum Profile {
     /// One data centre. Heartbeats every 100 ms, a dead node is marked down after about 1.35 s,
-    /// elections after 300 to 360 ms of silence.
+    /// the election timeout is 300 to 360 ms.
     #[default]
     Lan,
     /// Quiet machines and a fast network. Heartbeats every 25 ms, marked down after about 220 ms,
-    /// elections after 130 to 160 ms. On a loaded machine, healthy nodes are marked down.
+    /// election timeout 130 to 160 ms. On a loaded machine, healthy nodes are marked down.
     Fast,
-    /// Several data centres. Heartbeats every 500 ms, marked down after about 6 s, elections after
+    /// Several data centres. Heartbeats every 500 ms, marked down after about 6 s, election timeout
     /// 1.7 to 2 s.
     Wan,
 }

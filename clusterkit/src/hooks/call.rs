@@ -27,7 +27,7 @@ use super::payload::{ClusterEvent, PartitionChange};
 use super::{HookResult, Subscriber};
 use crate::rt::tasks::panic_message;
 
-/// How long a hook about nodes or the cluster may take: the next one waits for it.
+/// The timeout of a hook about nodes or the cluster: the next one waits for it.
 const NODE_HOOK_LIMIT: Duration = Duration::from_secs(60);
 
 /// The data that the dispatcher and all calls share.
@@ -47,7 +47,7 @@ pub(super) enum Called {
     Ok,
     /// The copy is complete, and the primary of this epoch has admitted it.
     Admitted(Epoch),
-    /// The program answers later.
+    /// The application acknowledges later.
     Later(Box<AwaitedCopy>),
     Err(String),
     Panicked(String),
@@ -62,7 +62,7 @@ impl fmt::Display for Called {
             Self::Err(error) => f.write_str(error),
             Self::Panicked(panic) => write!(f, "panicked: {panic}"),
             Self::Cancelled => f.write_str("its stage has ended"),
-            Self::Stopped => f.write_str("this node stops"),
+            Self::Stopped => f.write_str("this node is shutting down"),
         }
     }
 }
@@ -75,7 +75,7 @@ pub(super) struct HookCall {
     /// Cancelled when the copy that the call asks for is not needed any more.
     pub(super) cancelled: CancellationToken,
     begun_at: Instant,
-    /// Everything that the program does for this call.
+    /// Covers everything that the application does for this call.
     pub(super) span: Span,
 }
 
@@ -94,7 +94,7 @@ impl HookCall {
         }
     }
 
-    /// Measures a call that has ended like this, if the program has such a hook.
+    /// Records the duration and outcome of the call, if the application has such a hook.
     pub(super) fn measure(&self, called: &Called, context: &Context) {
         let Some(hook) = self.event.kind() else {
             return;
@@ -130,7 +130,7 @@ impl HookCall {
         }
     }
 
-    /// If the call asks for a copy, makes it possible to answer after the hook has returned.
+    /// If the call requests a copy, lets the application acknowledge it after the hook has returned.
     fn begin_copy(&mut self, context: &Context) -> Option<AwaitedCopy> {
         let ClusterEvent::PartitionChanged(change) = &mut self.event else {
             return None;
@@ -145,7 +145,7 @@ impl HookCall {
         Some(copy)
     }
 
-    /// Waits for the answer that the program gives after the hook has returned.
+    /// Waits for the acknowledgement that the application gives after the hook has returned.
     pub(super) async fn wait(self, mut copy: AwaitedCopy, context: &Context) -> Called {
         tokio::select! {
             biased;
@@ -155,7 +155,7 @@ impl HookCall {
                 Ok(Ok(None)) => Called::Ok,
                 Ok(Ok(Some(epoch))) => Called::Admitted(epoch),
                 Ok(Err(reason)) => Called::Err(reason),
-                Err(_) => Called::Err(String::from("the copy was dropped without an answer")),
+                Err(_) => Called::Err(String::from("the copy was dropped without an acknowledgement")),
             },
         }
     }

@@ -1,5 +1,5 @@
-//! A copy in progress: with [`Copying`], a program answers after the hook has returned, and reports
-//! the progress.
+//! A copy in progress: with [`Copying`], an application acknowledges after the hook has returned, and reports
+//! its progress.
 //!
 //! `clusterkit_core::hooks` decides when the hook is called, and called again; `clusterkit_core::copying`
 //! evaluates the reports.
@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::payload::PartitionChange;
 
-/// An error of answering for a copy, or of reporting its progress.
+/// An error of acknowledging a copy, or of reporting its progress.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CopyError {
@@ -32,17 +32,19 @@ pub enum CopyError {
         /// The stage of the change.
         stage: StageId,
     },
-    /// The answer was already given: the hook has returned, or a [`Copying`] was taken before.
+    /// The copy was already acknowledged: the hook has returned, or a [`Copying`] was taken before.
     /// Nothing happened.
-    #[error("partition {partition}: the answer to stage {stage} was already given or taken")]
+    #[error(
+        "partition {partition}: stage {stage} was already acknowledged, or its `Copying` taken"
+    )]
     Answered {
         /// The partition.
         partition: PartitionId,
         /// The stage of the change.
         stage: StageId,
     },
-    /// The cluster does not wait for this copy any more: its move was cancelled, this node was
-    /// marked down, or the hook was called again. The copy does not count; a new call says what is
+    /// The cluster no longer waits for this copy: its move was cancelled, this node was
+    /// marked down, or the hook was called again. The copy is void; a new call says what is
     /// needed.
     #[error("partition {partition}: stage {stage} has ended; {}", asked(*.now))]
     Ended {
@@ -50,10 +52,10 @@ pub enum CopyError {
         partition: PartitionId,
         /// The stage that has ended.
         stage: StageId,
-        /// The stage under which this node has to copy the partition at present, if any.
+        /// The stage under which this node must now copy the partition, if any.
         now: Option<StageId>,
     },
-    /// The node stopped before it was known whether the cluster had recorded the answer.
+    /// The node shut down before it knew whether the acknowledgement was committed.
     #[error(
         "partition {partition}: the node stopped, and it is unknown whether stage {stage} is synced"
     )]
@@ -71,17 +73,17 @@ pub enum CopyError {
 fn asked(now: Option<StageId>) -> String {
     match now {
         Some(now) => format!("this node has to copy it under stage {now}"),
-        None => String::from("this node does not have to copy it at present"),
+        None => String::from("this node need not copy it now"),
     }
 }
 
-/// The answer to a copy: complete, perhaps admitted by the primary of an epoch, or the reason of a failure.
+/// The outcome of a copy: complete, perhaps admitted by the primary of an epoch, or the reason of a failure.
 type Said = Result<Option<Epoch>, String>;
 
-/// A copy that the program answers for later: see [`PartitionChange::later`].
+/// A copy that the application acknowledges later: see [`PartitionChange::later`].
 ///
-/// If this value is dropped without an answer, the copy has failed, and the hook is called again
-/// after the same pauses as after an error. So a task that panics or is aborted does not block the
+/// If this value is dropped without an acknowledgement, the copy has failed, and the hook is retried
+/// with the same backoff as after an error. So a task that panics or is aborted does not block the
 /// move.
 #[derive(Debug)]
 #[must_use = "a copy that is dropped has failed"]
@@ -116,15 +118,15 @@ impl Copying {
         self.call.report(done, total.into(), text)
     }
 
-    /// Reports that this node has every write of the partition, and waits until the cluster has
-    /// recorded it.
+    /// Acknowledges that this node has every write of the partition, and waits until that is
+    /// committed.
     ///
     /// # Errors
     /// [`CopyError::Ended`] when the stage ended first; it names the new stage, if any.
     /// [`CopyError::Unknown`] when the node stops while it waits.
     ///
     /// # Cancel safety
-    /// The first poll gives the answer. Dropping the future afterwards does not withdraw it.
+    /// The first poll gives the acknowledgement. Dropping the future afterwards does not withdraw it.
     pub async fn synced(self) -> Result<(), CopyError> {
         let Self { call, answer } = self;
         call.give(answer, Ok(None))?;
@@ -139,14 +141,14 @@ impl Copying {
     /// As [`Self::synced`].
     ///
     /// # Cancel safety
-    /// The first poll gives the answer. Dropping the future afterwards does not withdraw it.
+    /// The first poll gives the acknowledgement. Dropping the future afterwards does not withdraw it.
     pub async fn admitted(self, epoch: Epoch) -> Result<(), CopyError> {
         let Self { call, answer } = self;
         call.give(answer, Ok(Some(epoch)))?;
         call.taken().await
     }
 
-    /// Reports that this attempt has failed. The hook is called again after a pause, while the
+    /// Reports that this attempt has failed. The hook is retried with backoff, while the
     /// stage is open.
     ///
     /// # Errors
@@ -155,7 +157,7 @@ impl Copying {
         self.call.give(self.answer, Err(reason.to_string()))
     }
 
-    /// Waits until the cluster does not need this copy any more. The program should then stop
+    /// Waits until the cluster no longer needs this copy. The application should then stop
     /// copying.
     ///
     /// # Cancel safety
@@ -166,10 +168,10 @@ impl Copying {
 }
 
 impl PartitionChange {
-    /// Lets the program answer a local [`ChangeStage::Syncing`] after the hook has returned. `Ok`
+    /// Lets the application acknowledge a local [`ChangeStage::Syncing`] after the hook has returned. `Ok`
     /// from the hook then has no meaning; the copy is synced when [`Copying::synced`] is called.
-    /// Use this for long copies: the hook returns early, and does not count as one of the hooks
-    /// that run at once. Further calls about the partition wait until the program has answered or
+    /// Use this for long copies: the hook returns early, and frees its slot among the concurrent
+    /// hooks. Further calls about the partition wait until the application has acknowledged or
     /// the stage has ended.
     ///
     /// ```
@@ -209,7 +211,7 @@ impl PartitionChange {
         Ok(Copying { call, answer })
     }
 
-    /// Returns whether the program answers later. For simulations, which check the calls of hooks.
+    /// Returns whether the application acknowledges later. For simulations, which check the calls of hooks.
     #[doc(hidden)]
     #[must_use]
     pub fn is_left_for_later(&self) -> bool {
@@ -218,7 +220,7 @@ impl PartitionChange {
     }
 
     /// Reports the progress of the copy that a local [`ChangeStage::Syncing`] asks for: `done` of
-    /// `total`, in any unit, and a `text` of at most 128 bytes. A few report intervals later, every
+    /// `total`, in any unit, and a `text` of at most 128 bytes. A few heartbeat intervals later, every
     /// node shows it with its operations.
     ///
     /// A copy that makes progress is not overdue: the copy deadline starts again with each report
@@ -305,7 +307,7 @@ impl AwaitedCopy {
         }
     }
 
-    /// Records that the hook has returned. Returns whether the program answers later.
+    /// Records that the hook has returned. Returns whether the application acknowledges later.
     pub(super) fn is_left_for_later(&self) -> bool {
         self.call.answer().take().is_none()
     }

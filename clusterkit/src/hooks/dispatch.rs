@@ -1,4 +1,4 @@
-//! The task behind `runner`: calls the hooks, and passes on their answers.
+//! The task behind `runner`: calls the hooks, and forwards their acknowledgements.
 //!
 //! `clusterkit_core::hooks::HookOrder` decides which hook is called when, and when it is called again.
 
@@ -61,7 +61,7 @@ impl Dispatcher {
         let (stop, answers) = (self.context.stop.clone(), self.answers.clone());
         while !stop.is_cancelled() {
             self.take_view();
-            self.go_on();
+            self.start_due_calls();
             let now = self.context.host.clock.now();
             let left = self.order.wakes_at().saturating_since(now);
             tokio::select! {
@@ -95,7 +95,7 @@ impl Dispatcher {
             tracing::warn!(running, ?grace, "aborting hooks that did not end in time");
         }
         if self.order.has_answers() {
-            // Best effort: answers that are lost here are requested again at the next start.
+            // Best effort: acknowledgements that are lost here are requested again at the next start.
             let due = self.order.answers(self.context.host.clock.now());
             let _ = self.answers.try_send(due);
         }
@@ -119,7 +119,7 @@ impl Dispatcher {
     }
 
     /// Makes the calls that are due.
-    fn go_on(&mut self) {
+    fn start_due_calls(&mut self) {
         let mut events = Vec::new();
         while let Some(output) = self.order.poll(self.context.host.clock.now()) {
             match output {
@@ -147,7 +147,7 @@ impl Dispatcher {
     }
 
     fn spawn(&mut self, id: CallId, call: impl Future<Output = Called> + Send + 'static) {
-        // The call itself catches panics. One that escapes comes from dropping a value of the program.
+        // The call itself catches panics. One that escapes comes from dropping a value of the application.
         let call = AssertUnwindSafe(call).catch_unwind();
         let program = &self.context.host.program;
         self.tasks.spawn_on(program, async move {

@@ -44,7 +44,7 @@ pub struct HookFigures {
     pub running: u64,
     /// Calls that returned `Ok`.
     pub succeeded: u64,
-    /// Calls that returned an error or took too long.
+    /// Calls that returned an error or timed out.
     pub failed: u64,
     /// Calls that panicked.
     pub panicked: u64,
@@ -53,7 +53,7 @@ pub struct HookFigures {
     /// Events in the ranges that `Subscriber::on_events_missed` reports. For those about nodes and
     /// the cluster, no hook was called.
     pub missed: u64,
-    /// Partitions whose hooks were called with the present state, because their events were
+    /// Partitions whose hooks were called with the current state, because their events were
     /// dropped.
     pub recalled: u64,
 }

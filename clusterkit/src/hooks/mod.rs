@@ -1,11 +1,11 @@
-//! Hooks: the functions that a node calls when a change is committed. Their answers tell the
-//! cluster when data has been copied or deleted.
+//! Hooks: the application's callbacks for committed changes. Their results acknowledge to the
+//! cluster that data has been copied or deleted.
 //!
-//! [`Hooks`] collects closures. [`Subscriber`] is the trait behind them, which a program can
-//! implement instead. [`EventStream`] returns the same events without answers.
+//! [`Hooks`] collects closures. [`Subscriber`] is the trait behind them, which an application can
+//! implement instead. [`EventStream`] yields the same events without acknowledgements.
 //!
-//! `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`), and `feed.rs`
-//! proposes their answers to the cluster.
+//! `clusterkit_core::hooks` decides which hook is called when. `dispatch` makes the calls (`call`), and `feed`
+//! proposes their acknowledgements to the Raft log.
 
 mod call;
 mod copying;
@@ -41,7 +41,7 @@ pub(crate) use runner::HookRunner;
 pub use stream::EventStream;
 pub use subscriber::Subscriber;
 
-/// The answer of a hook.
+/// The result of a hook.
 pub type HookResult = Result<(), HookError>;
 
 /// The reason why a hook failed: any error, or a message.
@@ -79,11 +79,11 @@ impl fmt::Debug for HookError {
 
 type Hook<P> = Option<Arc<dyn Fn(P) -> BoxFuture<'static, HookResult> + Send + Sync>>;
 
-/// The callbacks of the program, each optional.
+/// The application's callbacks, each optional.
 ///
-/// Every node calls its hooks for every committed event. The hooks of one partition run one after
-/// the other in the order of the log, and so do the hooks about nodes and the cluster. Hooks of
-/// different partitions run at the same time, at most 50 at once unless
+/// Every node calls its hooks for every committed event. The hooks of one partition run sequentially
+/// in the order of the Raft log, and so do the hooks about nodes and the cluster. Hooks of
+/// different partitions run concurrently, at most 50 at once unless
 /// [`Options::hooks_at_once`](crate::Options::hooks_at_once) sets another number. Delivery is at
 /// least once: after a crash, the last calls may be repeated.
 ///
@@ -142,7 +142,7 @@ impl Hooks {
 
     setters! {
         /// Sets the hook for a partition that enters another stage or changes its primary. Its
-        /// answer counts; see [`Subscriber::on_partition_change`].
+        /// result is an acknowledgement; see [`Subscriber::on_partition_change`].
         on_partition_change: partition_change(PartitionChange);
         /// Sets the hook for a node that has become active for the first time.
         on_node_join: node_join(Event<NodeJoined>);
@@ -150,13 +150,13 @@ impl Hooks {
         on_node_rejoin: node_rejoin(Event<NodeRejoined>);
         /// Sets the hook for a node that was marked down or has left.
         on_node_leave: node_leave(Event<NodeLeft>);
-        /// Sets the hook for the start of the moves of a plan.
+        /// Sets the hook for the start of a rebalance.
         on_rebalance_start: rebalance_start(Event<RebalanceStarted>);
-        /// Sets the hook for the end of the moves of a plan.
+        /// Sets the hook for the end of a rebalance.
         on_rebalance_complete: rebalance_complete(Event<RebalanceCompleted>);
         /// Sets the hook for a change in the health of the cluster.
         on_health_change: health_change(Event<HealthChange>);
-        /// Sets the hook for a partition whose last complete copy is lost for good.
+        /// Sets the hook for a partition whose last in-sync replica is permanently lost.
         on_partition_lost: partition_lost(Event<PartitionLost>);
     }
 }

@@ -18,7 +18,7 @@ use super::dispatch::Dispatcher;
 use super::host::{HookSettings, Host};
 use crate::rt::tasks::{Ended, Task};
 
-/// How many batches of answers may wait to be proposed. More would only be merged later.
+/// How many batches of acknowledgements may wait to be proposed. More would only be merged later.
 const ACK_BATCHES: usize = 2;
 
 /// Runs the hooks of this node. Dropping it aborts them.

@@ -1,4 +1,4 @@
-//! Committed events as a stream: the same events as for hooks, without answers.
+//! Committed events as a stream: the same events as for hooks, without acknowledgements.
 //!
 //! Each stream has its own position and reads the replicated state, which keeps the newest events
 //! (`ClusterConfig::events_kept`); nothing is queued for it elsewhere.

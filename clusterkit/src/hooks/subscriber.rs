@@ -1,4 +1,4 @@
-//! The trait behind hooks, which a program can implement instead of passing closures.
+//! The trait behind hooks, which an application can implement instead of passing closures.
 //!
 //! `clusterkit_core::hooks` decides when and how often the methods are called; the payloads are in `payload`.
 
@@ -14,18 +14,18 @@ use super::payload::{HealthChange, PartitionChange};
 /// Receives committed events. By default, every method does nothing.
 ///
 /// # Ordering
-/// Calls about one partition never overlap, and follow the order of the log. The same holds for the
+/// Calls about one partition never overlap, and follow the order of the Raft log. The same holds for the
 /// calls about nodes and the cluster. A call of [`Self::on_node_rejoin`] ends before any later call
 /// about a partition of that node begins. On the returning node itself, it ends before any later
 /// call about any partition begins.
 ///
 /// # Errors
-/// An error or a panic is logged and counted. Only [`Self::on_partition_change`] is called again.
+/// An error or a panic is logged and counted. Only [`Self::on_partition_change`] is retried.
 #[async_trait]
 pub trait Subscriber: Send + Sync + 'static {
     /// Returns whether the method for `hook` does anything. If not, the node does not call it. A
     /// subscriber that does not handle [`HookKind::PartitionChange`] has nothing to copy, so its
-    /// node is in sync at once. The answer must not change.
+    /// node is in sync at once. The result must be constant.
     fn handles(&self, hook: HookKind) -> bool {
         let _ = hook;
         true
@@ -33,20 +33,21 @@ pub trait Subscriber: Send + Sync + 'static {
 
     /// A partition entered another stage or changed its primary.
     ///
-    /// The answer counts when [`PartitionChange::local`] is set and the stage asks for something.
-    /// `Ok` to [`ChangeStage::Syncing`] says that this node has every write of the partition. `Ok`
-    /// to [`ChangeStage::Releasing`] says that the work of this node as primary has ended: the node
-    /// calls the method after all work under [`ClusterKit::guard`](crate::ClusterKit::guard) and
-    /// [`run_while_owned`](crate::ClusterKit::run_while_owned), so a program without other work only
-    /// returns. `Ok` to [`ChangeStage::Cleanup`] and [`ChangeStage::Reverted`] says that this node has
-    /// deleted its copy. For a long copy, the program can answer later ([`PartitionChange::later`]).
+    /// The result is an acknowledgement when [`PartitionChange::local`] is set and the stage requires one:
     ///
-    /// After an error or a panic, the node calls the method again while the stage is open: first
-    /// after 100 ms, later after at most 5 s, plus jitter.
+    /// - `Ok` to [`ChangeStage::Syncing`]: this node has every write of the partition. For a long copy, the
+    ///   application can acknowledge later ([`PartitionChange::later`]).
+    /// - `Ok` to [`ChangeStage::Releasing`]: the work of this node as primary has ended. The node calls the method
+    ///   after all work under [`ClusterKit::guard`](crate::ClusterKit::guard) and
+    ///   [`run_while_owned`](crate::ClusterKit::run_while_owned), so an application without other work just returns.
+    /// - `Ok` to [`ChangeStage::Cleanup`] and [`ChangeStage::Reverted`]: this node has deleted its replica.
+    ///
+    /// After an error or a panic, the node retries while the stage is open, with a backoff from 100 ms to 5 s,
+    /// plus jitter.
     ///
     /// # Cancel safety
     /// The future of a local `Syncing` or `Releasing` is dropped when its stage ends first: the change
-    /// was cancelled, took too long, or this node was marked down. The program may keep or delete the
+    /// was cancelled or timed out, or this node was marked down. The application may keep or delete the
     /// data that it has copied; a later stage begins with a new call. Other futures are dropped only at
     /// shutdown.
     ///
@@ -59,7 +60,7 @@ pub trait Subscriber: Send + Sync + 'static {
         Ok(())
     }
 
-    /// A node has become active for the first time. The call is dropped after one minute, like all
+    /// A node has become active for the first time. The call times out after one minute, like all
     /// calls below.
     async fn on_node_join(&self, joined: Event<NodeJoined>) -> HookResult {
         let _ = joined;
@@ -78,13 +79,13 @@ pub trait Subscriber: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The moves of a plan begin.
+    /// A rebalance has started.
     async fn on_rebalance_start(&self, started: Event<RebalanceStarted>) -> HookResult {
         let _ = started;
         Ok(())
     }
 
-    /// The moves of a plan have ended.
+    /// A rebalance has ended.
     async fn on_rebalance_complete(&self, completed: Event<RebalanceCompleted>) -> HookResult {
         let _ = completed;
         Ok(())
@@ -96,8 +97,8 @@ pub trait Subscriber: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The last complete copy of a partition is lost for good, so acknowledged records may be lost.
-    /// The partition continues with the older copy on
+    /// The last in-sync replica of a partition is permanently lost, and acknowledged writes may be lost with it.
+    /// The partition continues with the stale replica on
     /// [`recovered_from`](PartitionLost::recovered_from), or starts empty.
     async fn on_partition_lost(&self, lost: Event<PartitionLost>) -> HookResult {
         let _ = lost;
@@ -106,7 +107,7 @@ pub trait Subscriber: Send + Sync + 'static {
 
     /// Events about nodes or the cluster were dropped before their hooks could be called on this
     /// node. Changes of partitions are not lost: [`Self::on_partition_change`] is called with the
-    /// present state of each partition concerned.
+    /// current state of each partition concerned.
     async fn on_events_missed(&self, missed: EventsMissed) -> HookResult {
         let _ = missed;
         Ok(())

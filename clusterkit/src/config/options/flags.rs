@@ -1,4 +1,4 @@
-//! [`NodeArgs`]: the options of a node as flags of a program that uses clap.
+//! [`NodeArgs`]: the options of a node as flags of an application that uses clap.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use super::variables::{SWITCH, VARIABLES};
 /// struct Args {
 ///     #[command(flatten)]
 ///     node: NodeArgs,
-///     /// An option of the program.
+///     /// An option of the application.
 ///     #[arg(long, default_value_t = 10)]
 ///     workers: usize,
 /// }

@@ -1,4 +1,4 @@
-//! The options that protect the port of a node.
+//! The security options of a node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(crate) const KEYS: &str = "keys";
 /// How the options protect the port of the node.
 #[derive(Clone, Debug)]
 pub(crate) enum Protection {
-    /// They say nothing: the port must be on the loopback interface, or the directory belongs to a secured cluster.
+    /// No option is set: the port must be on the loopback interface, or the directory belongs to a secured cluster.
     Unset,
     /// Something else guards the network.
     Guarded,
@@ -28,7 +28,7 @@ pub(crate) enum Protection {
 /// How a secured node receives clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reception {
-    /// Whether callers without a token may read the state of the cluster.
+    /// Whether unauthenticated callers may read the state of the cluster.
     pub(crate) open_reads: bool,
     /// Whether the health and the metrics can also be read without encryption.
     pub(crate) plain_reads: bool,
@@ -37,14 +37,14 @@ pub(crate) struct Reception {
 }
 
 impl Settings {
-    /// Returns whether the program has set the token, so that it counts until it is revoked.
+    /// Returns whether the application has set the token, which is then valid until it is revoked.
     pub(crate) const fn has_token(&self) -> bool {
         matches!(self.protection, Protection::Secured(Some(_)))
     }
 }
 
 impl Options {
-    /// Secures the cluster that this node forms: members and clients prove who they are, and everything is encrypted.
+    /// Secures the cluster that this node bootstraps: members and clients authenticate, and all traffic uses TLS.
     /// Other nodes need a token to join: see [`ClusterKit::join_token`](crate::ClusterKit::join_token) and
     /// [`join_with`](Self::join_with). A restarted node needs no option for it.
     ///
@@ -59,40 +59,40 @@ impl Options {
         self.join(seed).token(token)
     }
 
-    /// Sets the token that all nodes of a secured cluster share. It can be made before the cluster exists, with
+    /// Sets the join token that all nodes of a secured cluster share. It can be generated before the cluster exists, with
     /// [`Token::generate`](crate::Token::generate), and lets nodes join until it is revoked.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// Lets a node that is not secured listen on an address that other machines reach. Every program that reaches the port can
+    /// Lets a node that is not secured listen on an address that other machines reach. Anyone who reaches the port can
     /// then read all traffic and remove nodes: use it only where something else guards the network.
     pub fn insecure_network(mut self) -> Self {
         self.is_guarded = true;
         self
     }
 
-    /// Lets every caller read the state of a secured cluster without a token: all that needs `read`, such as the topology, the
+    /// Lets unauthenticated callers read the state of a secured cluster: all that needs `read`, such as the topology, the
     /// status and the metrics.
     pub fn open_reads(mut self) -> Self {
         self.reception.open_reads = true;
         self
     }
 
-    /// Answers `/metrics`, `/health/detailed` and what clients of earlier releases read also over plain HTTP, to every caller.
+    /// Also serves `/metrics`, `/health/detailed` and the read endpoints of the Go library over plain HTTP, unauthenticated.
     /// For monitoring that cannot use TLS. Everything else stays encrypted.
     pub fn plain_reads(mut self) -> Self {
         self.reception.plain_reads = true;
         self
     }
 
-    /// Shows a certificate of your own to browsers, curl and other clients of a secured node, in place of the one that
-    /// `ca.pem` in the data directory proves. The files have the certificate with its chain, and its key, both in PEM.
+    /// Presents your own certificate to browsers, curl and other clients of a secured node, in place of the one that
+    /// the cluster's CA (`ca.pem` in the data directory) signs. The files have the certificate chain and its key, in PEM.
     ///
-    /// The node reads the files again every 10 s. If they cannot be used then, it logs a warning and shows the last good
-    /// certificate. Nodes, and clients with a token, recognise each other by keys of their own: an expired file does not stop
-    /// the cluster.
+    /// The node reloads the files every 10 s. If they are invalid then, it logs a warning and keeps the last good
+    /// certificate. Nodes, and clients with a token, authenticate each other with their own keys: an expired file does
+    /// not stop the cluster.
     pub fn certificate(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.reception.certificate = Some((certificate.into(), key.into()));
         self

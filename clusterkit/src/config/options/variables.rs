@@ -39,7 +39,7 @@ impl Variable {
 /// The prefix that every variable may have.
 const PREFIX: &str = "CLUSTERKIT_";
 
-/// Variables that set the same option. If both come from the same place, the second one counts.
+/// Variables that set the same option. If both come from the same source, the second one wins.
 const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_FILE")];
 
 /// The form of a variable that is true or false. Its flag needs no value.
@@ -108,19 +108,19 @@ variables! {
     "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",
         |it, value| input::words(value.text).fold(it, Options::join);
     "EXPECT" "NUMBER" "Number of nodes with which the cluster starts", |it, value| it.expect(value.number()?);
-    "BOOTSTRAP" "true|false" "Whether the node may form the cluster. Default: the nodes agree which one does",
+    "BOOTSTRAP" "true|false" "Whether the node may bootstrap the cluster. Default: the nodes agree which one does",
         |it, value| it.bootstrap(value.is_true()?);
     "DATA_DIR" "DIR" "Directory for everything that the node keeps. Default: ./clusterkit-data",
         |it, value| it.data_dir(value.parse(input::path)?);
     "ZONE" "TEXT" "Failure domain of the node", |it, value| it.zone(value.text);
     "CLUSTERKIT_WEIGHT" "NUMBER" "Share of the data relative to other nodes. Default: 1", |it, value| it.weight(value.number()?);
-    "CLUSTERKIT_SERVICES" "NAME=HOST:PORT,.." "Addresses of the services of the program, for clients",
+    "CLUSTERKIT_SERVICES" "NAME=HOST:PORT,.." "Addresses of the application's services, for clients",
         |it, value| input::list(value.text).try_fold(it, |it, service| {
             let service = service.split_once('=').filter(|(_, address)| !address.contains('='));
             let (name, address) = service.ok_or_else(|| value.refuse("a list of name=host:port, separated by commas"))?;
             Ok::<_, ConfigError>(it.service(input::clean(name), address))
         })?;
-    "CLUSTERKIT_PROFILE" "lan|fast|wan" "How fast the cluster notices failures. Default: lan",
+    "CLUSTERKIT_PROFILE" "lan|fast|wan" "How fast the cluster detects failures. Default: lan",
         |it, value| it.profile(match value.text.to_ascii_lowercase().as_str() {
             "lan" => Profile::Lan,
             "fast" => Profile::Fast,
@@ -129,40 +129,40 @@ variables! {
         });
     "CLUSTERKIT_CLUSTER_NAME" "TEXT" "Name of the cluster", |it, value| it.cluster_name(value.raw);
     "CLUSTERKIT_PARTITIONS" "NUMBER" "Number of partitions; never changes. Default: 256", |it, value| it.partitions(value.number()?);
-    "CLUSTERKIT_REPLICATION_FACTOR" "NUMBER" "Copies of each partition. Default: 3",
+    "CLUSTERKIT_REPLICATION_FACTOR" "NUMBER" "Replicas of each partition, including the primary. Default: 3",
         |it, value| it.replication_factor(value.number()?);
     "CLUSTERKIT_HASH" "NAME" "Hash of keys: xxh3_64, md5, fnv1a_32 or sha256",
         |it, value| it.hash(HashAlgorithm::ALL.into_iter().find(|hash| input::is_keyword(value.text, hash.as_str()))
             .ok_or_else(|| value.refuse("xxh3_64, md5, fnv1a_32 or sha256"))?);
     "CLUSTERKIT_KEY_GROUPS" "true|false" "Whether keys with the same `{tag}` belong to the same partition",
         |it, value| it.key_groups(value.is_true()?);
-    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "With fewer complete copies than this, repair starts at once, and replicated partitions take no writes. Default: 1; for them 2 from three copies on",
+    "CLUSTERKIT_MIN_IN_SYNC" "NUMBER" "Minimum of in-sync replicas: below it, repair starts at once, and clusterkit-replica rejects writes. Default: 1; with clusterkit-replica, 2 from three replicas on",
         |it, value| it.min_in_sync(value.number()?);
-    "CLUSTERKIT_STRICT_LEASE" "true|false" "Whether a primary stops without a majority. Default: true",
+    "CLUSTERKIT_STRICT_LEASE" "true|false" "Whether a primary stops serving when its lease expires. Default: true",
         |it, value| it.strict_lease(value.is_true()?);
-    "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its copies are replaced. Default: 300000",
+    "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its replicas are replaced. Default: 300000",
         |it, value| it.repair_delay(value.millis()?);
     "CLUSTERKIT_MOVES_IN_FLIGHT" "NUMBER" "Partitions that move at once", |it, value| it.moves_in_flight(value.number()?);
     "CLUSTERKIT_MOVES_PER_NODE" "NUMBER" "Copies that a node receives at once", |it, value| it.moves_per_node(value.number()?);
-    "CLUSTERKIT_COPY_DEADLINE_MS" "MS" "How long a copy may go on without progress", |it, value| it.copy_deadline(value.millis()?);
-    "CLUSTERKIT_CLEANUP_DEADLINE_MS" "MS" "How long a node may take to delete a copy",
+    "CLUSTERKIT_COPY_DEADLINE_MS" "MS" "Timeout of a copy that makes no progress", |it, value| it.copy_deadline(value.millis()?);
+    "CLUSTERKIT_CLEANUP_DEADLINE_MS" "MS" "Timeout for deleting a former replica",
         |it, value| it.cleanup_deadline(value.millis()?);
     "CLUSTERKIT_HANDOVER_DEADLINE_MS" "MS" "How long a planned change of a primary waits for its work",
         |it, value| it.handover_deadline(value.millis()?);
     "CLUSTERKIT_EVENTS_KEPT" "NUMBER" "Events that the cluster keeps", |it, value| it.events_kept(value.number()?);
-    "CLUSTERKIT_MAX_VOTERS" "NUMBER" "Most nodes that vote. Default: 5", |it, value| it.max_voters(value.number()?);
-    "CLUSTERKIT_STANDBYS" "NUMBER" "Nodes that can replace a voter at once. Default: 2", |it, value| it.standbys(value.number()?);
+    "CLUSTERKIT_MAX_VOTERS" "NUMBER" "Maximum number of Raft voters. Default: 5", |it, value| it.max_voters(value.number()?);
+    "CLUSTERKIT_STANDBYS" "NUMBER" "Raft learners that can replace a voter at once. Default: 2", |it, value| it.standbys(value.number()?);
     "CLUSTERKIT_FEATURE_LEVEL" "NUMBER" "Highest feature level that the node announces, so that an upgrade stays reversible",
         |it, value| it.feature_level(value.number()?);
-    "CLUSTERKIT_JOIN_TIMEOUT_MS" "MS" "How long joining may take", |it, value| it.join_timeout(value.millis()?);
-    "CLUSTERKIT_LEAVE_TIMEOUT_MS" "MS" "How long leaving may take", |it, value| it.leave_timeout(value.millis()?);
-    "CLUSTERKIT_STOP_LIMIT_MS" "MS" "How long stopping may take", |it, value| it.stop_limit(value.millis()?);
-    "CLUSTERKIT_BLOCKED_LIMIT_MS" "MS" "How long the program may block its runtime before other nodes take over. Default: 10000",
+    "CLUSTERKIT_JOIN_TIMEOUT_MS" "MS" "Timeout for joining the cluster", |it, value| it.join_timeout(value.millis()?);
+    "CLUSTERKIT_LEAVE_TIMEOUT_MS" "MS" "Timeout for draining and leaving the cluster", |it, value| it.leave_timeout(value.millis()?);
+    "CLUSTERKIT_STOP_LIMIT_MS" "MS" "Timeout of a graceful shutdown", |it, value| it.stop_limit(value.millis()?);
+    "CLUSTERKIT_BLOCKED_LIMIT_MS" "MS" "How long the application may block its runtime before other nodes take over. Default: 10000",
         |it, value| it.blocked_limit(value.millis()?);
     "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
-    "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether answers to clients of earlier releases show addresses as `:port`",
+    "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether responses to clients of the Go library show addresses as `:port`",
         |it, value| it.legacy_addresses(value.is_true()?);
-    "SECURE" "true|false" "Secures the cluster that the node forms",
+    "SECURE" "true|false" "Secures the cluster that the node bootstraps",
         |it, value| Options { is_secure: value.is_true()?, ..it };
     "TOKEN" "TOKEN" "Token with which the node joins a secured cluster", |it, value| it.token(value.text);
     "TOKEN_FILE" "FILE" "File with this token", |it, value| it.token_file(value.name, &value.parse(input::path)?)?;

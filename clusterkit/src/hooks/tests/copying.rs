@@ -68,7 +68,7 @@ async fn a_late_answer_is_refused_and_names_both_stages() {
     assert_eq!(node.propose().await.synced, []);
     let refused = late.progress(1, 2, "rows").unwrap_err();
     let text = format!(
-        "partition 0: stage {} has ended; this node does not have to copy it at present",
+        "partition 0: stage {} has ended; this node need not copy it now",
         stages[0].1
     );
     assert_eq!(refused.to_string(), text);
