@@ -13,6 +13,8 @@ const OURS: [(&str, &str); 3] = [
 ];
 
 const OTHERS: &str = r#"
+async-trait = "0.1"
+bytes = "1"
 axum = { version = "0.8", default-features = false, features = ["http1", "json", "tokio"] }
 clap = { version = "4", default-features = false, features = ["std", "derive"] }
 serde = { version = "1", features = ["derive"] }

@@ -33,8 +33,8 @@ include!(concat!(env!("OUT_DIR"), "/printed.rs"));
 const README: &str = include_str!("../../../README.md");
 const START: &str = include_str!("../../../docs/start.md");
 const REPLICATE: &str = include_str!("../../../docs/replicate.md");
-/// The beginning of the command with which the README runs a cluster.
-const DEV: &str = "target/debug/clusterkit dev";
+/// What the README's `cargo xtask dev` runs after its build. The step `examples` of `cargo xtask test` runs that command itself.
+const DEV: &str = "target/debug/clusterkit dev -- target/debug/kv";
 /// The address of the node of a service.
 const NODE: &str = "127.0.0.1:8080";
 /// Asks until the node runs.
@@ -123,11 +123,9 @@ fn run_cluster() {
     let dir = with_programs(&["clusterkit", "kv"]);
     let blocks = shell_blocks(README);
     let lines = || blocks.iter().flatten();
-    let cluster = lines().find(|line| line.starts_with(DEV)).unwrap();
-    let _cluster = Cluster::start(cluster, dir.path());
-    let asks = |line: &&String| {
-        line.starts_with("curl ") || line.starts_with("target/") && !line.starts_with(DEV)
-    };
+    assert_eq!(blocks[0], ["cargo xtask dev"]);
+    let _cluster = Cluster::start(DEV, dir.path());
+    let asks = |line: &&String| line.starts_with("curl ") || line.starts_with("target/");
     let answers: Vec<String> = lines()
         .filter(asks)
         .map(|it| answer(it, dir.path()))
