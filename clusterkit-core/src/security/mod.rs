@@ -1,41 +1,41 @@
-//! Who the other end of a connection is, and what it may do.
+//! Authentication of connections, and the replicated CAs and tokens behind it.
 //!
-//! The network proves that the other end has a key, and checks signatures: the result is a [`Proof`]. [`Trust::judge`]
-//! then decides from the replicated state who that is. It reads no clock and verifies nothing, so it is the same function
-//! in production and in a simulation.
+//! The transport verifies signatures and that the peer holds its private key: the result is a [`Proof`].
+//! [`Trust::judge`] then maps the key to a principal ([`Standing`]), using the replicated state. It reads no clock and
+//! does no cryptography, so production and the simulator run the same function.
 //!
-//! The key of each member stands in its record. A node that has applied the log up to the time of a certificate believes
-//! the log, not the certificate. So a removed member is refused at once, and an expired certificate stops no member. A
-//! node that is behind believes the authority of the cluster: otherwise it could not accept the log from a leader that
-//! joined meanwhile.
+//! Each member's key is pinned in its record. A node that has applied the Raft log up to the index named in a
+//! certificate trusts the record, not the certificate. So removing a member revokes its key at once, and an expired
+//! certificate locks no member out. A node that lags behind falls back to the cluster's CA: otherwise it could not
+//! accept entries from a leader that joined in the meantime.
 
-mod judge;
+mod authenticate;
 mod token;
 
 use crate::id::{ClusterId, KeyId, LogIndex, RaftId, TokenId};
 use crate::state::ClusterState;
 
-pub use judge::{Standing, Stranger, Trust};
+pub use authenticate::{Standing, Stranger, Trust};
 pub use token::{
     Authority, Grant, Permission, Security, Succession, TOKENS_MAX, TokenFlaw, TokenRecord,
 };
 pub(crate) use token::{DROPPED_MAX, SPENT_MAX};
 
-/// What the other end of a connection has proved about its identity.
+/// What the peer of a connection has proved about its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Proof {
-    /// Nothing: the connection is plain, without encryption or authentication.
+    /// Nothing: the connection is plaintext and unauthenticated.
     Plain,
-    /// Nothing, on an encrypted connection.
+    /// Nothing: the connection is encrypted, but the peer is unauthenticated.
     Anonymous,
-    /// That it has a key.
+    /// Possession of a key.
     Key(KeyProof),
 }
 
 impl Proof {
-    /// Returns whether a request in the name of `member` may come over the connection. [`Trust::judge`] has accepted the
-    /// proof already.
+    /// Returns whether the connection may carry a request on behalf of `member`. [`Trust::judge`] must already have
+    /// accepted the proof.
     #[must_use]
     pub fn speaks_for(&self, member: RaftId, state: &ClusterState) -> bool {
         let Self::Key(proof) = self else {
@@ -52,19 +52,19 @@ impl Proof {
     }
 }
 
-/// The key of the other end, and what is known about the key.
+/// The peer's key, and what its certificate says about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "networks build it")]
 pub struct KeyProof {
     /// The key.
     pub key: KeyId,
-    /// The member that has the key, according to its certificate.
+    /// The member that holds the key, according to the certificate.
     pub claim: Option<Claim>,
-    /// The signer of the certificate. `None` if no trusted key has signed it, or if it is not valid now.
+    /// The issuer of the certificate. `None` if no trusted key signed it, or if it is outside its validity period.
     pub signer: Option<Signer>,
 }
 
-/// What a certificate says: since the log entry `since`, the member has this key.
+/// The identity that a certificate asserts: the member has had this key since the Raft log index `since`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "networks build it")]
 pub struct Claim {
@@ -72,15 +72,16 @@ pub struct Claim {
     pub cluster: ClusterId,
     /// The member.
     pub member: RaftId,
-    /// The log entry that contains the key.
+    /// The index of the Raft entry that contains the key.
     pub since: LogIndex,
 }
 
-/// A key whose signature counts.
+/// A trusted issuer of certificates.
+#[doc(alias = "Issuer")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "no other key signs certificates")]
 pub enum Signer {
-    /// An authority of the cluster.
+    /// A CA of the cluster.
     Authority(KeyId),
     /// A token.
     Token(TokenId),

@@ -1,4 +1,4 @@
-//! The replicated records: the authorities of the cluster, and its tokens without their secrets.
+//! The replicated security records: the cluster's CAs, and its tokens without their secrets.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -9,30 +9,30 @@ use serde::{Deserialize, Serialize};
 use crate::id::{KeyId, TokenId};
 use crate::time::UnixMillis;
 
-/// The most tokens that a cluster keeps, including those that have ended.
+/// The maximum number of token records, including those of revoked, expired and used-up tokens.
 pub const TOKENS_MAX: usize = 256;
 
-/// The most tokens whose end is remembered after their record was dropped.
+/// The maximum number of invalid tokens that are remembered after their record was dropped.
 pub(crate) const SPENT_MAX: usize = 4_096;
 
-/// The most authorities that are remembered after they were replaced.
+/// The maximum number of retired CAs that are remembered.
 pub(crate) const DROPPED_MAX: usize = 64;
 
-/// The authorities and tokens of a cluster.
+/// The CAs and tokens of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Security {
-    /// The authorities, the newest last. Empty if the cluster is not secured. Invariant: at most two.
+    /// The CAs, the newest last. Empty if the cluster is not secured. Invariant: at most two.
     pub authorities: Vec<Authority>,
     /// The tokens, the oldest first.
     pub tokens: Vec<TokenRecord>,
-    /// Tokens that have ended and whose records made room for others. No configuration brings them back.
+    /// Invalid tokens whose records were dropped to make room. Adding one of them again has no effect.
     #[serde(default)]
     pub spent: Vec<TokenId>,
-    /// Until when the former authority counts, too. Invariant: `Some` exactly if there are two authorities.
+    /// The CA rotation in progress. Invariant: `Some` exactly if there are two CAs.
     #[serde(default)]
     pub succession: Option<Succession>,
-    /// The last 64 authorities that do not count any more. A node that was away may still trust them.
+    /// The last 64 CAs that are no longer trusted. A node that was offline may still trust them.
     #[serde(default)]
     pub dropped: Vec<KeyId>,
 }
@@ -44,13 +44,13 @@ impl Security {
         self.tokens.iter().find(|token| token.id == *id)
     }
 
-    /// Returns the newest authority, which signs all certificates. `None` if the cluster is not secured.
+    /// Returns the newest CA, which issues all certificates. `None` if the cluster is not secured.
     #[must_use]
     pub fn authority(&self) -> Option<&Authority> {
         self.authorities.last()
     }
 
-    /// Returns whether the authority `key` was replaced and does not sign any more.
+    /// Returns whether the CA `key` was replaced and no longer issues certificates.
     #[must_use]
     pub fn is_former(&self, key: &KeyId) -> bool {
         let former = self.authorities.split_last().map_or(&[][..], |it| it.1);
@@ -58,7 +58,8 @@ impl Security {
     }
 }
 
-/// An authority of the cluster. It signs the certificates of members.
+/// A certificate authority (CA) of the cluster. It issues the certificates of members.
+#[doc(alias = "CA")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a record of the log")]
 pub struct Authority {
@@ -69,21 +70,22 @@ pub struct Authority {
     pub certificate: Arc<[u8]>,
 }
 
-/// What connects a new authority with the one that it replaces.
+/// A CA rotation: the cross-signed certificates, and the overlap period in which both CAs are trusted.
+#[doc(alias = "CaRotation")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a record of the log")]
 pub struct Succession {
-    /// The former authority.
+    /// The previous CA.
     pub former: KeyId,
-    /// The certificate of the new authority, signed by the former one. A client that trusts the former one can trust the new one.
+    /// The new CA's certificate, cross-signed by the previous CA: for clients that trust only the previous one.
     #[serde(with = "crate::bytes")]
     pub link: Arc<[u8]>,
-    /// The certificate of the former authority, signed by the new one: for nodes that still have a certificate of the former one.
+    /// The previous CA's certificate, cross-signed by the new CA: for nodes whose certificate the previous one issued.
     #[serde(with = "crate::bytes")]
     pub back: Arc<[u8]>,
-    /// When the authority was replaced.
+    /// When the CA was replaced.
     pub since: UnixMillis,
-    /// Until when the former authority counts.
+    /// When the previous CA stops being trusted.
     pub until: UnixMillis,
 }
 
@@ -94,20 +96,21 @@ pub struct Succession {
 pub enum Permission {
     /// Read the topology, the events and the metrics.
     Read,
-    /// Also read and write custom data, and use the service of the program.
+    /// Also read and write custom data, and use the application's service.
     Data,
     /// Also change the cluster.
     Operate,
 }
 
-/// What a token is for.
+/// What a token authorizes.
+#[doc(alias = "Scope")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(clippy::exhaustive_enums, reason = "documented as a closed set")]
 pub enum Grant {
-    /// A node becomes a member.
+    /// Joining the cluster as a node.
     Join,
-    /// A client uses the cluster.
+    /// Using the cluster as a client.
     Use(Permission),
 }
 
@@ -154,22 +157,22 @@ impl fmt::Display for Grant {
     }
 }
 
-/// What the cluster knows of a token.
+/// The replicated record of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a record of the log")]
 pub struct TokenRecord {
-    /// The public half.
+    /// The token's public key.
     pub id: TokenId,
-    /// The name that the operator has given to it, unique in the cluster.
+    /// The name that the operator gave it, unique in the cluster.
     pub name: Arc<str>,
-    /// What it is for.
+    /// What it authorizes.
     pub grant: Grant,
-    /// The certificate of the authority, signed with the token. With it, the holder of the token recognises the cluster.
+    /// The CA's certificate, cross-signed with the token's key, so that the holder can authenticate the cluster.
     #[serde(with = "crate::bytes")]
     pub introduction: Arc<[u8]>,
-    /// When it was made.
+    /// When it was created.
     pub created_at: UnixMillis,
-    /// When it ends, `None` if it does not.
+    /// When it expires, `None` if never.
     pub expires_at: Option<UnixMillis>,
     /// How many more nodes may join with it, `None` if there is no limit.
     pub uses_left: Option<u32>,
@@ -178,7 +181,7 @@ pub struct TokenRecord {
 }
 
 impl TokenRecord {
-    /// Returns why the token does not count at `now`, `None` if it does.
+    /// Returns why the token is invalid at `now`, `None` if it is valid.
     #[must_use]
     pub fn flaw(&self, now: UnixMillis) -> Option<TokenFlaw> {
         if self.revoked {
@@ -192,7 +195,8 @@ impl TokenRecord {
     }
 }
 
-/// Why a token does not count.
+/// The reason why a token is invalid.
+#[doc(alias = "InvalidToken")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenFlaw {
@@ -202,13 +206,13 @@ pub enum TokenFlaw {
     /// An operator has revoked it.
     #[error("the token was revoked: make another one on any member")]
     Revoked,
-    /// It has ended.
+    /// It has expired.
     #[error("the token has expired: make another one on any member")]
     Expired(UnixMillis),
-    /// As many nodes have joined with it as may.
+    /// It has no uses left.
     #[error("the token is used up: make another one on any member")]
     UsedUp,
-    /// It is for something else.
-    #[error("no node can join with a token of this kind")]
+    /// It is a client token, and was used to join.
+    #[error("the token is not a join token")]
     NotForJoining,
 }

@@ -1,4 +1,4 @@
-//! Authorities and tokens: how a cluster is secured, and which nodes may join it.
+//! CA and token commands: securing a cluster, CA rotation, and the token check when a node joins.
 
 use alloc::sync::Arc;
 use core::mem;
@@ -17,10 +17,10 @@ use crate::security::{
 };
 use crate::time::UnixMillis;
 
-/// The largest certificate in the log. They have about 600 bytes.
+/// The maximum size of a certificate in the Raft log. A typical one has about 600 bytes.
 const CERTIFICATE_MAX_BYTES: usize = 4_096;
 
-/// The longest time for which two authorities count.
+/// The longest overlap period of a CA rotation.
 const OVERLAP_MAX: Duration = Duration::from_secs(3_650 * 86_400);
 
 fn check_size(field: &str, certificate: &[u8]) -> Result<(), Rejected> {
@@ -33,19 +33,19 @@ fn check_size(field: &str, certificate: &[u8]) -> Result<(), Rejected> {
 }
 
 impl ClusterState {
-    /// Returns the authorities and tokens.
+    /// Returns the CAs and tokens.
     #[must_use]
     pub fn security(&self) -> &Security {
         &self.security
     }
 
-    /// Returns whether nodes prove who they are.
+    /// Returns whether the cluster has a CA, and so authenticates its nodes.
     #[must_use]
     pub fn is_secured(&self) -> bool {
         !self.security.authorities.is_empty()
     }
 
-    /// Returns the member that has `key`. Only its members get certificates from a cluster.
+    /// Returns the member that has `key`. The cluster issues certificates to members only.
     #[must_use]
     pub fn member_with(&self, key: &KeyId) -> Option<&Arc<Node>> {
         planted!(CertifyStrangers => return self.nodes().next());
@@ -93,7 +93,7 @@ impl ClusterState {
         let security = Arc::make_mut(&mut self.security);
         if succession.is_none() {
             let former = mem::take(&mut security.authorities);
-            former.iter().for_each(|it| forget(security, it.key));
+            former.iter().for_each(|it| retire_ca(security, it.key));
         }
         security.succession = succession.cloned();
         security.authorities.push(authority.clone());
@@ -108,7 +108,7 @@ impl ClusterState {
         let security = Arc::make_mut(&mut self.security);
         security.succession = None;
         security.authorities.retain(|it| it.key != *authority);
-        forget(security, *authority);
+        retire_ca(security, *authority);
     }
 
     pub(super) fn introduce(
@@ -140,24 +140,24 @@ impl ClusterState {
         if is_known || self.security.spent.contains(&token.id) {
             return Ok(());
         }
-        let names_return = self.feature_level >= AUTHORITY_CHANGES;
-        let has_ended = |it: &TokenRecord| names_return && it.flaw(token.created_at).is_some();
+        let reuses_names = self.feature_level >= AUTHORITY_CHANGES;
+        let frees_name = |it: &TokenRecord| reuses_names && it.flaw(token.created_at).is_some();
         let mut tokens = self.security.tokens.iter();
-        if tokens.any(|known| known.name == *name && !has_ended(known)) {
+        if tokens.any(|known| known.name == *name && !frees_name(known)) {
             let name = Arc::clone(name);
             return Err(Rejected::TokenNameInUse { name });
         }
         if self.security.tokens.len() >= TOKENS_MAX {
             let mut tokens = self.security.tokens.iter();
-            let ended = tokens.position(|known| known.flaw(token.created_at).is_some());
+            let invalid = tokens.position(|known| known.flaw(token.created_at).is_some());
             let limit = u32::try_from(TOKENS_MAX).unwrap_or(u32::MAX);
-            let ended = ended.ok_or(Rejected::TooManyTokens { limit })?;
+            let invalid = invalid.ok_or(Rejected::TooManyTokens { limit })?;
             let security = Arc::make_mut(&mut self.security);
-            let ended = security.tokens.remove(ended);
+            let evicted = security.tokens.remove(invalid);
             if security.spent.len() >= SPENT_MAX {
                 security.spent.remove(0);
             }
-            security.spent.push(ended.id);
+            security.spent.push(evicted.id);
         }
         Arc::make_mut(&mut self.security).tokens.push(token.clone());
         Ok(())
@@ -165,7 +165,7 @@ impl ClusterState {
 
     pub(super) fn revoke_token(&mut self, name: &Arc<str>) -> Result<(), Rejected> {
         let mut tokens = self.security.tokens.iter();
-        // The ones before it have ended.
+        // Older tokens with this name are already invalid.
         let at = tokens.rposition(|token| token.name == *name);
         let at = at.ok_or_else(|| Rejected::UnknownToken {
             name: Arc::clone(name),
@@ -174,7 +174,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks the token of a new node, and counts its use.
+    /// Validates the token of a joining node, and consumes one use.
     pub(super) fn use_token(&mut self, spec: &NodeSpec, now: UnixMillis) -> Result<(), Rejected> {
         if !self.is_secured() {
             return Ok(());
@@ -201,8 +201,8 @@ impl ClusterState {
     }
 }
 
-/// Remembers that `authority` does not count any more.
-fn forget(security: &mut Security, authority: KeyId) {
+/// Records that `authority` is no longer trusted.
+fn retire_ca(security: &mut Security, authority: KeyId) {
     if security.dropped.len() >= DROPPED_MAX {
         security.dropped.remove(0);
     }

@@ -1,4 +1,4 @@
-//! [`Trust::judge`]: decides who has a key.
+//! Authentication: [`Trust::judge`] maps a verified key to a principal.
 
 use super::token::{Grant, Permission, TokenFlaw};
 use super::{Claim, KeyProof, Signer};
@@ -7,71 +7,75 @@ use crate::planted;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// Who the other end of a connection is.
+/// The authenticated principal of a connection.
+#[doc(alias = "Principal")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "every caller is one of these")]
 pub enum Standing {
     /// A member of the cluster.
     Member(RaftId),
-    /// A member that the log of this node does not have yet. It may only send the log, and ask for votes.
+    /// A member that this node's Raft log does not contain yet. It may only replicate the log and request votes.
     Newer(RaftId),
-    /// A member that was removed. The log may still need its vote, and it may ask what has happened to it.
+    /// A removed member. Raft may still need its vote, and it may query its own membership status.
     Former(RaftId),
-    /// A node that may join.
+    /// A node with a valid join token.
     Joining(TokenId),
-    /// The holder of a token for clients.
+    /// The holder of a client token.
     Client(Permission, TokenId),
 }
 
-/// Why a key gives no standing.
+/// The reason why a key was rejected.
+#[doc(alias = "AuthError", alias = "Unauthenticated")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Stranger {
     /// The member was removed.
     #[error("member {0} was removed from the cluster")]
     Removed(RaftId),
-    /// The member has another key.
-    #[error("member {0} has another key in the log")]
+    /// The key differs from the one in the member's record.
+    #[error("the key does not match the one on record for member {0}")]
     OtherKey(RaftId),
-    /// The token does not count.
+    /// The token is not valid.
     #[error("{0}")]
     Token(TokenFlaw),
-    /// No key that this node trusts has signed the certificate, or the certificate is not valid now.
+    /// No trusted key signed the certificate, or the certificate is outside its validity period.
     #[error(
-        "the certificate is from another cluster, or not valid at the time that the clock of this machine shows"
+        "the certificate is from another cluster, or is expired or not yet valid by this machine's clock"
     )]
     Unknown,
 }
 
-/// What a node believes.
+/// The trust anchors with which a node authenticates callers.
+#[doc(alias = "Authenticator")]
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,
-    reason = "nodes build it for each question"
+    reason = "nodes build it for each authentication"
 )]
 pub struct Trust<'a> {
     /// The replicated state that the node has applied.
     pub state: &'a ClusterState,
-    /// The token of the node. It counts until the log has the tokens of the cluster.
+    /// The node's own token. It is accepted until the cluster is secured.
     pub token: Option<TokenId>,
-    /// The token for operators on the machine of the node. Only this node knows it.
+    /// The operator token for the node's machine. Only this node knows it.
     pub operator: Option<TokenId>,
-    /// Whether the node has a certificate. Before that, it believes every member that its token introduces.
+    /// Whether the node has a certificate. Until it does, it trusts every member whose chain is signed by its token.
     pub is_certified: bool,
-    /// The authorities that the node knew when it last ran.
+    /// The CAs that the node knew when it last ran.
     pub authorities: &'a [KeyId],
-    /// The members that the node knew when it last ran, with their keys. Its log says the same once it is open.
+    /// The members that the node knew when it last ran, with their keys. Its Raft log has the same once it is open.
     pub members: &'a [(RaftId, KeyId)],
 }
 
 impl Trust<'_> {
-    /// Decides who has the key in `proof`.
+    /// Authenticates the holder of the key in `proof`.
     ///
     /// # Errors
-    /// [`Stranger`] with the reason why it is neither a member nor the holder of a valid token.
+    /// [`Stranger`] if the key belongs neither to a member nor to a valid token.
+    #[doc(alias = "authenticate")]
     pub fn judge(&self, proof: &KeyProof, now: UnixMillis) -> Result<Standing, Stranger> {
         if let Some(claim) = proof.claim {
-            return self.judge_claim(proof, claim);
+            return self.authenticate_member(proof, claim);
         }
         if let Some(member) = self.state.member_with(&proof.key) {
             // The node has joined, but has no certificate yet.
@@ -83,7 +87,7 @@ impl Trust<'_> {
         }
     }
 
-    fn judge_claim(&self, proof: &KeyProof, claim: Claim) -> Result<Standing, Stranger> {
+    fn authenticate_member(&self, proof: &KeyProof, claim: Claim) -> Result<Standing, Stranger> {
         let Claim { member, since, .. } = claim;
         let is_other = |cluster| cluster != claim.cluster;
         if self.state.cluster().is_some_and(is_other) {
@@ -92,15 +96,15 @@ impl Trust<'_> {
         if since > self.state.applied() {
             planted!(RefuseNewerMember => return Err(Stranger::Unknown));
             return match proof.signer {
-                // Also after the authority was replaced while this node was off. Once the log has the admission of the
-                // member, it also knows whether it was removed.
+                // A cached member is accepted even if the CA was rotated while this node was offline. This ends when
+                // the node applies the member's join: from then on the state tells whether the member was removed.
                 _ if member.0 > self.state.applied().0
                     && self.members.contains(&(member, proof.key)) =>
                 {
                     Ok(Standing::Newer(member))
                 }
-                Some(Signer::Authority(key)) if self.knows(&key) => Ok(Standing::Newer(member)),
-                // The cluster introduces itself to a node that joins.
+                Some(Signer::Authority(key)) if self.trusts_ca(&key) => Ok(Standing::Newer(member)),
+                // A joining node authenticates the cluster by its join token.
                 Some(Signer::Token(token)) if self.token == Some(token) && !self.is_certified => {
                     Ok(Standing::Newer(member))
                 }
@@ -118,16 +122,17 @@ impl Trust<'_> {
         }
     }
 
-    /// Decides what the holder of `token` may do.
+    /// Authenticates the holder of `token`.
     ///
     /// # Errors
-    /// [`Stranger::Token`] if the token does not count.
+    /// [`Stranger::Token`] if the token is not valid.
+    #[doc(alias = "authenticate_token")]
     pub fn judge_token(&self, token: TokenId, now: UnixMillis) -> Result<Standing, Stranger> {
         if self.operator == Some(token) {
             return Ok(Standing::Client(Permission::Operate, token));
         }
         let Some(record) = self.state.security().token(&token) else {
-            // Until the cluster is secured, its nodes have only their token in common.
+            // Until the cluster is secured, the token is the only secret that its nodes share.
             let is_own = self.token == Some(token) && !self.state.is_secured();
             return match is_own {
                 true => Ok(Standing::Joining(token)),
@@ -141,10 +146,10 @@ impl Trust<'_> {
         }
     }
 
-    fn knows(&self, authority: &KeyId) -> bool {
+    fn trusts_ca(&self, authority: &KeyId) -> bool {
         let security = self.state.security();
         let is_replicated = security.authorities.iter().any(|it| it.key == *authority);
-        // The log may be behind what the node knew when it last ran, or ahead of it.
+        // The applied state may be older or newer than the CAs cached from the last run.
         is_replicated || self.authorities.contains(authority) && !security.is_former(authority)
     }
 }
