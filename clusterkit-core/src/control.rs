@@ -1,4 +1,4 @@
-//! [`ControlPlane`]: an ordered, durable log of commands with a leader.
+//! [`ControlPlane`]: the interface to consensus, a durable replicated log of commands with a leader.
 //!
 //! `clusterkit-raft` implements the trait. Other crates may rely only on the guarantees documented here.
 //! The implementation handles timeouts and retries of proposals.
@@ -19,7 +19,7 @@ use crate::state::ClusterState;
 use crate::time::UnixMillis;
 use crate::topology::Topology;
 
-/// The knowledge of one node at one moment: applied state, its topology, and the leader.
+/// One node's point-in-time view: the applied state, its topology, and the leader.
 #[derive(Clone, Debug)]
 pub struct View {
     /// Rises with every new view: the cursor of [`ControlPlane::changed`].
@@ -38,7 +38,7 @@ pub struct View {
     pub committed: LogIndex,
 }
 
-/// The leader of the log, as known to one node.
+/// The Raft leader, as known to one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The leader, `None` while it is unknown.
@@ -51,7 +51,7 @@ pub struct Leadership {
     pub since: UnixMillis,
 }
 
-/// A confirmation by a majority that this node is the leader.
+/// A quorum's confirmation that this node is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "a fact about one moment")]
 pub struct Confirmation {
@@ -62,7 +62,8 @@ pub struct Confirmation {
     pub begun_ago: Duration,
 }
 
-/// Statistics of the log, for display.
+/// Raft statistics, for display.
+#[doc(alias = "RaftStats")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ControlStats {
     /// `Leader`, `Follower`, `Candidate`, `Learner`, `Observer` or `Shutdown`.
@@ -77,13 +78,13 @@ pub struct ControlStats {
     pub commit_index: u64,
     /// The last applied index.
     pub applied_index: u64,
-    /// Number of other members of the log.
+    /// Number of other Raft members.
     pub peers: u64,
-    /// The members that vote.
+    /// The voters.
     pub voters: Vec<RaftId>,
-    /// How many of them answer this leader, itself included. `None` on other nodes.
+    /// How many voters respond to this leader, itself included. `None` on other nodes.
     pub answering: Option<usize>,
-    /// The members that follow the log without a vote.
+    /// The learners: Raft members without a vote.
     pub learners: Vec<RaftId>,
 }
 
@@ -91,7 +92,7 @@ pub struct ControlStats {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// The state machine refused the command: nothing changed.
+    /// The state machine rejected the command: nothing changed.
     #[error(transparent)]
     Rejected(Rejected),
     /// No leader is known or reachable, and no leader received the command: nothing changed. Retrying later
@@ -101,11 +102,11 @@ pub enum ProposeError {
         /// The attempts that were made.
         reason: String,
     },
-    /// The command was sent and no answer arrived. It may or may not be applied, immediately or later. The
-    /// caller should read the state before it repeats the command.
+    /// The command was sent and no response arrived. It may or may not be applied, immediately or later. The
+    /// caller should read the state before it retries.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
-        /// The event that hid the outcome.
+        /// Why the outcome is unknown.
         reason: String,
     },
     /// This node has left the cluster or is shutting down: nothing changed.
@@ -114,10 +115,10 @@ pub enum ProposeError {
         /// The reason for the stop.
         reason: String,
     },
-    /// This node is not the leader of the term in which it decided the command, or no majority confirms its
-    /// leadership at the moment: nothing changed. The command must not be proposed again; the present
-    /// leader makes its own decision.
-    #[error("this node does not lead in term {term}, or no majority confirms it")]
+    /// This node is not the leader of the term in which it decided the command, or no quorum currently confirms
+    /// its leadership: nothing changed. The command must not be proposed again; the current leader makes its
+    /// own decision.
+    #[error("this node is not the leader of term {term}, or no quorum confirms its leadership")]
     NotLeading {
         /// The term in which the command was decided.
         term: u64,
@@ -134,7 +135,7 @@ pub enum ProposeError {
         /// The level of the cluster: [`ClusterState::feature_level`].
         current: u32,
     },
-    /// The command is too large for the log. Retrying cannot help.
+    /// The command is too large for a Raft entry. Retrying cannot help.
     #[error("the command has {size_bytes} bytes, at most {limit_bytes} are allowed")]
     TooLarge {
         /// The size of the command.
@@ -152,10 +153,11 @@ impl ProposeError {
     }
 }
 
-/// An ordered, durable log of commands with a leader.
+/// A durable replicated log of commands with a leader: the interface that Raft implements.
+#[doc(alias = "Consensus", alias = "Raft")]
 #[async_trait]
 pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
-    /// Writes `command` into the log and returns the result of applying it. Works on every node.
+    /// Appends `command` to the Raft log and returns the result of applying it. Works on every node.
     ///
     /// # Errors
     /// [`ProposeError`]; each variant documents whether the state may have changed.
@@ -164,11 +166,11 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Dropping the future leaves the outcome unknown.
     async fn propose(&self, command: Command) -> Result<Applied, ProposeError>;
 
-    /// Writes a `command` that this node decided as the leader of `term`. Only this node commits it, and
+    /// Proposes a `command` that this node decided as the leader of `term`. Only this node commits it, and
     /// only in that term: the call neither retries nor forwards the command to another leader.
     ///
     /// # Errors
-    /// [`ProposeError::NotLeading`] when the log did not accept the command, otherwise as
+    /// [`ProposeError::NotLeading`] when Raft did not accept the command, otherwise as
     /// [`propose`](Self::propose).
     ///
     /// # Cancel safety
@@ -176,7 +178,7 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     async fn propose_as_leader(&self, term: u64, command: Command)
     -> Result<Applied, ProposeError>;
 
-    /// Returns the present view of this node.
+    /// Returns the current view of this node.
     fn view(&self) -> Arc<View>;
 
     /// Waits for a view with a version above `after` and returns it. Versions in between may be skipped.
@@ -186,7 +188,8 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Dropping the future loses nothing.
     async fn changed(&self, after: u64) -> Arc<View>;
 
-    /// Waits until this node has applied every command that was committed before the call.
+    /// Waits until this node has applied every command that was committed before the call. A read after it is
+    /// linearizable.
     ///
     /// # Errors
     /// [`ProposeError::NoLeader`] or [`ProposeError::Stopped`] when the last committed index cannot be
@@ -203,7 +206,7 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
         None
     }
 
-    /// Returns statistics of the log.
+    /// Returns Raft statistics.
     fn stats(&self) -> ControlStats;
 
     /// Transfers leadership to another member. Does nothing if this node is not the leader or is the only
@@ -217,7 +220,7 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     async fn transfer_leadership(&self) -> Result<(), ProposeError>;
 
     /// Transfers leadership as [`Self::transfer_leadership`] does, and prefers the members `preferred`. The
-    /// ability to take over counts more than this preference.
+    /// ability to take over outranks this preference.
     ///
     /// # Errors
     /// As [`Self::transfer_leadership`].
@@ -229,14 +232,14 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     }
 
     /// Returns the members that can take over leadership from this node. Returns `None` if the
-    /// implementation does not know them; then any member may be asked.
+    /// implementation does not know them; then any member may be chosen.
     fn successors(&self) -> Option<Vec<RaftId>> {
         None
     }
 
-    /// Waits until the log no longer counts the vote of this node, which was removed from the cluster. If
-    /// the node stops earlier, its missing vote counts against the majority of the others. Returns at once
-    /// if members have no votes. May never return while a majority is lost.
+    /// Waits until this node, which was removed from the cluster, is no longer a Raft voter. If it stops earlier,
+    /// the others have an unavailable voter when they form a quorum. Returns at once if members have no votes.
+    /// May never return while the quorum is lost.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.

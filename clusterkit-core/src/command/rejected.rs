@@ -1,4 +1,4 @@
-//! [`Rejected`]: the reasons for which the state machine refuses a command.
+//! [`Rejected`]: the reasons why the state machine rejects a command.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -13,18 +13,18 @@ use crate::node::NodeStatus;
 use crate::security::TokenFlaw;
 use crate::time::UnixMillis;
 
-/// The reason why a command was refused. The state is unchanged.
+/// The reason why a command was rejected. The state is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejected {
-    /// The log already has a cluster. Retrying cannot help.
-    #[error("the cluster {cluster} is already formed")]
+    /// The cluster is already bootstrapped. Retrying cannot help.
+    #[error("the cluster {cluster} is already bootstrapped")]
     AlreadyFormed {
         /// The existing cluster.
         cluster: ClusterId,
     },
-    /// The log has no cluster yet.
-    #[error("no cluster is formed on this log yet")]
+    /// The Raft log contains no bootstrap command yet.
+    #[error("the cluster is not bootstrapped yet")]
     NotFormed,
     /// A value is out of bounds. Retrying cannot help.
     #[error("{0}")]
@@ -50,25 +50,25 @@ pub enum Rejected {
         holder: NodeId,
     },
     /// The cluster has the largest allowed number of nodes.
-    #[error("the cluster has {limit} nodes, the most it may have")]
+    #[error("the cluster has reached its limit of {limit} nodes")]
     TooManyNodes {
         /// The limit.
         limit: u32,
     },
     /// The node is not a member of the cluster.
-    #[error("no member has the number {node}: it was removed, or was never admitted")]
+    #[error("no member has Raft id {node}: it was removed, or was never admitted")]
     UnknownNode {
         /// The id given in the command.
         node: RaftId,
     },
-    /// The process runs on another disk than the member with its id.
-    #[error("member {node} runs on another data directory: a wiped node joins as a new one")]
+    /// The process runs on a different data directory than the member with its id.
+    #[error("member {node} has a different data directory: a wiped node must join as a new member")]
     WrongDisk {
         /// The member.
         node: RaftId,
     },
     /// The command comes from an earlier process of the node.
-    #[error("member {node} has started again since: incarnation {given} is older than {current}")]
+    #[error("member {node} has restarted: incarnation {given} is older than {current}")]
     StaleIncarnation {
         /// The member.
         node: RaftId,
@@ -109,7 +109,7 @@ pub enum Rejected {
         partitions: u32,
     },
     /// The only node that takes data cannot be drained or removed.
-    #[error("node `{id}` is the last one that takes data")]
+    #[error("node `{id}` is the last node that can hold data")]
     LastNode {
         /// The node.
         id: NodeId,
@@ -119,7 +119,7 @@ pub enum Rejected {
     StaleEpoch {
         /// The epoch used by the plan.
         base: Epoch,
-        /// The present epoch.
+        /// The current epoch.
         current: Epoch,
     },
     /// The set of nodes that may become primary has changed since the plan was computed. The caller should
@@ -133,52 +133,52 @@ pub enum Rejected {
         /// The log index of the last change.
         current: LogIndex,
     },
-    /// The partition has changed since the report was made. The node should check its copy again.
+    /// The partition has changed since the report was made. The node should check its replica again.
     #[error("partition {partition} is at epoch {current}, the report was made at epoch {given}")]
     StaleReport {
         /// The partition.
         partition: PartitionId,
         /// The epoch in the report.
         given: Epoch,
-        /// The present epoch of the partition.
+        /// The current epoch of the partition.
         current: Epoch,
     },
-    /// The node reported on a copy that it may not report on. Retrying cannot help.
+    /// The node may not report on this replica. Retrying cannot help.
     #[error(
         "node {reporter} may not report that node {node} lacks writes of partition {partition}"
     )]
     ForeignReport {
         /// The node that reports.
         reporter: RaftId,
-        /// The member that has the copy.
+        /// The member that has the replica.
         node: RaftId,
         /// The partition.
         partition: PartitionId,
     },
     /// The plan has ended or was replaced.
-    #[error("plan {plan} is not in force")]
+    #[error("plan {plan} is not the active plan")]
     StalePlan {
         /// The id given in the command.
         plan: PlanId,
     },
-    /// A row of the plan is not possible.
+    /// A target row of the plan is invalid.
     #[error("partition {partition}: {problem}")]
     BadTarget {
         /// The partition.
         partition: PartitionId,
-        /// The reason why its row is refused.
+        /// The reason why its row is invalid.
         problem: String,
     },
-    /// The condition on the present value of custom data did not hold.
+    /// A compare-and-set on custom data failed.
     #[error("the value of `{key}` is not the expected one")]
     DataMismatch {
         /// The key.
         key: String,
-        /// The version of the present value, `None` if the key has no value.
+        /// The version of the current value, `None` if the key has no value.
         version: Option<LogIndex>,
     },
     /// Custom data has the largest allowed number of keys.
-    #[error("custom data has {limit} keys, the most it may have")]
+    #[error("custom data has reached its limit of {limit} keys")]
     DataFull {
         /// The limit.
         limit: u32,
@@ -186,7 +186,7 @@ pub enum Rejected {
     /// No other node can become primary of some partitions. The command can be forced: the node then stays
     /// primary of them.
     #[error(
-        "no node except `{id}` can be primary of {}: wait for copies, or force",
+        "no node except `{id}` can be primary of {}: wait for replicas to sync, or force",
         Named(partitions)
     )]
     NoSuccessor {
@@ -195,17 +195,17 @@ pub enum Rejected {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
     },
-    /// Stopping the node would leave too few copies of partitions. The command can be forced.
+    /// Stopping the node would leave partitions with too few in-sync replicas. The command can be forced.
     #[error(
-        "node `{id}` may not stop now: {}: wait for copies, or force",
+        "node `{id}` may not stop now: {}: wait for replicas to sync, or force",
         TooFew { lost, short, min_in_sync: *min_in_sync }
     )]
     MayNotStop {
         /// The node.
         id: NodeId,
-        /// The partitions that would have no live in-sync copy, in order.
+        /// The partitions that would have no live in-sync replica, in order.
         lost: Vec<PartitionId>,
-        /// The partitions that would have fewer live in-sync copies than `min_in_sync`, in order.
+        /// The partitions that would have fewer live in-sync replicas than `min_in_sync`, in order.
         short: Vec<PartitionId>,
         /// [`ClusterConfig::min_in_sync`](crate::config::ClusterConfig::min_in_sync).
         min_in_sync: u32,
@@ -223,32 +223,32 @@ pub enum Rejected {
     TokenRefused {
         /// The node.
         id: NodeId,
-        /// Why its token does not count.
+        /// Why its token is invalid.
         flaw: TokenFlaw,
     },
-    /// The process has another key than the member. A new key needs a new membership.
-    #[error("member {node} has another key")]
+    /// The process has a different key than the member. A new key needs a new membership.
+    #[error("member {node} has a different key on record")]
     OtherKey {
         /// The member.
         node: RaftId,
     },
-    /// The cluster has an authority.
-    #[error("the cluster has an authority already")]
+    /// The cluster already has a CA.
+    #[error("the cluster already has a CA")]
     AlreadySecured,
-    /// The cluster has no authority that could be replaced.
+    /// The cluster has no CA to replace.
     #[error("the cluster is not secured")]
     NotSecured,
-    /// The former authority still counts besides the newest one.
-    #[error("the former authority still counts: wait until it has ended, or distrust it")]
+    /// A CA rotation is in progress: the previous CA is still trusted.
+    #[error("the previous CA is still trusted: wait until the overlap period ends, or distrust it")]
     AuthorityChanging {
-        /// Until when.
+        /// The end of the overlap period.
         until: UnixMillis,
     },
-    /// The authority is not the one that the new one should replace.
-    #[error("the authority was replaced meanwhile")]
+    /// The current CA is not the one that the command replaces.
+    #[error("the CA was replaced in the meantime")]
     AuthorityReplaced,
     /// Another token has this name.
-    #[error("the cluster has another token `{name}`: choose another name")]
+    #[error("the cluster already has a token `{name}`: choose another name")]
     TokenNameInUse {
         /// The name.
         name: Arc<str>,
@@ -260,7 +260,7 @@ pub enum Rejected {
         name: Arc<str>,
     },
     /// The cluster has the largest allowed number of tokens.
-    #[error("the cluster has {limit} tokens, the most it may have")]
+    #[error("the cluster has reached its limit of {limit} tokens")]
     TooManyTokens {
         /// The limit.
         limit: u32,

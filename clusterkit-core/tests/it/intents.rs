@@ -1,4 +1,4 @@
-//! Rule 10: before an announced restart a node hands its primaries over. No data is copied, and the node gets
+//! Before an announced restart a node hands its primaries over. No data is copied, and the node gets
 //! its primaries back when it returns.
 
 use std::time::Duration;
@@ -146,7 +146,7 @@ fn an_intent_without_a_successor_is_refused_unless_forced() {
     assert_eq!(
         refused.to_string(),
         "no node except `node-2` can be primary of 36 partitions (0, 1, 2, 3, 4, 5, 6, 7, ..): wait \
-         for copies, or force"
+         for replicas to sync, or force"
     );
     let partitions = all.clone();
     assert_eq!(
@@ -378,7 +378,10 @@ fn rule_10_a_restart_that_would_leave_too_few_copies_is_refused_unless_forced() 
     let begins = "node `node-2` may not stop now: fewer than 2 live copies in sync would be left of \
                   24 partitions (";
     assert!(text.starts_with(begins), "{text}");
-    assert!(text.ends_with("): wait for copies, or force"), "{text}");
+    assert!(
+        text.ends_with("): wait for replicas to sync, or force"),
+        "{text}"
+    );
     assert_eq!(
         (world.state.intent(two), world.state.epoch()),
         (None, epoch)

@@ -174,7 +174,7 @@ fn a_token_that_made_room_for_others_stays_ended() {
     let full = cluster.add(999, |_| ()).unwrap_err();
     assert_eq!(
         full.to_string(),
-        "the cluster has 256 tokens, the most it may have"
+        "the cluster has reached its limit of 256 tokens"
     );
 }
 
@@ -434,7 +434,6 @@ fn a_node_that_joined_on_another_disk_may_do_so_again_until_an_operator_removes_
     assert_eq!(replaced(&world), [false; 3]);
 }
 
-/// Found by the simulator (full level, seed 5101783).
 #[test]
 fn a_node_that_was_off_recognises_the_members_that_it_knew_whatever_the_authority_is_now() {
     let (member, key) = (RaftId(7), KeyId::from_bytes([7; 32]));
