@@ -1,4 +1,4 @@
-//! Commands: the inputs of the state machine, and the entries of the ordered log.
+//! Commands: the inputs of the state machine, and the entries of the Raft log.
 //!
 //! A command is a decision that is already made and contains everything needed to apply it. The proposer
 //! ([`crate::coordinator`] or the embedding node) computes it; [`crate::state`] only checks and applies
@@ -27,11 +27,11 @@ use crate::time::UnixMillis;
 
 pub use rejected::Rejected;
 
-/// One entry of the log.
+/// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Command {
-    /// Forms the cluster with its first node. Refused once a cluster exists.
+    /// Bootstraps the cluster with its first node. Rejected once a cluster exists.
     Bootstrap {
         /// The new identity of the cluster.
         cluster: ClusterId,
@@ -60,14 +60,14 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Makes a joining node active because it has caught up with the log.
+    /// Makes a joining node active because it has caught up with the Raft log.
     Activate {
         /// The node.
         node: RaftId,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Changes the settings of a node that the operator controls. `None` keeps the present value.
+    /// Changes the settings of a node that the operator controls. `None` keeps the current value.
     UpdateNode {
         /// The node.
         node: RaftId,
@@ -77,7 +77,7 @@ pub enum Command {
         zone: Option<Arc<str>>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -98,7 +98,7 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Stops waiting for nodes that are down, so that other nodes can get copies of their partitions.
+    /// Stops waiting for nodes that are down, so that their replicas can be rebuilt on other nodes.
     Evict {
         /// The nodes.
         nodes: Vec<RaftId>,
@@ -115,7 +115,7 @@ pub enum Command {
         leave: bool,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -125,11 +125,11 @@ pub enum Command {
         node: RaftId,
         /// The reason.
         reason: LeaveReason,
-        /// Removes the node even if it still holds data. This may lose the last copy of a partition.
+        /// Removes the node even if it still holds data. This may lose the last replica of a partition.
         force: bool,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -139,18 +139,18 @@ pub enum Command {
         change: ConfigChange,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Sets the target rows of partitions. Replaces the plan in force. Moves that already run continue if
-    /// they fit the new rows.
+    /// Sets the target rows of partitions. Replaces the active plan. Running moves continue if they fit the new
+    /// rows.
     Plan {
-        /// The epoch of the topology from which the plan was computed. The plan is refused if the epoch
+        /// The epoch of the topology from which the plan was computed. The plan is rejected if the epoch
         /// has changed since.
         base: Epoch,
         /// The value of [`crate::state::ClusterState::eligibility_changed_at`] when the plan was computed. The plan is
-        /// refused if the value has changed since; such a change does not raise the epoch.
+        /// rejected if the value has changed since; such a change does not raise the epoch.
         eligibility_changed_at: LogIndex,
         /// The reason for the plan.
         trigger: PlanTrigger,
@@ -158,15 +158,15 @@ pub enum Command {
         trigger_node: Option<RaftId>,
         /// The value of [`crate::state::ClusterState::plan_basis`] when the plan was computed.
         basis: u64,
-        /// The target rows, the wanted primary first.
+        /// The target rows, the preferred primary first.
         targets: Vec<(PartitionId, Vec<RaftId>)>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Starts some moves of the plan in force.
+    /// Starts some moves of the active plan.
     StartMoves {
         /// The plan.
         plan: PlanId,
@@ -179,18 +179,18 @@ pub enum Command {
     Synced {
         /// The node.
         node: RaftId,
-        /// The partitions, each with the stage that asked for the copy.
+        /// The partitions, each with the stage that requested the transfer.
         stages: Vec<(PartitionId, StageId)>,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Reports copies that a primary has admitted: it acknowledges no write any more without this node. Unlike
-    /// [`Self::Synced`], the report counts only in the epoch of that primary, because its successor does not
-    /// know of the admission. In a later epoch, the node is asked to copy again.
+    /// Reports replicas that a primary has admitted to its in-sync replica set: it no longer acknowledges a write
+    /// without this node. Unlike [`Self::Synced`], the report is valid only in the epoch of that primary, because its
+    /// successor does not know of the admission. In a later epoch, the node must sync again.
     Admitted {
-        /// The node with the copies.
+        /// The node with the replicas.
         node: RaftId,
-        /// The partitions, each with the stage that asked for the copy and the epoch of the primary.
+        /// The partitions, each with the stage that requested the transfer and the epoch of the primary.
         stages: Vec<(PartitionId, StageId, Epoch)>,
         /// Wall-clock time.
         at: UnixMillis,
@@ -208,18 +208,18 @@ pub enum Command {
         stages: Vec<(PartitionId, StageId)>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Reports that a former member has released its copies of partitions, or that a primary has let its work
-    /// end before a planned change.
+    /// Reports that a former member has released its replicas of partitions, or that a primary has finished its
+    /// in-flight work for a planned handover.
     Released {
         /// The node.
         node: RaftId,
-        /// The partitions, each with the stage that asked for the release.
+        /// The partitions, each with the stage that requested the release.
         stages: Vec<(PartitionId, StageId)>,
-        /// Wall-clock time. Builds before feature level 2 did not write it.
+        /// Wall-clock time. Absent in entries below feature level 2.
         #[serde(default)]
         at: UnixMillis,
     },
@@ -230,9 +230,9 @@ pub enum Command {
         /// The value, at most 1 MiB.
         #[serde(with = "crate::bytes")]
         value: Arc<[u8]>,
-        /// The condition on the present value; otherwise nothing is written.
+        /// The precondition on the current value; if it fails, nothing is written.
         expected: Expected,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -240,9 +240,9 @@ pub enum Command {
     DeleteData {
         /// The key.
         key: String,
-        /// The condition on the present value; otherwise nothing is removed.
+        /// The precondition on the current value; if it fails, nothing is removed.
         expected: Expected,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -256,28 +256,28 @@ pub enum Command {
         reason: Arc<str>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Closes cleanup stages without waiting for former members to delete their copies, and carries out planned
-    /// changes of primaries without waiting for their work.
+    /// Closes cleanup stages without waiting for former members to delete their replicas, and completes planned
+    /// handovers without waiting for the primary's in-flight work.
     Abandon {
         /// The partitions, each with its cleanup stage or the stage of its handover.
         stages: Vec<(PartitionId, StageId)>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
-    /// Drops the moves of the plan in force that have not started and whose only purpose is balance.
+    /// Drops the moves of the active plan that have not started and whose only purpose is balance.
     CancelPlan {
         /// The plan.
         plan: PlanId,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -285,7 +285,7 @@ pub enum Command {
     SetHealth {
         /// The node.
         node: RaftId,
-        /// The process that sent the report. A report of an earlier process is refused.
+        /// The process that sent the report. A report of an earlier process is rejected.
         incarnation: Incarnation,
         /// The report.
         report: HealthReport,
@@ -300,16 +300,16 @@ pub enum Command {
     SetIntent {
         /// The node.
         node: RaftId,
-        /// The intent; `None` withdraws the present one.
+        /// The intent; `None` withdraws the current one.
         intent: Option<Intent>,
-        /// Declares the intent even if a restart would leave too few in-sync copies of partitions, or if no
+        /// Declares the intent even if a restart would leave partitions with too few in-sync replicas, or if no
         /// other node can become their primary. The node then stays primary of the latter.
         force: bool,
         /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         #[serde(default)]
         by: Option<Arc<str>>,
     },
@@ -318,24 +318,24 @@ pub enum Command {
         /// Wall-clock time. Intents with an expiry time up to this one end.
         at: UnixMillis,
     },
-    /// Announces that a process stops and that its node will come back. Other nodes take over the node's
-    /// primaries. The node gets new ones only after its next process is announced.
+    /// Announces a graceful shutdown after which the node will come back. Other nodes take over the node's
+    /// primary roles. The node gets new ones only after its next process is announced.
     Stop {
         /// The node.
         node: RaftId,
-        /// The process that stops. A command from an earlier process is refused.
+        /// The process that stops. A command from an earlier process is rejected.
         incarnation: Incarnation,
         /// The new primary for each partition of which the node is primary, as in [`Self::SetHealth`].
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Announces that a process ends and issues no more ownership tokens. Its node is marked down
+    /// Announces that a process exits and issues no more ownership tokens. Its node is marked down
     /// immediately, without failure detection, and is expected back.
     Goodbye {
         /// The node.
         node: RaftId,
-        /// The process that ends. A command from an earlier process is refused.
+        /// The process that exits. A command from an earlier process is rejected.
         incarnation: Incarnation,
         /// The new primary for each partition of which the node is still primary, as in
         /// [`Self::MarkDown`].
@@ -343,22 +343,22 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Reports copies that lack writes although the state counts them as in sync. They are copied again.
+    /// Reports replicas that lack writes although the state has them as in sync. They must sync again.
     ///
-    /// Two cases are accepted. A node reports its own copies as `lost`, that is damaged or missing. Or a
-    /// primary reports copies on other nodes that it does not reach, so that it can acknowledge writes
-    /// without them. The latter is refused for a copy without which fewer than
-    /// [`min_in_sync`](ClusterConfig::min_in_sync) live copies would be in sync: the state then records a
+    /// Two cases are accepted. A node reports its own replicas as `lost`, that is damaged or missing. Or a
+    /// primary reports replicas on other nodes that it cannot reach, so that it can acknowledge writes
+    /// without them. The latter is rejected for a replica without which fewer than
+    /// [`min_in_sync`](ClusterConfig::min_in_sync) live replicas would be in sync: the state then records a
     /// [broken link](crate::state::ClusterState::broken_links).
     Lagging {
         /// The node that reports.
         reporter: RaftId,
         /// The process that reports.
         incarnation: Incarnation,
-        /// The copies: partition, the partition's epoch as known to `reporter`, and the member that has
-        /// the copy.
+        /// The replicas: partition, the partition's epoch as known to `reporter`, and the member that has
+        /// the replica.
         copies: Vec<(PartitionId, Epoch, RaftId)>,
-        /// Whether the copies are completely unusable.
+        /// Whether the replicas are completely unusable.
         lost: bool,
         /// Wall-clock time.
         at: UnixMillis,
@@ -374,37 +374,37 @@ pub enum Command {
     },
     /// Secures the cluster: from now on, a node needs a token to join.
     AddAuthority {
-        /// The authority.
+        /// The CA.
         authority: Authority,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Replaces the authority of a secured cluster. If the cluster knows it already, nothing changes.
+    /// Rotates the CA of a secured cluster. If the new CA is already the current one, nothing changes.
     ReplaceAuthority {
-        /// The new authority.
+        /// The new CA.
         authority: Authority,
-        /// How long the former authority counts besides it. `None`: not at all.
+        /// The overlap period in which the previous CA stays trusted. `None` distrusts it at once.
         succession: Option<Succession>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
-    /// Ends the time in which the former authority counts besides the new one.
+    /// Ends the overlap period of a CA rotation: the previous CA is no longer trusted.
     DropAuthority {
-        /// The former authority.
+        /// The previous CA.
         authority: KeyId,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Lets the holders of a token recognise the cluster by its new authority. Ignored if the token does not
-    /// count, or if the authority was replaced again.
+    /// Stores the certificate with which the holders of a token authenticate the cluster's new CA. Ignored if the
+    /// token is invalid, or if the CA was replaced again.
     Introduce {
         /// The token.
         token: TokenId,
-        /// The authority.
+        /// The CA.
         authority: KeyId,
-        /// The certificate of the authority, signed with the token.
+        /// The CA's certificate, cross-signed with the token's key.
         #[serde(with = "crate::bytes")]
         introduction: Arc<[u8]>,
         /// Wall-clock time.
@@ -416,7 +416,7 @@ pub enum Command {
         token: TokenRecord,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
     /// Revokes a token. Nodes that have joined with it stay members.
@@ -425,25 +425,25 @@ pub enum Command {
         name: Arc<str>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
     /// Declares that the application commits no write to a partition while fewer of its members are in sync than
-    /// [`min_in_sync`](ClusterConfig::min_in_sync). A member that leaves such a partition's in-sync replica set then stays
-    /// an [eligible replica](crate::state::ClusterState::eligible_replicas). Cannot be withdrawn.
+    /// [`min_in_sync`](ClusterConfig::min_in_sync). A member that leaves such a partition's in-sync replica set then
+    /// stays an [eligible replica](crate::state::ClusterState::eligible_replicas). Cannot be withdrawn.
     EnforceMinInSync {
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Forgets the [broken links](crate::state::ClusterState::broken_links) that primaries do not report any more.
+    /// Expires the [broken links](crate::state::ClusterState::broken_links) that primaries no longer report.
     ExpireLinks {
-        /// A link ends if it was not reported after this log index.
+        /// A link expires if it was not reported after this log index.
         until: LogIndex,
         /// Wall-clock time.
         at: UnixMillis,
     },
-    /// Declares the restart of a node if [`may_stop`](crate::adjust::may_stop()) finds no risk, in one step. So two nodes
-    /// that the cluster cannot spare together never both get a yes.
+    /// Atomically checks that [`may_stop`](crate::adjust::may_stop()) finds no risk and declares the restart of a node.
+    /// So two nodes that the cluster cannot spare together never both get a reservation.
     ReserveStop {
         /// The node.
         node: RaftId,
@@ -455,7 +455,7 @@ pub enum Command {
         promotions: Vec<(PartitionId, RaftId)>,
         /// Wall-clock time.
         at: UnixMillis,
-        /// The operator who asked for the command: see [`Self::by`].
+        /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
 }
@@ -464,7 +464,7 @@ pub enum Command {
 pub const BY_MAX_BYTES: usize = 128;
 
 impl Command {
-    /// Returns the name of the operator who asked for this command, at most [`BY_MAX_BYTES`] long. Returns
+    /// Returns the name of the operator who requested this command, at most [`BY_MAX_BYTES`] long. Returns
     /// `None` if a node decided the command, or if the name is not known.
     #[must_use]
     pub const fn by(&self) -> Option<&Arc<str>> {
@@ -511,7 +511,8 @@ impl Command {
         }
     }
 
-    /// Returns the command that writes `value` under `key` in the custom data if `expected` holds. `None` deletes the key.
+    /// Returns the command that writes `value` under `key` in the custom data if `expected` holds. `None` deletes the
+    /// key.
     #[must_use]
     pub fn write_data(key: String, value: Option<Arc<[u8]>>, expected: Expected) -> Self {
         let by = None;
@@ -526,8 +527,8 @@ impl Command {
         }
     }
 
-    /// Returns the command with the name of the operator who asked for it, cut to [`BY_MAX_BYTES`]. Commands that only
-    /// nodes decide stay as they are, and a cluster with a feature `level` below 1 keeps no names.
+    /// Returns the command with the name of the operator who requested it, truncated to [`BY_MAX_BYTES`]. Commands that
+    /// only nodes propose are unchanged, and a cluster with a feature `level` below 1 keeps no names.
     #[must_use]
     pub fn asked_by(mut self, operator: Option<&str>, level: u32) -> Self {
         let operator = operator.filter(|_| level >= OPERATORS_NAMED);
@@ -554,7 +555,7 @@ impl Command {
         self
     }
 
-    /// Returns the lowest feature level at which a cluster may write this command into its log.
+    /// Returns the lowest feature level at which a cluster may append this command to its Raft log.
     ///
     /// A new command needs the level that added it. An older command that uses a new field needs the
     /// level that added the field.
@@ -615,7 +616,7 @@ pub struct MoveStart {
     /// The partition.
     pub partition: PartitionId,
     /// The preferred source for each joining node, in the order of the target row. If an entry is missing,
-    /// or that node has no in-sync copy, the joining node copies from another in-sync member.
+    /// or that node has no in-sync replica, the joining node copies from another in-sync member.
     pub sources: Vec<RaftId>,
 }
 
@@ -628,7 +629,7 @@ impl From<PartitionId> for MoveStart {
     }
 }
 
-/// A condition on a value of custom data.
+/// The precondition of a compare-and-set on custom data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_enums, reason = "the conditions of compare-and-set")]
 pub enum Expected {
@@ -637,7 +638,7 @@ pub enum Expected {
     Any,
     /// The key has no value.
     Absent,
-    /// The present value was written at this log index.
+    /// The current value was written at this log index.
     Version(LogIndex),
 }
 

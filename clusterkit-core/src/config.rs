@@ -1,7 +1,7 @@
 //! [`ClusterConfig`]: the settings that all nodes of a cluster share, and their limits.
 //!
-//! The settings are replicated through the log. Options of one process (addresses, directories, timing)
-//! are in the embedding crate.
+//! The settings are replicated through Raft. Per-process options (addresses, directories, timing) are in the
+//! `clusterkit` crate.
 
 mod error;
 
@@ -26,11 +26,11 @@ pub const CLUSTER_NAME_MAX_BYTES: usize = 128;
 pub const DATA_VALUE_MAX_BYTES: usize = 1 << 20;
 /// The longest key of custom data, in bytes.
 pub const DATA_KEY_MAX_BYTES: usize = 512;
-/// The most keys of custom data.
+/// The maximum number of keys of custom data.
 pub const DATA_KEYS_MAX: usize = 4_096;
-/// The most nodes a cluster holds.
+/// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 4_096;
-/// The most services a node announces.
+/// The maximum number of services that a node announces.
 pub const SERVICES_MAX: usize = 32;
 /// The largest number of events that the replicated state keeps.
 pub const EVENTS_KEPT_MAX: u32 = 65_536;
@@ -46,50 +46,50 @@ pub struct ClusterConfig {
     /// Number of partitions. Default 256; 1 to 65,536. Fixed for the life of the cluster. With too few
     /// partitions data spreads unevenly; too many cost memory and time for each change.
     pub partition_count: u32,
-    /// Wanted number of copies of each partition, including the primary. Default 3; 1 to 7.
+    /// Desired number of replicas of each partition, including the primary. Default 3; 1 to 7.
     pub replication_factor: u32,
     /// How a key is mapped to a partition. Fixed for the life of the cluster.
     pub hash: HashConfig,
     /// Maximum number of partitions that move at the same time in the whole cluster. Default 4,096; 1 to
-    /// 65,536. The leader starts with 64 moves and raises the number towards this limit only while copies
+    /// 65,536. The leader starts with 64 moves and raises the number towards this limit only while transfers
     /// finish quickly.
     pub moves_in_flight: u32,
-    /// Maximum number of copies that one node receives at the same time, and that it serves as a source.
+    /// Maximum number of transfers that one node receives at the same time, and that it serves as a source.
     /// Default 2,048; 1 to 65,536. Low values make moves slow; high values take capacity from the node's
-    /// clients. The leader starts with 32 and raises the number only while copies finish quickly.
+    /// clients. The leader starts with 32 and raises the number only while transfers finish quickly.
     pub moves_per_node: u32,
-    /// Time for which a node may stay down before its copies are replaced on other nodes, in milliseconds.
-    /// Default 300,000 (5 minutes). Short values copy data for each restart; long values leave partitions
+    /// How long a node may stay down before its replicas are rebuilt on other nodes, in milliseconds.
+    /// Default 300,000 (5 minutes). Short values copy data on every restart; long values leave partitions
     /// under-replicated.
     pub repair_delay_ms: u64,
-    /// Minimum number of in-sync copies of a partition. If a partition has fewer, repair does not wait for
+    /// Minimum number of in-sync replicas of a partition. If a partition has fewer, repair does not wait for
     /// `repair_delay_ms`. Default 1 (repair always waits); 1 to the replication factor.
     pub min_in_sync: u32,
     /// Share of the nodes, in permille, that may be down before the cluster stops copying data and only
     /// fails over. Default 334; 1 to 1000.
     pub max_down_permille: u32,
-    /// Whether a primary stops serving when its lease expires because no leader answers. Default true. With
-    /// false it continues with the last topology it knows (*keep serving*): a primary that is cut off and
-    /// its successor may then both serve. Ownership tokens expire with the lease in both cases.
+    /// Whether a primary stops serving when its lease expires because no leader is reachable. Default true. With
+    /// false it continues with the last topology it knows (*keep serving*): an isolated primary and its
+    /// successor may then both serve (split brain). Ownership tokens expire with the lease in both cases.
     pub strict_lease: bool,
-    /// Maximum time for copying a partition to a joining node, in milliseconds. Default 3,600,000 (1 hour);
-    /// 1,000 or more. A move that takes longer is cancelled and tried again later. If the program reports
-    /// progress, the time counts from the last progress. Short values discard copies of large partitions;
+    /// Timeout for copying a partition to a joining node, in milliseconds. Default 3,600,000 (1 hour);
+    /// 1,000 or more. A move that takes longer is cancelled and retried later. If the application reports
+    /// progress, the timeout runs from the last progress. Short values abort transfers of large partitions;
     /// with long values a stuck move blocks other moves for a long time.
     pub copy_deadline_ms: u64,
-    /// Maximum time for a former member to release its copy of a partition, in milliseconds. Default
-    /// 600,000 (10 minutes); 1,000 or more. After this time the leader closes the cleanup stage, and the
-    /// partition can move again. A later answer of the former member is refused.
+    /// Timeout for a former member to release its replica of a partition, in milliseconds. Default
+    /// 600,000 (10 minutes); 1,000 or more. When it expires, the leader closes the cleanup stage, and the
+    /// partition can move again. A late acknowledgement from the former member is rejected.
     pub cleanup_deadline_ms: u64,
-    /// Maximum time for a primary to let its work end before another node takes over its role as planned, in
-    /// milliseconds. Default 10,000. After this time the other node takes over, and the work that still runs
-    /// loses its ownership. With 0, roles always change at once. A node that fails is never waited for.
+    /// Timeout for a primary to finish its in-flight work in a planned handover, in milliseconds. Default 10,000.
+    /// When it expires, the successor takes over, and work that still runs loses its ownership. With 0, roles
+    /// always change at once. A failover never waits for the failed node's work.
     #[serde(default = "handover_deadline_ms")]
     pub handover_deadline_ms: u64,
     /// Maximum number of events that the replicated state keeps for slow hooks and watchers. The same
     /// number limits the partition changes in all kept events together. Default 8,192; 1 to 65,536. Fixed
-    /// for the life of the cluster. For older events, hooks receive the present state of the partitions,
-    /// and event watchers must start again. Every node keeps all these events in memory.
+    /// for the life of the cluster. In place of older events, hooks receive the current state of the partitions,
+    /// and event watchers must start over. Every node keeps all these events in memory.
     pub events_kept: u32,
 }
 
@@ -147,8 +147,8 @@ impl ClusterConfig {
 /// Defines [`ConfigChange`] from the names of the settings that a running cluster can change.
 macro_rules! changeable {
     ($($(#[$doc:meta])* $field:ident: $type:ty,)+) => {
-        /// A change of the settings of a running cluster: see [`ClusterConfig`]. `None` keeps the present value. Moves that already
-        /// run continue.
+        /// A change to the settings of a running cluster: see [`ClusterConfig`]. `None` keeps the current value.
+        /// Running moves continue.
         #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         pub struct ConfigChange {
@@ -190,23 +190,23 @@ macro_rules! changeable {
 }
 
 changeable! {
-    /// Number of copies of each partition, with the primary.
+    /// Number of replicas of each partition, including the primary.
     replication_factor: u32,
-    /// How long a node may stay down before its copies are replaced.
+    /// How long a node may stay down before its replicas are rebuilt on other nodes.
     repair_delay_ms: u64,
     /// How many partitions may move at the same time.
     moves_in_flight: u32,
-    /// How many copies one node may receive at the same time.
+    /// How many transfers one node may receive at the same time.
     moves_per_node: u32,
-    /// With fewer complete copies than this, repair does not wait.
+    /// With fewer in-sync replicas than this, repair starts without delay.
     min_in_sync: u32,
-    /// Share of the nodes that may be down before no copies are made, in permille.
+    /// Share of the nodes that may be down before the cluster stops copying data, in permille.
     max_down_permille: u32,
-    /// How long the copy of a partition may take.
+    /// Timeout for copying a partition.
     copy_deadline_ms: u64,
-    /// How long a former holder may take to release its copy.
+    /// Timeout for a former member to release its replica.
     cleanup_deadline_ms: u64,
-    /// How long a primary may let its work end before another node takes over.
+    /// Timeout for a primary to finish its in-flight work in a planned handover.
     handover_deadline_ms: u64,
 }
 

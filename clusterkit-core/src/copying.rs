@@ -1,9 +1,9 @@
-//! Progress reports of copies, sent by the copying node to the leader and from there to all nodes.
+//! Progress reports of partition transfers, sent by the receiving node to the leader and from there to all nodes.
 //!
-//! Reports are not part of the replicated state, because each one replaces the one before. They
-//! have one effect: a copy that advances is not overdue ([`crate::coordinator`]). Every node keeps
-//! a [`CopyBook`]: the copying node with its own reports, the leader with those of all nodes, and
-//! the others with the reports that the leader passes on.
+//! Reports are not part of the replicated state, because each one supersedes the one before. They have one effect:
+//! a transfer that makes progress does not time out ([`crate::coordinator`]). Every node keeps a [`CopyBook`]: the
+//! receiving node with its own reports, the leader with those of all nodes, and the others with the reports that
+//! the leader forwards.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -20,24 +20,24 @@ use crate::time::UnixMillis;
 /// The longest text of a progress report, in bytes.
 pub const COPY_TEXT_MAX_BYTES: usize = 128;
 
-/// The most reports that one message carries; the next message carries the rest.
+/// The maximum number of reports in one message; the next message carries the rest.
 pub const COPY_REPORTS_PER_MESSAGE: usize = 256;
 
-/// The progress of one copy, in units that the program chooses.
+/// The progress of one transfer, in units that the application chooses.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CopyProgress {
     /// How much is done.
     pub done: u64,
-    /// The total amount, if the program knows it.
+    /// The total amount, if the application knows it.
     pub total: Option<u64>,
-    /// A text of the program, for example a unit or a file name; at most 128 bytes.
+    /// Free text from the application, for example a unit or a file name; at most 128 bytes.
     pub text: Arc<str>,
 }
 
 impl CopyProgress {
-    /// Returns the progress of a copy.
+    /// Creates the progress of a transfer.
     ///
     /// # Errors
     /// [`ConfigError`] when the text is too long.
@@ -64,24 +64,24 @@ impl fmt::Display for CopyProgress {
     }
 }
 
-/// A progress report about one copy.
+/// A progress report about one transfer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct CopyReport {
-    /// The node that receives the copy.
+    /// The receiving node.
     pub node: RaftId,
     /// The partition.
     pub partition: PartitionId,
-    /// The stage under which the copy was requested.
+    /// The stage under which the transfer was requested.
     pub stage: StageId,
-    /// The progress of the copy.
+    /// The progress of the transfer.
     pub progress: CopyProgress,
-    /// When the copy last advanced, by the wall clock of the leader.
+    /// When the transfer last made progress, by the wall clock of the leader.
     pub advanced_at: UnixMillis,
 }
 
 impl CopyReport {
-    /// Returns a report, as the copying node makes it.
+    /// Creates a report on the receiving node.
     #[must_use]
     pub const fn new(
         node: RaftId,
@@ -98,8 +98,8 @@ impl CopyReport {
         }
     }
 
-    /// Returns how much longer the copy takes at `now` if it goes on as it did since `asked_at`. `None` if that is unknown,
-    /// or if the copy should have ended by then.
+    /// Estimates the remaining time at `now` from the average rate since `asked_at`. `None` if the rate or the total
+    /// is unknown, or if the transfer should have finished by then.
     pub(crate) fn left_ms(&self, asked_at: UnixMillis, now: UnixMillis) -> Option<u64> {
         let CopyProgress { done, total, .. } = self.progress;
         let rest = u128::from(total?.checked_sub(done)?);
@@ -109,7 +109,7 @@ impl CopyReport {
         u64::try_from(left).ok()?.checked_sub(idle)
     }
 
-    /// Returns whether the cluster still waits for this copy.
+    /// Returns whether the cluster still waits for this transfer.
     #[must_use]
     pub fn is_awaited(&self, state: &ClusterState) -> bool {
         let partition = state.partition(self.partition);
@@ -122,7 +122,8 @@ impl CopyReport {
     }
 }
 
-/// The newest report about each copy, in the order of arrival.
+/// The latest progress report of each transfer, in the order of arrival.
+#[doc(alias = "ProgressTracker")]
 #[derive(Clone, Debug, Default)]
 pub struct CopyBook {
     newest: u64,
@@ -145,7 +146,7 @@ impl CopyBook {
         self.reports.is_empty()
     }
 
-    /// Records `report` unchanged, in place of an older one about the same copy. An identical
+    /// Records `report` unchanged, in place of an older one about the same transfer. An identical
     /// report is ignored.
     pub fn record(&mut self, report: CopyReport) {
         let key = (report.partition, report.stage, report.node);
@@ -163,8 +164,8 @@ impl CopyBook {
         self.reports.insert(key, entry);
     }
 
-    /// Records a report that arrived from the copying node at the time `at`. Returns whether the
-    /// copy advanced: more is done than in any earlier report under its stage.
+    /// Records a report that arrived from the receiving node at the time `at`. Returns whether the
+    /// transfer made progress: more is done than in any earlier report under its stage.
     pub fn heed(&mut self, mut report: CopyReport, at: UnixMillis) -> bool {
         let key = (report.partition, report.stage, report.node);
         let known = self.reports.get(&key);
@@ -176,7 +177,7 @@ impl CopyBook {
         advances
     }
 
-    /// Returns the report about the copy of `partition` that `node` makes under `stage`.
+    /// Returns the report about the transfer of `partition` to `node` under `stage`.
     #[must_use]
     pub fn find(
         &self,
@@ -201,8 +202,8 @@ impl CopyBook {
         (reports.collect(), upto)
     }
 
-    /// Drops reports about copies that the cluster does not wait for. Keeps reports about stages
-    /// that `state` has not opened yet: the reporting node may have applied more of the log.
+    /// Drops reports about transfers that the cluster does not wait for. Keeps reports about stages
+    /// that `state` has not opened yet: the reporting node may have applied more of the Raft log.
     pub fn retain_awaited(&mut self, state: &ClusterState) {
         let applied = state.applied().0;
         self.reports.retain(|_, Entry { report, .. }| {

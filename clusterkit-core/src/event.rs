@@ -1,8 +1,8 @@
 //! Events: the outputs of [`crate::state::ClusterState::apply`].
 //!
-//! Every node applies the same commands, so every node sees the same events in the same order. The log
-//! names nodes by [`RaftId`]. [`EventKind::resolve`] replaces these ids, for the hooks of a program and for
-//! the documents of the HTTP API.
+//! Every node applies the same commands, so every node sees the same events in the same order. The replicated
+//! state identifies nodes by [`RaftId`]. [`EventKind::resolve`] replaces these ids, for the application's hooks
+//! and for the JSON documents of the HTTP API.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -26,13 +26,13 @@ use crate::time::UnixMillis;
 pub struct Event<K = EventKind> {
     /// The number of the event, counted from 1 without gaps.
     pub seq: EventSeq,
-    /// The log index of the command that caused it.
+    /// The Raft log index of the command that caused it.
     pub index: LogIndex,
     /// The epoch of the topology after that command.
     pub epoch: Epoch,
     /// The wall-clock time written into that command.
     pub at: UnixMillis,
-    /// The operator who asked for that command: see [`Command::by`](crate::command::Command::by).
+    /// The operator who requested that command: see [`Command::by`](crate::command::Command::by).
     pub by: Option<Arc<str>>,
     /// The kind of event with its details, or the details alone.
     pub kind: K,
@@ -68,8 +68,8 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident($details:ty) = $name:literal,)+) => {
         /// The kind of an event with its details.
         ///
-        /// `N` is a node: its Raft id in the log, its record ([`Node`]) in a hook, its id in a document. `T`
-        /// is a time, which is a text in documents.
+        /// `N` is a node: its Raft id in the replicated state, its record ([`Node`]) in a hook, its id in a JSON
+        /// document. `T` is a time, which is a string in JSON documents.
         #[derive(Clone, PartialEq, Eq)]
         #[non_exhaustive]
         pub enum EventKind<N = RaftId, T = UnixMillis> {
@@ -120,15 +120,15 @@ kinds! {
     RebalanceCompleted(RebalanceCompleted<N, T>) = "rebalance_completed",
     /// The health of the cluster as a whole changed.
     ClusterHealthChanged(ClusterHealth<N>) = "cluster_health_changed",
-    /// A node became the leader of the log.
+    /// A node became the Raft leader.
     LeaderChanged(LeaderChanged<N>) = "leader_changed",
-    /// The last in-sync copy of a partition is permanently lost.
+    /// The last in-sync replica of a partition is permanently lost.
     PartitionLost(PartitionLost<N>) = "partition_lost",
     /// An operator changed the weight or the zone of a node.
     NodeChanged(NodeChanged<N>) = "node_changed",
-    /// A node begins to give its data away.
+    /// A node started draining: its data moves to other nodes.
     DrainStarted(DrainStarted<N>) = "drain_started",
-    /// A node takes data again.
+    /// A drain was cancelled: the node accepts data again.
     DrainCancelled(DrainCancelled<N>) = "drain_cancelled",
     /// An operator changed settings that all nodes share.
     ConfigChanged(ConfigChange) = "config_changed",
@@ -284,7 +284,7 @@ pub struct NodeJoined<N = Arc<Node>> {
     pub node: N,
     /// Number of nodes in the cluster, including this one.
     pub cluster_size: u32,
-    /// Whether the node formed the cluster.
+    /// Whether the node bootstrapped the cluster.
     pub is_bootstrap: bool,
 }
 
@@ -295,14 +295,14 @@ pub struct NodeRejoined<N = Arc<Node>, T = UnixMillis> {
     pub node: N,
     /// When the node was last known to be up.
     pub last_seen_at: T,
-    /// The partitions of which the node had a copy when it went down or restarted.
+    /// The partitions of which the node had a replica when it went down or restarted.
     pub partitions_before_leave: Vec<PartitionId>,
-    /// The condition of the node's copy of each partition.
+    /// The state of the node's replica of each partition.
     pub verdicts: Vec<CopyVerdict>,
 }
 
 impl<N> Event<NodeRejoined<N>> {
-    /// Returns how long the node was away.
+    /// Returns how long the node was offline.
     #[must_use]
     pub const fn offline_for(&self) -> Duration {
         self.at.saturating_since(self.kind.last_seen_at)
@@ -318,7 +318,7 @@ pub struct NodeLeft<N = Arc<Node>> {
     pub reason: LeaveReason,
     /// The partitions of which the node was primary.
     pub partitions_owned: Vec<PartitionId>,
-    /// The other partitions of which the node had a copy.
+    /// The other partitions of which the node had a replica.
     pub partitions_replica: Vec<PartitionId>,
 }
 
@@ -333,7 +333,7 @@ pub struct RebalanceStarted<N = Arc<Node>> {
     pub trigger_node: Option<N>,
     /// Number of partitions that will change.
     pub partitions_to_move: u32,
-    /// The nodes that gain or lose a copy or a primary role.
+    /// The nodes that gain or lose a replica or a primary role.
     pub nodes_affected: Vec<N>,
 }
 
@@ -348,7 +348,7 @@ pub struct RebalanceCompleted<N = Arc<Node>, T = UnixMillis> {
     pub trigger_node: Option<N>,
     /// Number of partitions that changed.
     pub partitions_moved: u32,
-    /// The nodes that the plan set out to give or take a copy or a primary role.
+    /// The nodes that were planned to gain or lose a replica or a primary role.
     pub nodes_affected: Vec<N>,
     /// When the plan was accepted.
     pub started_at: T,
@@ -362,22 +362,22 @@ impl<N> Event<RebalanceCompleted<N>> {
     }
 }
 
-/// A node became the leader of the log.
+/// A node became the Raft leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderChanged<N = Arc<Node>> {
     /// The leader.
     pub node: N,
-    /// The term of its leadership.
+    /// The Raft term.
     pub term: u64,
 }
 
-/// The last in-sync copy of a partition is permanently lost.
+/// The last in-sync replica of a partition is permanently lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionLost<N = Arc<Node>> {
     /// The partition.
     pub partition: PartitionId,
-    /// The member whose copy replaces the lost one although it may lack writes. `None` if no copy with data
-    /// is left.
+    /// The member whose replica replaces the lost one although it may lack writes. `None` if no replica with
+    /// data is left.
     pub recovered_from: Option<N>,
 }
 
@@ -392,7 +392,7 @@ pub struct NodeChanged<N = Arc<Node>> {
     pub zone: Option<Arc<str>>,
 }
 
-/// A node begins to give its data away.
+/// A node started draining: its data moves to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStarted<N = Arc<Node>> {
     /// The node.
@@ -401,7 +401,7 @@ pub struct DrainStarted<N = Arc<Node>> {
     pub leave: bool,
 }
 
-/// A node takes data again.
+/// A drain was cancelled: the node accepts data again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainCancelled<N = Arc<Node>> {
     /// The node.
@@ -441,9 +441,9 @@ pub struct PartitionChanged<N = RaftId> {
     pub partition: PartitionId,
     /// The task or the new role for `target`.
     pub stage: ChangeStage,
-    /// The identity of the stage. The answer of `target` must name it.
+    /// The id of the stage. `target` must include it in its acknowledgement.
     pub stage_id: StageId,
-    /// All in-sync holders except `target`, the best source first. For `Releasing`, the successor comes first.
+    /// All in-sync replicas except `target`, the best source first. For `Releasing`, the successor comes first.
     pub sources: Vec<N>,
     /// The affected node.
     pub target: N,
@@ -455,7 +455,7 @@ pub struct PartitionChanged<N = RaftId> {
     pub old_primary: Option<N>,
     /// The primary after the change.
     pub new_primary: Option<N>,
-    /// The epoch during which `target` fell behind: its copy has every write of earlier epochs. `None`
+    /// The epoch during which `target` fell behind: its replica has every write of earlier epochs. `None`
     /// requests a full copy.
     pub behind_since: Option<Epoch>,
     /// The partition's epoch after the change.
@@ -504,14 +504,14 @@ impl PartitionChanged {
     reason = "an application must decide about every stage"
 )]
 pub enum ChangeStage {
-    /// Copy the partition from a source, then report.
+    /// Copy the partition from a source, then acknowledge.
     Syncing,
-    /// Let the work on the partition end, then report: the first node of `sources` takes over from the target.
-    /// The target stays the primary until then.
+    /// Finish the in-flight work on the partition, then acknowledge: the first node of `sources` takes over from
+    /// the target. The target stays the primary until then.
     Releasing,
     /// The target has the role `role`.
     Switched,
-    /// The target is a former member and may delete its copy.
+    /// The target is a former member and may delete its replica.
     Cleanup,
     /// The move is cancelled; the target may delete the data that it copied.
     Reverted,
@@ -525,7 +525,7 @@ pub enum ChangeStage {
 pub enum Role {
     /// Serves writes.
     Primary,
-    /// Holds a copy.
+    /// Holds a replica and is not the primary.
     Replica,
     /// Holds nothing.
     None,
@@ -545,7 +545,7 @@ pub enum ChangeReason {
     NodeLeave,
     /// The balance was restored.
     Rebalance,
-    /// An operator asked for it.
+    /// An operator requested it.
     Manual,
     /// The primary was lost.
     Failover,
@@ -559,9 +559,9 @@ pub enum ChangeReason {
     reason = "the wire knows exactly these reasons"
 )]
 pub enum LeaveReason {
-    /// The node stopped answering.
+    /// The node stopped responding.
     Failed,
-    /// The process of the node announced its stop; the node is expected back.
+    /// The node shut down gracefully and is expected back.
     Stopped,
     /// The node left after its data was moved to other nodes.
     Drained,
@@ -569,18 +569,20 @@ pub enum LeaveReason {
     Removed,
 }
 
-/// The condition of a returning node's copy of one partition.
+/// The state of a returning node's replica of one partition.
+#[doc(alias = "ReplicaStatus")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyVerdict {
     /// The partition.
     pub partition: PartitionId,
-    /// The condition of the copy.
+    /// The state of the replica.
     pub verdict: CopyState,
 }
 
 row!(CopyVerdict { partition, verdict });
 
-/// The condition of a returning node's copy of a partition.
+/// The state of a returning node's replica of a partition.
+#[doc(alias = "ReplicaState")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(
@@ -588,11 +590,11 @@ row!(CopyVerdict { partition, verdict });
     reason = "an application must decide about every verdict"
 )]
 pub enum CopyState {
-    /// The copy is complete and can serve.
+    /// The replica is in sync and can serve.
     Current,
-    /// The copy has every write of epochs before this one and may lack later writes: a delta is enough.
+    /// The replica has every write of epochs before this one and may lack later writes: a delta is enough.
     Behind(Epoch),
-    /// The copy may have writes that the cluster does not have. The program decides what to do with them.
+    /// The replica may have writes that the cluster does not have. The application decides what to do with them.
     Diverged,
     /// The node is not a member of the partition.
     Foreign,
@@ -612,7 +614,7 @@ pub enum PlanTrigger {
     NodeLeave,
     /// A node stayed down beyond the repair delay.
     Repair,
-    /// An operator asked for a rebalance.
+    /// An operator requested a rebalance.
     Manual,
     /// The balance can be improved, for example after a change of a weight, a zone or the replication
     /// factor.

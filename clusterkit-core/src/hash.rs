@@ -34,7 +34,7 @@ pub enum HashAlgorithm {
     #[default]
     #[serde(rename = "xxh3_64")]
     Xxh3_64,
-    /// The first 4 bytes of MD5 as a big-endian integer, reduced by modulo. Clients of earlier releases use
+    /// The first 4 bytes of MD5 as a big-endian integer, reduced by modulo. Clients of the Go releases use
     /// this algorithm.
     #[serde(rename = "md5")]
     Md5,
@@ -197,12 +197,13 @@ impl fmt::Display for Reduction {
 pub struct HashConfig {
     /// The algorithm.
     pub algorithm: HashAlgorithm,
-    /// Whether only the group of a key is hashed, if it has one: the text between the first `{` and the next `}`. So
-    /// `{user:1}:cart` and `{user:1}:name` are in one partition. Default false.
+    /// Whether only the group (hash tag) of a key is hashed, if it has one: the text between the first `{` and the
+    /// next `}`. So `{user:1}:cart` and `{user:1}:name` are in one partition. Default false.
     pub key_groups: bool,
 }
 
-/// The stored form. A build that does not know the name cannot read it, and so does not look for keys in other partitions.
+/// The stored form. A build that does not know the name fails to decode it, instead of mapping keys to the wrong
+/// partitions.
 #[derive(Serialize, Deserialize)]
 struct Named {
     algorithm: String,
@@ -253,8 +254,8 @@ impl HashConfig {
         self
     }
 
-    /// Returns the published name: that of the algorithm, with the suffix `+groups` if there are key groups. So a client
-    /// that does not know them refuses the cluster.
+    /// Returns the published name: that of the algorithm, with the suffix `+groups` if there are key groups. So a
+    /// client that does not support them rejects the cluster.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match (self.algorithm, self.key_groups) {
@@ -320,7 +321,7 @@ pub struct HashDescription<'a> {
     pub seed: Option<u64>,
     /// The format of partition names, see [`PARTITION_FORMAT`].
     pub format: &'a str,
-    /// The partition count. The name is kept for compatibility with earlier releases.
+    /// The partition count. The name is kept for compatibility with the Go releases.
     pub modulo: u32,
 }
 
@@ -413,10 +414,10 @@ impl Partitioner {
     }
 }
 
-/// A hash algorithm supplied by the program, for clusters that publish an algorithm of the same name.
+/// A hash algorithm supplied by the application, for clusters that publish an algorithm of the same name.
 ///
 /// [`HashAlgorithm`] implements this trait. An implementation must be a pure function of the key and the
-/// same on every machine and in every version of the program. If it changes, keys are no longer found.
+/// same on every machine and in every version of the application. If it changes, keys are no longer found.
 ///
 /// ```
 /// use core::num::NonZeroU32;

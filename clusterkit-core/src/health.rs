@@ -1,7 +1,6 @@
-//! [`Health`]: the status that a program reports about its own node.
+//! [`Health`]: the status that an application reports about its own node.
 //!
-//! A node sends it to the leader with its periodic reports. `state/fitness.rs` and
-//! [`crate::coordinator`] decide what follows.
+//! A node sends it to the leader with its heartbeats. `state/fitness.rs` and [`crate::coordinator`] act on it.
 
 use alloc::sync::Arc;
 use core::fmt;
@@ -14,7 +13,7 @@ use crate::time::UnixMillis;
 /// The longest reason in a [`HealthReport`], in bytes.
 pub const HEALTH_REASON_MAX_BYTES: usize = 256;
 
-/// The status that a program reports about its own node.
+/// The status that an application reports about its own node.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -29,7 +28,7 @@ pub enum Health {
     #[default]
     Healthy,
     /// The node should not be a primary. In-sync replicas on other nodes are promoted in its place; a
-    /// partition without one keeps its primary. The node keeps its copies and no data moves.
+    /// partition without one keeps its primary. The node keeps its replicas and no data moves.
     Unhealthy,
     /// The cluster should treat the node as down, although it runs, until it reports another status.
     Down,
@@ -53,16 +52,16 @@ impl fmt::Display for Health {
     }
 }
 
-/// The health that a node sends with its periodic reports.
+/// The health that a node sends with its heartbeats.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HealthReport {
-    /// The status given by the program.
+    /// The status given by the application.
     pub health: Health,
-    /// The reason given by the program, at most 256 bytes.
+    /// The reason given by the application, at most 256 bytes.
     pub reason: Arc<str>,
-    /// Whether the program cannot let its work end, because its runtime is blocked. Other nodes then take over
-    /// its primary roles at once.
+    /// Whether the application's runtime is blocked, so that it cannot finish its in-flight work. Other nodes then
+    /// take over its primary roles at once.
     #[serde(default)]
     pub is_blocked: bool,
 }
@@ -96,7 +95,7 @@ impl HealthReport {
 pub struct UnhealthyReport {
     /// The status; never [`Health::Healthy`].
     pub health: Health,
-    /// The reason given by the program.
+    /// The reason given by the application.
     pub reason: Arc<str>,
     /// When the cluster first learned that the node is not healthy.
     pub since: UnixMillis,

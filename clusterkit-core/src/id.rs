@@ -142,7 +142,7 @@ integer_id! {
 integer_id! {
     /// The identity of one stage of a partition: the log index of the command that opened the stage.
     ///
-    /// Messages about a stage carry this id, so that a late message about an earlier stage is refused.
+    /// Messages about a stage carry this id, so that a late message about an earlier stage is rejected.
     StageId(u64)
 }
 
@@ -150,12 +150,12 @@ integer_id! {
     /// The identity of a node within the control plane: the log index at which it joined.
     ///
     /// It is never reused. A node whose disk was wiped joins again with its old [`NodeId`] and a new
-    /// `RaftId`. The node that formed the cluster has [`RaftId::BOOTSTRAP`].
+    /// `RaftId`. The node that bootstrapped the cluster has [`RaftId::BOOTSTRAP`].
     RaftId(u64)
 }
 
 integer_id! {
-    /// A position in the ordered log of commands.
+    /// An index in the Raft log.
     LogIndex(u64)
 }
 
@@ -170,8 +170,8 @@ integer_id! {
 }
 
 impl RaftId {
-    /// The node that formed the cluster. No joining node can get this id, because the first log entries
-    /// form the cluster.
+    /// The node that bootstrapped the cluster. No joining node can get this id, because the bootstrap takes the
+    /// first log entries.
     pub const BOOTSTRAP: Self = Self(1);
 }
 
@@ -218,7 +218,7 @@ pub struct Incarnation {
 impl Incarnation {
     /// Maximum number of starts by which an incarnation may be ahead of the last known one. With one start
     /// per second a node reaches it after 136 years, so a larger count comes from a forged or damaged
-    /// message. Accepting it would cause the real process to be refused forever.
+    /// message. Accepting it would lock the real process out forever.
     pub const AHEAD_MAX: u64 = 1 << 32;
 
     /// Returns the incarnation of the first process on a data directory.
@@ -336,13 +336,13 @@ minted_id! {
 }
 
 minted_id! {
-    /// The identity of a program's own store, generated when a node first uses the store. A store that was
+    /// The identity of an application's store, generated when a node first uses the store. A store that was
     /// emptied gets a new identity.
     StoreId of 16
 }
 
 minted_id! {
-    /// The identity of a node's key or of the cluster's authority: the SHA-256 digest of the public key.
+    /// The fingerprint of a node's key or of a CA's key: the SHA-256 digest of the public key.
     KeyId of 32
 }
 

@@ -20,10 +20,10 @@ pub const RESTART_TTL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Intent {
-    /// The node is primary of nothing until the operator withdraws the intent. It keeps its copies.
+    /// The node is primary of no partition until the operator withdraws the intent. It keeps its replicas.
     Handover,
-    /// The process of the node will stop and start again. Until the restart, or until the time is over,
-    /// the node is primary of nothing and its copies are not replaced.
+    /// The node's process will restart. Until it does, or until the TTL expires, the node is primary of no
+    /// partition and its replicas are not replaced.
     Restart {
         /// Duration in milliseconds: 1 second to 24 hours.
         ttl_ms: u64,
@@ -43,7 +43,7 @@ impl Intent {
     /// Checks that the duration is within its limits.
     ///
     /// # Errors
-    /// [`ConfigError`] when the time is too short or too long.
+    /// [`ConfigError`] when the TTL is too short or too long.
     pub fn validate(self) -> Result<(), ConfigError> {
         let Self::Restart { ttl_ms } = self else {
             return Ok(());

@@ -2,8 +2,8 @@
 //!
 //! Every node announces the level of its build. The level of the cluster is the lowest of them
 //! ([`ClusterState::feature_level`](crate::state::ClusterState::feature_level)). A command that a build
-//! of a lower level would refuse or apply differently is not written into the log before the cluster has
-//! reached its level. So all nodes compute the same state. An upgrade can be undone until the last node
+//! of a lower level would reject or apply differently is not appended to the Raft log before the cluster has
+//! reached its level. So all nodes compute the same state. An upgrade can be rolled back until the last node
 //! has announced the new level.
 
 /// Every level with the features it added, the newest last.
@@ -28,25 +28,25 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
 ];
 
-/// The level from which on commands have the names of operators.
+/// From this level on, commands carry the name of the operator.
 pub(crate) const OPERATORS_NAMED: u32 = 1;
 
-/// The level from which on a planned change of a primary waits.
+/// From this level on, a planned handover waits for the primary's in-flight work.
 pub(crate) const HANDOVERS_WAIT: u32 = 2;
 
-/// The level from which on there are events about the changes that operators make.
-pub(crate) const CHANGES_TOLD: u32 = 4;
+/// From this level on, the changes that operators make emit events.
+pub(crate) const OPERATOR_EVENTS: u32 = 4;
 
-/// The level from which on the authority can be replaced, and a token that has ended gives up its name.
+/// From this level on, the CA can be rotated, and the name of an invalid token can be reused.
 pub const AUTHORITY_CHANGES: u32 = 4;
 
-/// The level from which on the newest replica replaces a lost one, and an application can enforce `min_in_sync`.
+/// From this level on, the newest replica replaces a lost one, and an application can enforce `min_in_sync`.
 pub const ELIGIBLE_REPLICAS: u32 = 5;
 
-/// The level from which on the state has broken links, and knows which unhealthy nodes are blocked.
+/// From this level on, the state records broken links, and which unhealthy nodes are blocked.
 pub(crate) const LINKS_RECORDED: u32 = 5;
 
-/// The level from which on a stop can be reserved.
+/// From this level on, a stop can be reserved.
 pub(crate) const STOPS_RESERVED: u32 = 5;
 
 /// The feature level of this build: the newest of [`LEVELS`].

@@ -1,11 +1,28 @@
-//! Pure rules of ClusterKit: which nodes hold which partition, and how that changes.
+//! The sans-IO core of ClusterKit: membership, failure detection, partition placement and leases.
 //!
-//! This crate is `no_std` and sans-IO: no clock, thread, socket, float or randomly ordered map.
-//! Time is an argument, decisions are values. The primary type for readers is
-//! [`topology::Topology`], for the control plane [`state::ClusterState`].
+//! # How it works
+//! The cluster's metadata is a replicated state machine. A node proposes a [`Command`](command::Command), Raft commits
+//! it, and every node applies it to its [`ClusterState`](state::ClusterState). Applying a command is deterministic and
+//! emits [events](event). Lookups read a [`Topology`](topology::Topology), an immutable snapshot of that state,
+//! versioned by an epoch.
 //!
-//! This crate does no communication. Raft is in `clusterkit-raft`, HTTP in `clusterkit-http`, the
-//! embedded node in `clusterkit`.
+//! - **Partitioning.** A key [hashes](hash) to one of a fixed number of [partitions](partition). Each has a primary
+//!   and an in-sync replica set (ISR). Only an in-sync replica can be the primary.
+//! - **Failure detection.** Nodes send heartbeats to the Raft leader and probe each other. The leader's [`detector`]
+//!   decides which nodes are down.
+//! - **Failover and rebalancing.** The leader's [`coordinator`] turns state, heartbeats and time into commands. A
+//!   [`placement`] strategy computes where the replicas belong.
+//! - **Leases and fencing.** A process gets ownership tokens only while it holds a [`lease`] from the leader, so no two
+//!   processes own a partition at the same time.
+//! - **Membership.** [`member`] is the protocol state machine of one process, from bootstrap or join to graceful
+//!   shutdown. The embedded node and the simulator drive the same code.
+//! - **Authentication.** [`security`] maps a peer's key to a principal: a member, a joining node or a client.
+//!
+//! # What it does not do
+//! The crate is `no_std` and uses no clock, thread, socket, float or randomly ordered map: time is an argument, and
+//! decisions are return values. Raft is in `clusterkit-raft`, behind [`ControlPlane`](control::ControlPlane). HTTP is
+//! in `clusterkit-http`, and the embedded node, which applications use, in `clusterkit`. The application stores and
+//! replicates its own data, or uses `clusterkit-replica`.
 #![no_std]
 #![deny(clippy::float_arithmetic)]
 

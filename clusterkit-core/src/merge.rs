@@ -1,16 +1,16 @@
-//! Conflict resolution for programs that accept writes on several copies.
+//! Conflict resolution for applications that accept writes on several replicas (multi-primary replication).
 //!
-//! [`Merged`] is a map of which every node has a copy. Copies that have seen the same writes are the same, in whatever order
-//! and however often the writes arrived. A function decides which of two versions of a key stays:
+//! [`Merged`] is a state-based CRDT: a map of which every node has a replica. Replicas that have seen the same writes
+//! converge, regardless of reordering and duplicates. A merge function resolves two versions of a key:
 //!
-//! - [`last_write`]: the later one, by a clock that respects what its writer had seen ([`HybridClock`]);
-//! - [`highest_version`]: the one with the higher number, which the writer chooses, for example one more than it has read;
-//! - a function of the program, which may also combine both values.
+//! - [`last_write`]: last write wins (LWW), by a hybrid logical clock ([`HybridClock`]);
+//! - [`highest_version`]: the higher version number wins. The writer chooses it, for example one more than it has read;
+//! - a function of the application, which may also combine both values.
 //!
-//! Replication with one order of writes needs none of this: see the crate `clusterkit-replica`.
+//! Replication with a total order of writes needs none of this: see the crate `clusterkit-replica`.
 //!
 //! # Examples
-//! Two copies take writes at the same time, and exchange them later:
+//! Two replicas accept concurrent writes, and exchange them later:
 //! ```
 //! use clusterkit_core::merge::{HybridClock, Merged, last_write};
 //! use clusterkit_core::time::UnixMillis;
@@ -35,36 +35,38 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::UnixMillis;
 
-/// How far a stamp may be ahead of this node's wall clock. Beyond that, the clock of its writer is wrong.
+/// The maximum clock skew: how far a timestamp may be ahead of this node's wall clock.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
-/// The time of a write. Stamps are ordered, and no two writes have the same one.
+/// The hybrid logical timestamp of a write. Timestamps are totally ordered and unique.
+#[doc(alias = "Timestamp")]
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[allow(
     clippy::exhaustive_structs,
-    reason = "programs store it in formats of their own"
+    reason = "applications store it in formats of their own"
 )]
 pub struct Stamp {
     /// The wall-clock time of the writer, or the latest time that it has seen.
     pub at: UnixMillis,
-    /// Counts the writes with the same time.
+    /// The logical counter, which orders writes with the same time.
     pub count: u32,
-    /// The number of the writer.
+    /// The id of the writer.
     pub writer: u64,
 }
 
-/// A clock that gives every write a later [`Stamp`] than all writes that the writer has seen, also if the wall clocks of
-/// the writers differ (a hybrid logical clock).
+/// A hybrid logical clock: it gives every write a later [`Stamp`] than all writes that the writer has seen, even if the
+/// writers' wall clocks are skewed.
+#[doc(alias = "HLC")]
 #[derive(Clone, Debug)]
 pub struct HybridClock {
     last: Stamp,
 }
 
 impl HybridClock {
-    /// Returns the clock of the writer with this number, which no other writer may use at the same time. Members have such
-    /// a number: their Raft id.
+    /// Returns the clock of the writer with this id, which no other writer may use at the same time. A member can use
+    /// its Raft id.
     #[must_use]
     pub const fn new(writer: u64) -> Self {
         let last = Stamp {
@@ -75,7 +77,7 @@ impl HybridClock {
         Self { last }
     }
 
-    /// Returns the stamp of a new write. `wall` is the present wall-clock time.
+    /// Returns the timestamp of a new write. `wall` is the current wall-clock time.
     pub fn stamp(&mut self, wall: UnixMillis) -> Stamp {
         let last = &mut self.last;
         (last.at, last.count) = match last.count.checked_add(1) {
@@ -95,7 +97,7 @@ impl HybridClock {
         }
     }
 
-    /// Returns a new version that deletes a key.
+    /// Returns a tombstone: a new version that deletes a key.
     pub fn delete<V>(&mut self, wall: UnixMillis) -> Version<V> {
         Version {
             number: 0,
@@ -104,8 +106,9 @@ impl HybridClock {
         }
     }
 
-    /// Takes note of the stamp of another writer. Returns false, and takes no note, if the stamp is more than a minute ahead
-    /// of `wall`: the clock of that writer is wrong, and its write would win against all others for that long.
+    /// Advances the clock to the timestamp of another writer. Returns false, and ignores it, if it is more than a
+    /// minute ahead of `wall`: that writer's clock is wrong, and its write would win against all others for that long.
+    #[doc(alias = "observe")]
     #[must_use]
     pub fn see(&mut self, stamp: Stamp, wall: UnixMillis) -> bool {
         let ahead_max = u64::try_from(AHEAD_MAX.as_millis()).unwrap_or(u64::MAX);
@@ -117,14 +120,14 @@ impl HybridClock {
     }
 }
 
-/// The value of a key as one write has left it.
+/// One version of a key: the result of one write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     clippy::exhaustive_structs,
-    reason = "programs store it in formats of their own"
+    reason = "applications store it in formats of their own"
 )]
 pub struct Version<V> {
-    /// A number that the program chooses, for [`highest_version`].
+    /// A version number that the application chooses, for [`highest_version`].
     pub number: u64,
     /// When the value was written.
     pub stamp: Stamp,
@@ -141,13 +144,14 @@ impl<V> Version<V> {
     }
 }
 
-/// Returns the version that was written later.
+/// Last write wins: returns the version with the later timestamp.
+#[doc(alias = "LWW")]
 #[must_use]
 pub fn last_write<V>(one: Version<V>, other: Version<V>) -> Version<V> {
     if other.stamp > one.stamp { other } else { one }
 }
 
-/// Returns the version with the higher number, and of two with the same number the one that was written later.
+/// Returns the version with the higher number. The later timestamp breaks a tie.
 #[must_use]
 pub fn highest_version<V>(one: Version<V>, other: Version<V>) -> Version<V> {
     if (other.number, other.stamp) > (one.number, one.stamp) {
@@ -157,11 +161,12 @@ pub fn highest_version<V>(one: Version<V>, other: Version<V>) -> Version<V> {
     }
 }
 
-/// Decides what stays of two versions of a key. The result must not depend on their order, and merging a version again must
-/// change nothing.
+/// Merges two versions of a key. It must be commutative, associative and idempotent, so that neither the order of
+/// merges nor a repeated merge changes the result.
 pub type Resolve<V> = fn(Version<V>, Version<V>) -> Version<V>;
 
-/// A map whose copies can be merged.
+/// A map whose replicas converge when they are merged.
+#[doc(alias = "CRDT")]
 #[derive(Clone)]
 pub struct Merged<K, V> {
     versions: BTreeMap<K, Version<V>>,
@@ -184,7 +189,7 @@ impl<K: Ord, V> Merged<K, V> {
         }
     }
 
-    /// Takes a version of `key`, from a client or from another copy.
+    /// Merges a version of `key`, from a client or from another replica.
     pub fn merge(&mut self, key: K, version: Version<V>) {
         let version = match self.versions.remove(&key) {
             Some(known) => (self.resolve)(known, version),
@@ -202,7 +207,7 @@ impl<K: Ord, V> Merged<K, V> {
         self.version(key)?.value.as_ref()
     }
 
-    /// Returns the version of `key`, also if the key is deleted.
+    /// Returns the version of `key`, even if it is a tombstone.
     #[must_use]
     pub fn version<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&Version<V>>
     where
@@ -211,13 +216,13 @@ impl<K: Ord, V> Merged<K, V> {
         self.versions.get(key)
     }
 
-    /// Returns all versions, for another copy. Deleted keys are among them.
+    /// Returns all versions, including tombstones, to send to another replica.
     pub fn versions(&self) -> impl Iterator<Item = (&K, &Version<V>)> {
         self.versions.iter()
     }
 
-    /// Forgets the keys that were deleted before `at`. Call it when every copy has merged these deletions: an older write of
-    /// such a key would bring it back.
+    /// Purges the tombstones older than `at`. Call it only when every replica has merged these deletions: otherwise an
+    /// older write would resurrect the key.
     pub fn forget_deleted(&mut self, at: UnixMillis) {
         self.versions
             .retain(|_, version| version.value.is_some() || version.stamp.at >= at);

@@ -31,7 +31,7 @@ pub struct NodeSpec {
     pub address: Arc<str>,
     /// The address for peer traffic, if it differs from `address`.
     pub peer_address: Option<Arc<str>>,
-    /// Services of the program on this node: name to address.
+    /// The application's services on this node: name to address.
     pub services: Arc<BTreeMap<String, String>>,
     /// The failure domain; may be empty.
     pub zone: Arc<str>,
@@ -39,7 +39,7 @@ pub struct NodeSpec {
     pub weight: u32,
     /// The feature level of the build. Default [`FEATURE_LEVEL`].
     pub feature_level: u32,
-    /// The program's own store, `None` if the program does not report it.
+    /// The application's store, `None` if the application does not report it.
     pub store: Option<StoreSpec>,
     /// The key of the node, `None` if the cluster is not secured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,7 +73,7 @@ impl NodeSpec {
     /// Checks the length of every text field and the number of services.
     ///
     /// # Errors
-    /// [`ConfigError`] naming the first refused field.
+    /// [`ConfigError`] naming the first invalid field.
     pub fn validate(&self) -> Result<(), ConfigError> {
         text("node_name", &self.name, 1)?;
         text("address", &self.address, 1)?;
@@ -123,14 +123,14 @@ fn text(field: &str, value: &str, min: usize) -> Result<(), ConfigError> {
     reason = "the life cycle is a documented, closed set"
 )]
 pub enum NodeStatus {
-    /// The node was admitted and has not caught up with the log yet.
+    /// The node was admitted and has not caught up with the Raft log yet.
     Joining,
-    /// The node takes part fully.
+    /// The node participates fully.
     Active,
-    /// The node's data is moving away; the node still serves its remaining copies.
+    /// The node's data is moving away; the node still serves its remaining replicas.
     Draining,
-    /// The node is marked down. It is primary of nothing; its copies are not replaced before
-    /// `repair_delay` ends.
+    /// The node is marked down. It is primary of no partition; its replicas are not replaced before
+    /// `repair_delay` expires.
     Down,
     /// The node has left permanently. Only records of former members have this status.
     Left,
@@ -161,7 +161,7 @@ impl NodeStatus {
         matches!(self, Self::Joining | Self::Active | Self::Draining)
     }
 
-    /// Returns true if the node runs and takes part fully. A joining node may not know yet that it is a member.
+    /// Returns whether the node is active or draining. A joining node may not know yet that it is a member.
     #[must_use]
     pub const fn takes_part(self) -> bool {
         matches!(self, Self::Active | Self::Draining)
@@ -194,7 +194,7 @@ pub struct Node {
     pub status: NodeStatus,
     /// Whether the data of the node moves away, and whether the node then leaves.
     pub drain: Drain,
-    /// Whether the node was down for longer than the repair delay, so that other nodes replace its copies.
+    /// Whether the node was down for longer than the repair delay, so that its replicas are rebuilt on other nodes.
     pub evicted: bool,
     /// When the node joined.
     pub joined_at: UnixMillis,
@@ -202,7 +202,7 @@ pub struct Node {
     pub status_since: UnixMillis,
 }
 
-/// Gives the fields of [`Node::spec`], so that a program reads `node.address`.
+/// Exposes the fields of [`Node::spec`], so that an application can write `node.address`.
 impl Deref for Node {
     type Target = NodeSpec;
 
@@ -227,8 +227,8 @@ impl Node {
     }
 
     /// Updates the record with the spec of a starting process. Zone and weight keep their values, because an
-    /// operator may have changed them, and so does the token. A new process cancels an unfinished leave of an earlier process: a
-    /// node that is started again is meant to stay.
+    /// operator may have changed them, and so does the token. A new process cancels an unfinished leave of an
+    /// earlier process: a node that is restarted is meant to stay.
     pub(crate) fn announce(&mut self, spec: NodeSpec) {
         if spec.incarnation > self.incarnation && self.drain == Drain::Leave {
             self.drain = Drain::No;
@@ -253,7 +253,7 @@ impl Node {
         self.weight > 0 && (self.status.takes_part() || expected_back)
     }
 
-    /// Returns the address of the program's service `name` on this node, `host:port`. It is reachable from
+    /// Returns the address of the application's service `name` on this node, `host:port`. It is reachable from
     /// everywhere that the node's own address is.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<&str> {

@@ -12,19 +12,20 @@ use crate::id::{Epoch, EventSeq, RaftId, StageId};
 use crate::row::row;
 use crate::time::UnixMillis;
 
-/// A member that lacks writes. It cannot become primary until it is in sync.
+/// An out-of-sync member: it lacks writes, and cannot become primary until it is in sync.
+#[doc(alias = "OutOfSync")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Behind {
     /// The member.
     pub node: RaftId,
     /// The epoch of the partition during which the member fell behind: it has every write of earlier epochs
-    /// and may lack later ones. 0 if its store was lost or replaced by an old copy: any write may be
+    /// and may lack later ones. 0 if its store was lost or restored from an old backup: any write may be
     /// missing.
     pub since: Epoch,
     /// Whether the member may have writes that the cluster does not have. It must then copy the whole
     /// partition.
     pub diverged: bool,
-    /// Whether the member has no data, because its store was lost or the program reported the copy as lost.
+    /// Whether the member has no data, because its store was lost or the application reported the replica as lost.
     pub empty: bool,
     /// The stage under which the member is catching up; `None` while it cannot catch up.
     pub stage: Option<StageId>,
@@ -37,11 +38,11 @@ pub struct Behind {
 pub struct Joining {
     /// The node.
     pub node: RaftId,
-    /// The stage that the node must name when it reports that it is in sync.
+    /// The stage id that the node must include when it reports that it is in sync.
     pub stage: StageId,
     /// Whether the node has reported that it is in sync.
     pub synced: bool,
-    /// The preferred source, if one was chosen. If its copy is not in sync, the node uses another source:
+    /// The preferred source, if one was chosen. If its replica is not in sync, the node uses another source:
     /// see [`Partition::sources`].
     pub source: Option<RaftId>,
     /// When the node was asked to copy.
@@ -53,11 +54,11 @@ pub struct Joining {
 pub struct Migration {
     /// The identity of the stage.
     pub id: StageId,
-    /// The members after the switch, the wanted primary first.
+    /// The members after the switch, the preferred primary first.
     pub target: Vec<RaftId>,
     /// The nodes that copy the partition. Invariant: disjoint from the members, a subset of `target`.
     pub joining: Vec<Joining>,
-    /// Nodes whose copy was cancelled and which have not confirmed the release yet. Invariant: disjoint from
+    /// Nodes whose transfer was cancelled and which have not confirmed the release yet. Invariant: disjoint from
     /// the members and from `target`.
     pub leaving: Vec<RaftId>,
     /// The reason for the move.
@@ -86,15 +87,15 @@ pub enum Stage {
     /// The partition does not move.
     #[default]
     Stable,
-    /// Joining nodes copy the partition; the present members serve it.
+    /// Joining nodes copy the partition; the current members serve it.
     Syncing(Migration),
-    /// The move has switched or was cancelled. Nodes that are not members may delete their copies.
+    /// The move has switched or was cancelled. Nodes that are not members may delete their replicas.
     Cleanup {
         /// The identity of the stage.
         id: StageId,
         /// Nodes that have not confirmed the release yet. Invariant: disjoint from the members.
         leaving: Vec<RaftId>,
-        /// When they were asked to release their copies.
+        /// When they were asked to release their replicas.
         asked_at: UnixMillis,
     },
 }
@@ -107,7 +108,8 @@ pub struct Partition {
     pub primary: Option<RaftId>,
     /// The other members in order of preference. Invariant: distinct.
     pub replicas: Vec<RaftId>,
-    /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct members, and not all members.
+    /// Members that are not in sync, in the order in which they fell behind. Invariant: distinct members, and not all
+    /// members.
     pub behind: Vec<Behind>,
     /// The stage of the partition.
     pub stage: Stage,
@@ -144,7 +146,8 @@ impl Partition {
             .chain(self.replicas.iter().copied())
     }
 
-    /// Returns the members that hold every acknowledged write, best source first.
+    /// Returns the in-sync replica set (ISR): the members that hold every acknowledged write, best source first.
+    #[doc(alias = "isr")]
     pub fn in_sync(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.members().filter(|&node| !self.is_behind(node))
     }
@@ -176,8 +179,8 @@ impl Partition {
         }
     }
 
-    /// Returns the nodes that have not confirmed the release of their copy: former members, and nodes whose
-    /// copy was cancelled.
+    /// Returns the nodes that have not confirmed the release of their replica: former members, and nodes whose
+    /// transfer was cancelled.
     #[must_use]
     pub fn leaving(&self) -> &[RaftId] {
         match &self.stage {

@@ -25,16 +25,16 @@ pub const PAUSE_REASON_MAX_BYTES: usize = 256;
     reason = "a switch for each, documented as a closed set"
 )]
 pub enum Work {
-    /// Creating missing copies: those of a lost node, or more after the replication factor was raised.
+    /// Creating missing replicas: those of a lost node, or more after the replication factor was raised.
     ///
-    /// While repair is paused, no missing copy is created, however long a node stays down. Failovers
+    /// While repair is paused, no missing replica is created, however long a node stays down. Failovers
     /// continue.
     Repair,
     /// Moving data away from nodes that are being drained or that leave.
     ///
-    /// While drain is paused, a new drain is recorded but the node keeps its copies.
+    /// While drain is paused, a new drain is recorded but the node keeps its replicas.
     Drain,
-    /// All other moves: filling nodes that have joined, changed weights and zones, surplus copies, and
+    /// All other moves: filling nodes that have joined, changed weights and zones, surplus replicas, and
     /// the distribution of primaries.
     Balance,
 }

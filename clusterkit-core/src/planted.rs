@@ -52,19 +52,19 @@ macro_rules! bugs {
 bugs! {
     /// The bugs that `clusterkit-sim` must find. It lists how many seeds each one may take.
     SIMULATED {
-        /// A primary is chosen among all live holders, in sync or not.
+        /// A primary is chosen among all live replicas, in sync or not.
         PromoteOutOfSync = "promote-out-of-sync",
         /// A move switches although a joining node has not reported that it is in sync.
         SwitchBeforeSynced = "switch-before-synced",
-        /// A new leader does not wait until the leases of its predecessors are over.
+        /// A new leader does not wait until the leases granted by its predecessors have expired.
         SkipLeaseWait = "skip-lease-wait",
-        /// A node counts its lease from the arrival of a grant, not from its request.
+        /// A node measures its lease from the arrival of a grant, not from its request.
         RenewAfterExpiry = "renew-after-expiry",
-        /// A leader waits for the lease alone, as if all clocks ran equally fast.
+        /// A leader waits out a lease without a margin for clock drift.
         ForgetMargin = "forget-margin",
         /// A leader grants leases without proof that it still leads.
         GrantOnDeposedLeader = "grant-on-deposed-leader",
-        /// A token is made before every process with a live lease has applied the change of the
+        /// An ownership token is issued before every process with a live lease has applied the change of the
         /// primary.
         IgnoreFence = "ignore-fence",
         /// A process says that it has released a partition while its work on it still runs.
@@ -75,13 +75,13 @@ bugs! {
         ForgetPlan = "forget-plan",
         /// A node whose disk was wiped gets the internal id of the member it replaces.
         ReuseRaftId = "reuse-raft-id",
-        /// An answer about an earlier stage counts for the present one.
+        /// An acknowledgement of an earlier stage is accepted for the current one.
         AcceptLateAnswer = "accept-late-answer",
         /// A move to a node that died is not cancelled.
         NeverRevert = "never-revert",
         /// A cancelled move does not raise the partition's epoch.
         RevertKeepsEpoch = "revert-keeps-epoch",
-        /// Holders that a move replaces are asked to release their copies when the move starts.
+        /// Members that a move replaces are asked to release their replicas when the move starts.
         ReleaseBeforeSwitch = "release-before-switch",
         /// The first event after a resumed cursor is skipped.
         SkipEventOnResume = "skip-event-on-resume",
@@ -89,7 +89,7 @@ bugs! {
         ForgetDroppedStages = "forget-dropped-stages",
         /// A plan is accepted although it was computed on another epoch.
         PlanOnAnyEpoch = "plan-on-any-epoch",
-        /// Copies start even if too many nodes are down.
+        /// Transfers start even if too many nodes are down.
         CopyWhileProtected = "copy-while-protected",
         /// Protected mode allows one down node more than the limit.
         MaxDownOffByOne = "max-down-off-by-one",
@@ -100,59 +100,59 @@ bugs! {
         IgnorePause = "ignore-pause",
         /// The effect of a command depends on the process that applies it.
         ApplyDependsOnProcess = "apply-depends-on-process",
-        /// A node that returns is told that all its copies are current.
+        /// A node that returns is told that all its replicas are current.
         RejoinIsCurrent = "rejoin-is-current",
         /// A failover does not raise the partition's epoch.
         FailoverKeepsEpoch = "failover-keeps-epoch",
         /// A node is marked down although its heartbeat arrived within its lease.
         MarkDownTheHeard = "mark-down-the-heard",
-        /// A node that the leader does not hear is marked down although other members see it.
+        /// A node whose heartbeats do not reach the leader is marked down although other members reach it.
         MarkDownDespiteSighting = "mark-down-despite-sighting",
-        /// A leader counts the silence of nodes while no majority confirms it.
+        /// A leader counts missed heartbeats while no quorum confirms its leadership.
         CountUnconfirmedSilence = "count-unconfirmed-silence",
         /// A decision of a deposed leader is committed by the next leader.
         DecisionOutlivesTerm = "decision-outlives-term",
         /// A process on a copy of a data directory runs as the original node.
         RunCopies = "run-copies",
-        /// A node forms a cluster although too few of the expected nodes back it.
+        /// A node bootstraps a cluster although too few of the expected nodes back it.
         ForgetBackers = "forget-backers",
-        /// A goodbye of an earlier process counts for the present one.
+        /// A goodbye of an earlier process is accepted for the current one.
         BelieveLateGoodbye = "believe-late-goodbye",
-        /// A copy that an earlier primary has admitted counts as in sync.
+        /// A replica that an earlier primary has admitted is treated as in sync.
         AdmissionOutlivesPrimary = "admission-outlives-primary",
-        /// A primary that has been replaced can still report copies as unreached.
+        /// A deposed primary can still report replicas as unreachable.
         FormerPrimaryReports = "former-primary-reports",
-        /// A report of unreached copies may leave fewer in sync than writes need.
+        /// A report of unreachable replicas may shrink the ISR below what writes need.
         ReportIgnoresMinimum = "report-ignores-minimum",
-        /// A primary that is asked again to let its work end gets the whole time again.
+        /// A repeated handover request restarts the handover timeout.
         HandoverForgetsLimit = "handover-forgets-limit",
-        /// The log file is never synced: acknowledged entries are lost when the power fails.
+        /// The Raft log is never fsynced: acknowledged entries are lost when the power fails.
         SkipFsync = "skip-fsync",
-        /// Log entries are acknowledged before they are written and synced.
+        /// Raft entries are acknowledged before they are written and fsynced.
         AckBeforeFsync = "ack-before-fsync",
         /// A follower applies entries that are not committed.
         ApplyUncommitted = "apply-uncommitted",
         /// A linearizable read returns the locally applied state, which may be old.
         StaleRead = "stale-read",
-        /// A node that finds no cluster forms one, although another node should or too few nodes agree.
+        /// A node that finds no cluster bootstraps one, although another node should or too few nodes agree.
         TwoBootstraps = "two-bootstraps",
-        /// A leader counts one unreachable voter as having the log: its majority is one too small.
+        /// A leader counts one unreachable voter as having the log: its quorum is one too small.
         QuorumOffByOne = "quorum-off-by-one",
         /// The entity tag of the topology never changes.
         EtagNeverChanges = "etag-never-changes",
-        /// The copies of a node whose store is missing or old count as current.
+        /// The replicas of a node whose store is missing or old are treated as current.
         MissingStoreIsCurrent = "missing-store-is-current",
-        /// The key of a removed member still counts.
+        /// The key of a removed member is still accepted.
         AcceptRemovedKey = "accept-removed-key",
-        /// A node that is behind refuses the members that have joined meanwhile.
+        /// A lagging node rejects the members that have joined in the meantime.
         RefuseNewerMember = "refuse-newer-member",
         /// A token lets more nodes join than it should.
         ForgetTokenUses = "forget-token-uses",
-        /// Strangers get certificates of members.
+        /// Unauthenticated callers are issued member certificates.
         CertifyStrangers = "certify-strangers",
-        /// The key-value primary acknowledges a write before the copies have it.
+        /// The key-value primary acknowledges a write before the replicas have it.
         AckBeforeCopies = "ack-before-copies",
-        /// A primary that was paused or cut off still answers: its lease counts as of a time before the request.
+        /// A paused or isolated primary still serves: its lease is checked against a time before the request.
         CheckTokenBeforeRead = "check-token-before-read",
         /// A live replica replaces the lost last in-sync one, although a replica that is down has newer data.
         PreferLiveReplica = "prefer-live-replica",
@@ -161,27 +161,27 @@ bugs! {
     }
     /// The bugs that the protocol model in the unit tests of `clusterkit-replica` must find.
     REPLICA_MODEL {
-        /// The primary stops waiting for a copy when it reports it, and not when the cluster counts it as behind.
+        /// The primary stops waiting for a replica when it reports it, not when the cluster marks it as behind.
         AckBeforeReported = "ack-before-reported",
-        /// The primary tells a copy that it is admitted, and does not wait for it until the cluster knows that.
+        /// The primary tells a replica that it is admitted, and does not wait for it until the cluster knows that.
         AdmitLate = "admit-late",
-        /// A copy takes operations from a primary that has been replaced.
+        /// A replica accepts operations from a deposed primary.
         ObeyLowerEpoch = "obey-lower-epoch",
-        /// A copy takes operations after any position with the right number.
+        /// A replica skips the log matching check: it appends after any position with the right number.
         NoLogMatching = "no-log-matching",
-        /// A copy removes what it does not know to be committed when a new primary appears.
+        /// A replica truncates what it does not know to be committed when a new primary appears.
         CutAtOwnCommit = "cut-at-own-commit",
-        /// A new primary counts copies of earlier operations before its own first one.
+        /// A new primary commits operations of earlier epochs by counting replicas, before its own first one.
         CommitEarlierEpochByCount = "commit-earlier-epoch-by-count",
-        /// A copy says that it has operations before they are on its disk.
+        /// A replica acknowledges operations before they are fsynced.
         HeldBeforeFsync = "held-before-fsync",
-        /// A copy from a disk becomes primary without a comparison with the others.
+        /// A replica restored from disk becomes primary without a comparison with the others.
         RestoredStoreIsTruth = "restored-store-is-truth",
         /// A new primary that may lack operations waits only for the members in sync.
         QuorumAsksInSyncOnly = "quorum-asks-in-sync-only",
-        /// The primary goes on without a copy that does not know that it may lack operations.
+        /// The primary proceeds without a replica that does not know that it may lack operations.
         QuorumSkipsUnawareCopy = "quorum-skips-unaware-copy",
-        /// A copy that has lost its data counts in a comparison.
+        /// A replica that has lost its data is counted in a comparison.
         EmptiedCopyCounts = "emptied-copy-counts",
     }
 }

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde::de::{Error, SeqAccess};
 
 /// Implements `Serialize` and `Deserialize` for the struct `$name`. The macro lists all fields in the
-/// order of their encoding. Fields after `later` were added later and may be missing. In formats for
-/// people, like JSON, the fields keep their names.
+/// order of their encoding. Fields after `later` are absent in older records and then get their default. In
+/// human-readable formats, like JSON, the fields keep their names.
 macro_rules! row {
     ($name:ident $(<$of:ident>)? { $($field:ident),+ } $(later { $($later:ident),+ })?) => {
         impl $(<$of: serde::Serialize>)? serde::Serialize for $name $(<$of>)? {

@@ -1,4 +1,4 @@
-//! The JSON schemas of values that are not written as `serde` would derive it: identifiers are plain numbers and texts.
+//! JSON schemas of the identifiers and timestamps, which are serialized as plain numbers and strings.
 
 use alloc::borrow::Cow;
 use alloc::string::String;

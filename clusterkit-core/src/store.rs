@@ -1,9 +1,9 @@
-//! [`Label`]: the text that a node writes into the program's own store to recognise it.
+//! [`Label`]: the marker that a node writes into the application's store, to detect a lost or restored store.
 //!
-//! A node keeps its identity and its log in the data directory. The program keeps its records in its own
-//! store. Either can be lost or replaced without the other. The label connects them: it names the store,
-//! its data directory, and the process starts that have used the store. [`crate::state`] decides what
-//! happens if the store of a node was lost or replaced.
+//! A node keeps its identity and its Raft log in the data directory. The application keeps its records in its own
+//! store. Either can be lost or replaced without the other. The label links them: it names the store, its data
+//! directory, and the process starts that have used the store. [`crate::state`] decides what happens if the store
+//! of a node was lost or replaced.
 
 use core::fmt;
 use core::str::FromStr;
@@ -16,7 +16,7 @@ use crate::id::{DiskId, Incarnation, StoreId};
 /// The first word of every label.
 const MARK: &str = "clusterkit-store";
 
-/// The description of the program's store that a starting process announces.
+/// The description of the application's store that a starting process announces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
     clippy::exhaustive_structs,
@@ -30,7 +30,7 @@ pub struct StoreSpec {
     pub since: u64,
 }
 
-/// The text by which a node recognises the program's store.
+/// The marker by which a node recognises the application's store.
 ///
 /// ```
 /// use clusterkit_core::id::DiskId;
@@ -40,7 +40,7 @@ pub struct StoreSpec {
 /// let first = Label::next(None, disk, 1);
 /// let second = Label::next(Some(first), disk, 2);
 /// assert_eq!(second.spec().since, 1);
-/// // The store was replaced by a copy from before the second process start.
+/// // The store was restored from a backup taken before the second process start.
 /// let fourth = Label::next(Some(first), disk, 4);
 /// assert_eq!((fourth.spec().id, fourth.spec().since), (first.spec().id, 4));
 /// ```
@@ -56,7 +56,7 @@ pub struct Label {
 
 impl Label {
     /// Returns the label that process start `start` on the data directory `disk` writes into the store.
-    /// `found` is the present label. A store without a label, or with the label of another data directory,
+    /// `found` is the current label. A store without a label, or with the label of another data directory,
     /// gets a new identity.
     #[must_use]
     pub fn next(found: Option<Self>, disk: DiskId, start: u64) -> Self {
@@ -131,14 +131,14 @@ impl FromStr for Label {
 pub(crate) enum Kept {
     /// All data, as far as the label shows.
     All,
-    /// Only older data: the store is an old copy.
+    /// Only older data: the store was restored from an old backup.
     Older,
-    /// No data: the program uses another store.
+    /// No data: the application uses another store.
     Nothing,
 }
 
 /// Compares the store `found` by a starting process with the store `known` from the last announced process
-/// `before`. If the program does not report its store, all data is assumed to be there.
+/// `before`. If the application does not report its store, all data is assumed to be there.
 pub(crate) fn compare(
     (known, before): (Option<StoreSpec>, Incarnation),
     found: Option<StoreSpec>,

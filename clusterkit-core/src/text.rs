@@ -1,10 +1,10 @@
-//! Small pieces of text for logs, errors and answers.
+//! Text helpers for logs, errors and responses: plurals, trimming and escaping.
 
 use alloc::format;
 use alloc::string::{String, ToString};
 use core::error::Error;
 
-/// Writes `number` with the name of what it counts: `1 node`, `3 nodes`.
+/// Formats `number` with the singular or plural of `name`: `1 node`, `3 nodes`.
 #[must_use]
 pub fn counted(number: usize, name: &str) -> String {
     format!("{number} {name}{}", if number == 1 { "" } else { "s" })
@@ -34,8 +34,8 @@ pub fn clean(mut text: &str) -> &str {
     }
 }
 
-/// Escapes the characters of `text` that a terminal would obey or hide, as Rust does: `\n`, `\u{1b}`. Escaping the result
-/// again changes nothing.
+/// Escapes control, bidirectional and invisible characters in `text`, as Rust does: `\n`, `\u{1b}`. The result is safe
+/// to print on a terminal. Idempotent.
 #[must_use]
 pub fn escaped(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
@@ -50,7 +50,7 @@ pub fn escaped(text: &str) -> String {
     shown
 }
 
-/// Returns an error with its causes, in one line for people.
+/// Formats an error and its source chain on one line.
 #[must_use]
 pub fn describe(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();

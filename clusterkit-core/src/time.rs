@@ -2,7 +2,7 @@
 //!
 //! [`Instant`] orders events within one process and is never serialized. [`UnixMillis`] is wall-clock
 //! time for operators and is used only in commands and events. The clock that produces both is in the
-//! embedding crate.
+//! `clusterkit` crate.
 
 use core::ops::{Add, Sub};
 use core::time::Duration;

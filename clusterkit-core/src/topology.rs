@@ -2,7 +2,7 @@
 //!
 //! A node builds it from the replicated state ([`crate::state`]), a client from the published document.
 //! Every lookup is a few array reads without locks or allocations. Use one snapshot for several lookups
-//! whose answers must be consistent.
+//! whose results must be consistent.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -26,7 +26,7 @@ pub struct TopologyParts {
     pub epoch: Epoch,
     /// How keys are mapped to partitions.
     pub hash: HashConfig,
-    /// The wanted number of copies.
+    /// The desired number of replicas, including the primary.
     pub replication_factor: u32,
     /// The members, in ascending order of `raft_id`.
     pub nodes: Vec<Arc<Node>>,
@@ -41,7 +41,7 @@ pub struct TopologyRow {
     pub primary: Option<RaftId>,
     /// The other members in order of preference.
     pub replicas: Vec<RaftId>,
-    /// Members that lack writes.
+    /// Members that are out of sync.
     pub behind: Vec<RaftId>,
     /// Nodes that receive writes and are not members yet.
     pub joining: Vec<RaftId>,
@@ -235,7 +235,7 @@ impl<'a> Location<'a> {
     }
 }
 
-/// The reason why a lookup has no answer.
+/// The reason why a lookup failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LookupError {
@@ -379,7 +379,7 @@ impl Topology {
         &self.name
     }
 
-    /// Returns the generation of the cluster: 0, or the log index at which it went on after the loss of its majority.
+    /// Returns the generation of the cluster: 0, or the Raft log index at which it recovered from a lost quorum.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
@@ -403,7 +403,7 @@ impl Topology {
         self.partitioner.count()
     }
 
-    /// Returns the wanted number of copies.
+    /// Returns the desired number of replicas of each partition, including the primary.
     #[must_use]
     pub const fn replication_factor(&self) -> u32 {
         self.replication_factor
@@ -477,14 +477,16 @@ impl Topology {
         members.iter().map(|slot| self.node_at(slot))
     }
 
-    /// Returns the members of `partition` that hold every acknowledged write, best source first.
+    /// Returns the in-sync replica set (ISR) of `partition`: the members that hold every acknowledged write, best
+    /// source first.
+    #[doc(alias = "isr")]
     pub fn in_sync(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let (members, _) = self.slots(partition);
         let in_sync = members.iter().filter(|slot| slot.in_sync);
         in_sync.map(|slot| self.node_at(slot))
     }
 
-    /// Returns the members of `partition` that lack acknowledged writes.
+    /// Returns the out-of-sync members of `partition`: those that lack acknowledged writes.
     pub fn behind(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let (members, _) = self.slots(partition);
         let behind = members.iter().filter(|slot| !slot.in_sync);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::escaped;
 
-/// A refused setting: the field, the given value and the allowed values.
+/// An invalid setting: the field, the given value and the allowed values.
 ///
 /// Its `Debug` text is the message, because a `main` that returns the error prints that.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

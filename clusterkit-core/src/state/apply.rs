@@ -1,4 +1,4 @@
-//! Applies commands: dispatch, formation of the cluster, configuration and custom data.
+//! Applies commands: dispatch, bootstrap, configuration and custom data.
 //!
 //! Membership commands are in `members.rs`, partition moves in `moves.rs`.
 
@@ -21,7 +21,7 @@ use crate::planted;
 use crate::time::UnixMillis;
 
 impl ClusterState {
-    /// Applies the command at log index `at`.
+    /// Applies the command at the Raft log index `at`.
     ///
     /// Deterministic and total: the result and the new state depend only on the old state and the arguments.
     ///

@@ -1,4 +1,4 @@
-//! Operations that are cancelled or take long: failed moves, cleanups without an answer, cancelled plans,
+//! Operations that are cancelled or take long: failed moves, unacknowledged cleanups, cancelled plans,
 //! and the start times of drains.
 //!
 //! The leader decides in [`crate::coordinator`] when a deadline has passed.
@@ -15,7 +15,7 @@ use crate::partition::Stage;
 use crate::pause::Work;
 
 impl ClusterState {
-    /// Returns the cancelled of `partition`, `None` if its last move did not fail.
+    /// Returns the consecutive cancelled moves of `partition`, `None` if its last move did not fail.
     #[must_use]
     pub fn cancelled_moves_of(&self, partition: PartitionId) -> Option<CancelledMoves> {
         self.cancelled_moves.get(&partition).copied()
@@ -28,15 +28,15 @@ impl ClusterState {
             .map(|(&id, &cancelled)| (id, cancelled))
     }
 
-    /// Returns when the drain of `node` started and the number of its copies at that time.
+    /// Returns when the drain of `node` started and the number of its replicas at that time.
     #[must_use]
     pub fn drain_begun(&self, node: RaftId) -> Option<DrainBegun> {
         self.drains.get(&node).copied()
     }
 
-    /// Counts a cancelled move of `id` as a cancelled. Does not count it if a joining node is down, because that
-    /// node caused the failure.
-    pub(super) fn note_setback(&mut self, id: PartitionId, change: &Change) {
+    /// Counts a cancelled move of `id` as a failure of the partition, unless a joining node is down: then that
+    /// node caused it.
+    pub(super) fn note_cancelled_move(&mut self, id: PartitionId, change: &Change) {
         let partition = &self.partitions[id.index()];
         if partition.joining().iter().all(|it| self.is_live(it.node)) {
             let times = self.cancelled_moves_of(id).map_or(0, |before| before.times);
@@ -48,7 +48,7 @@ impl ClusterState {
         }
     }
 
-    /// Closes cleanup stages without waiting for former members to delete their copies, and ends handovers
+    /// Closes cleanup stages without waiting for former members to delete their replicas, and ends handovers
     /// without waiting for the work of the primary.
     pub(super) fn abandon(&mut self, stages: &[(PartitionId, StageId)], change: &mut Change) {
         for &(id, stage) in stages {

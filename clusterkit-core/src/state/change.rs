@@ -13,7 +13,7 @@ use crate::event::{
     ChangeReason, ChangeStage, Event, EventKind, PartitionChanged, PartitionsChanged, Role,
 };
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
-use crate::level::CHANGES_TOLD;
+use crate::level::OPERATOR_EVENTS;
 use crate::partition::Partition;
 use crate::planted;
 use crate::time::UnixMillis;
@@ -71,9 +71,9 @@ impl Change {
         self.kinds.push(kind);
     }
 
-    /// Tells of a change that an operator has made. Builds of a lower level do not know these events.
+    /// Emits an event about an operator's change, unless the feature level is too low for these events.
     pub(super) fn tell(&mut self, state: &ClusterState, kind: EventKind) {
-        if state.feature_level >= CHANGES_TOLD {
+        if state.feature_level >= OPERATOR_EVENTS {
             self.emit(kind);
         }
     }
@@ -89,7 +89,7 @@ impl Change {
         self.changes_at = self.changes_at.max(position) + 1;
     }
 
-    /// Adds a partition change for the node `target`, with the present record of the partition.
+    /// Adds a partition change for the node `target`, with the current record of the partition.
     pub(super) fn emit_partition(
         &mut self,
         id: PartitionId,
@@ -101,7 +101,7 @@ impl Change {
         self.changes_at = self.kinds.len();
     }
 
-    /// Asks the present primary to let its work end before `handover`.
+    /// Asks the current primary to finish its in-flight work before `handover`.
     pub(super) fn emit_release(
         &mut self,
         id: PartitionId,
@@ -174,7 +174,7 @@ pub(super) struct What {
     pub(super) old_primary: Option<RaftId>,
 }
 
-/// Returns the change that asks the present primary to let its work end before `handover`.
+/// Returns the change that asks the current primary to finish its in-flight work before `handover`.
 pub(super) fn release(
     id: PartitionId,
     partition: &Partition,
@@ -193,7 +193,7 @@ pub(super) fn release(
     change
 }
 
-/// Returns the change for `target`, with the present record of the partition.
+/// Returns the change for `target`, with the current record of the partition.
 pub(super) fn changed(
     id: PartitionId,
     partition: &Partition,

@@ -13,7 +13,7 @@ use crate::partition::{Behind, Joining, Partition, Stage};
 use crate::planted;
 
 impl ClusterState {
-    /// Removes `node` permanently, even if it has copies.
+    /// Removes `node` permanently, even if it has replicas.
     pub(super) fn expel(&mut self, node: &Arc<Node>, reason: LeaveReason, change: &mut Change) {
         let raft_id = node.raft_id;
         let failed_while_joining = reason == LeaveReason::Failed && self.was_never_active(raft_id);
@@ -56,9 +56,8 @@ impl ClusterState {
         change.published = true;
     }
 
-    /// Removes the failed `node` from the members of `id`. If the node had the last in-sync copy, a joining
-    /// node with a complete copy replaces it. Without such a node, the member with the newest data
-    /// takes over.
+    /// Removes the failed `node` from the members of `id`. If the node had the last in-sync replica, a synced
+    /// joining node replaces it. Without such a node, the member with the newest data takes over.
     fn remove_member(&mut self, id: PartitionId, node: RaftId, change: &mut Change) {
         let mut partition = self.partitions[id.index()].clone();
         let last = partition.is_in_sync(node) && partition.in_sync().all(|member| member == node);
@@ -83,7 +82,7 @@ impl ClusterState {
         }
         self.partitions[id.index()] = partition;
         if last && stand_in.is_none() {
-            // The joining nodes copy from the lost copy.
+            // The joining nodes copy from the lost replica.
             self.cancel_move(id, change);
         }
         // The partition has fewer members than planned. Resetting the basis makes the leader plan again.
@@ -116,13 +115,13 @@ impl ClusterState {
                 behind.since,
             )
         };
-        // Members stand in `behind` in the order in which they fell behind, and the last of equals is chosen.
+        // `behind` is in the order in which the members fell behind, and the last of equals is chosen.
         let successor = partition.behind.iter().max_by_key(rank).copied();
         let node = successor.map(|successor| successor.node);
         partition.behind.retain(|behind| Some(behind.node) != node);
         for behind in &mut partition.behind {
             behind.diverged = true;
-            // The member was asked to catch up from the lost copy.
+            // The member was asked to catch up from the lost replica.
             behind.stage = None;
         }
         change.emit(EventKind::PartitionLost(PartitionLost {
@@ -134,7 +133,7 @@ impl ClusterState {
         node
     }
 
-    /// Returns a live joining node with a complete copy, which can replace the last in-sync member.
+    /// Returns a live, synced joining node, which can replace the last in-sync member.
     pub(super) fn stand_in(&self, partition: &Partition) -> Option<RaftId> {
         let ready = |joining: &&Joining| joining.synced && self.is_live(joining.node);
         let joining = partition.joining().iter().find(ready);
@@ -166,7 +165,7 @@ impl ClusterState {
     }
 }
 
-/// Makes a joining node with a complete copy a member before its switch.
+/// Makes a synced joining node a member before its switch.
 pub(super) fn admit_synced(partition: &mut Partition, node: Option<RaftId>) {
     if let Stage::Syncing(migration) = &mut partition.stage {
         migration

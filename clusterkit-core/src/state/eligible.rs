@@ -1,11 +1,12 @@
 //! Eligible replicas: members outside the in-sync replica set (ISR) that still have every acknowledged write.
 //!
-//! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits nothing while the ISR is
-//! smaller than that. So a member that leaves such an ISR stays complete until the ISR is large enough again. If the last
-//! in-sync replica loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls them
-//! eligible leader replicas (KIP-966).
+//! An application that [enforces](crate::command::Command::EnforceMinInSync) `min_in_sync` commits nothing while the
+//! ISR is smaller than that. So a member that leaves such an ISR stays complete until the ISR is large enough again. If
+//! the last in-sync replica loses its data meanwhile, an eligible replica replaces it, and nothing is lost. Kafka calls
+//! them eligible leader replicas (KIP-966).
 //!
-//! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are down.
+//! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are
+//! down.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -21,7 +22,8 @@ impl ClusterState {
         self.enforces_min_in_sync
     }
 
-    /// Returns how many in-sync replicas a write to `partition` needs: `min_in_sync`, or all members if there are fewer.
+    /// Returns how many in-sync replicas a write to `partition` needs: `min_in_sync`, or all members if there are
+    /// fewer.
     #[must_use]
     pub fn replicas_needed(&self, partition: &Partition) -> usize {
         (self.config.min_in_sync as usize).min(partition.members().count())
@@ -71,8 +73,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns an eligible replica to the ISR of `partition`, which is empty: a live one if possible. Returns `None` if there
-    /// is none.
+    /// Returns an eligible replica to the ISR of `partition`, which is empty: a live one if possible. Returns `None` if
+    /// there is none.
     pub(super) fn restore_eligible(
         &self,
         id: PartitionId,
@@ -90,7 +92,8 @@ impl ClusterState {
         Some(successor)
     }
 
-    /// Returns `node`, which is up again, to the ISR if it is as good as the eligible replica for which `partition` waits.
+    /// Returns `node`, which is up again, to the ISR if it is as good as the eligible replica for which `partition`
+    /// waits.
     pub(super) fn readmit_eligible(
         &self,
         id: PartitionId,
@@ -108,7 +111,7 @@ impl ClusterState {
     }
 }
 
-/// Tells whether `node` is behind, and its store was neither lost nor replaced by an old copy.
+/// Tells whether `node` is behind, and its store was neither lost nor restored from an old backup.
 fn is_intact(partition: &Partition, node: RaftId) -> bool {
     let mut behind = partition.behind.iter();
     behind.any(|behind| behind.node == node && behind.since > Epoch(0))

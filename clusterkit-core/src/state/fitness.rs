@@ -1,4 +1,4 @@
-//! Which nodes should be primaries, judged by their health reports and by how often they went down.
+//! Which nodes should be primaries, based on their health reports and on how often they went down.
 //!
 //! Neither criterion moves data. If a node reports itself as unhealthy, in-sync replicas on other nodes are
 //! promoted in its place. A node that goes down often (*flaps*) has a longer repair delay, is promoted last,
@@ -50,7 +50,7 @@ impl ClusterState {
         self.outages.get(&node).copied()
     }
 
-    /// Returns how long `node` may stay down before its copies are replaced on other nodes: the configured
+    /// Returns how long `node` may stay down before its replicas are rebuilt on other nodes: the configured
     /// delay, doubled for each remembered outage after the first, up to 8 times the delay.
     #[must_use]
     pub fn repair_delay(&self, node: &Node) -> Duration {
@@ -112,7 +112,7 @@ impl ClusterState {
     }
 
     /// Records that `change` changes which nodes may become primary. The leader then makes a new plan, and
-    /// plans computed before this command are refused.
+    /// plans computed before this command are rejected.
     pub(super) const fn eligibility_changed(&mut self, change: &Change) {
         self.primaries_outdated = true;
         self.eligibility_changed_at = change.index;
@@ -153,7 +153,7 @@ impl ClusterState {
             self.unhealthy.remove(&node);
             return Ok(());
         }
-        // The work of a blocked program does not end by itself.
+        // A blocked application never finishes its in-flight work.
         let waits = report.health != Health::Down && !report.is_blocked;
         let since = self
             .unhealthy_report(node)
@@ -169,7 +169,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Refuses commands that do not come from the present process of `node`.
+    /// Rejects commands that do not come from the current process of `node`.
     pub(super) fn check_process(
         &self,
         node: RaftId,
@@ -186,8 +186,8 @@ impl ClusterState {
         })
     }
 
-    /// Promotes other members in place of the primary `node`. With `waits`, it lets its work end first. Partitions
-    /// without another in-sync member that may become primary stay as they are.
+    /// Promotes other members in place of the primary `node`. With `waits`, it finishes its in-flight work first.
+    /// Partitions without another in-sync member that may become primary stay as they are.
     pub(super) fn hand_over(
         &mut self,
         node: RaftId,

@@ -1,6 +1,6 @@
-//! A new generation: a cluster that lost the majority of its voters for good goes on from the state of one survivor.
+//! Recovery from permanent quorum loss: the cluster continues in a new generation, from the state of one survivor.
 //!
-//! The survivor may lack the last entries of the log. So the numbers that those entries may have used are skipped.
+//! The survivor may lack the last Raft entries, so the indexes and epochs that they may have used are skipped.
 
 use alloc::vec::Vec;
 
@@ -11,11 +11,11 @@ use crate::event::LeaveReason;
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
 use crate::time::UnixMillis;
 
-/// How far log indexes and epochs leap. A cluster needs years to write so many entries.
+/// How far log indexes and epochs skip ahead. A cluster needs years to write so many entries.
 const LEAP: u64 = 1_000_000_000_000;
 
 impl ClusterState {
-    /// Returns the partitions whose complete copies are all on nodes that `survives` refuses.
+    /// Returns the partitions whose in-sync replicas are all on nodes for which `survives` is false.
     #[must_use]
     pub fn without_complete_copy(&self, survives: impl Fn(RaftId) -> bool) -> Vec<PartitionId> {
         let lost = self.partitions_by_id().filter(|(_, partition)| {
@@ -24,18 +24,18 @@ impl ClusterState {
         lost.map(|(id, _)| id).collect()
     }
 
-    /// Returns the log index at which the present generation began, 0 for the first one. Members that joined before it and
-    /// are not in the log any more were given up.
+    /// Returns the Raft log index at which the current generation began, 0 for the first one. Members that joined
+    /// before it and are no longer in the state were abandoned.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Begins a new generation without the nodes `lost`. Returns the last log index that it uses. `last` is the last one
-    /// that this node knows.
+    /// Begins a new generation without the nodes `lost`. Returns the last log index that it uses. `last` is the last
+    /// one that this node knows.
     ///
-    /// Every partition gets a new epoch, because a lost entry may have given it to another primary. The numbers of events
-    /// leap too, and hooks are told about every partition anew.
+    /// Every partition gets a new epoch, because a lost entry may have given it to another primary. Event sequence
+    /// numbers skip ahead too, and hooks are notified about every partition again.
     pub fn begin_generation(
         &mut self,
         lost: &[RaftId],

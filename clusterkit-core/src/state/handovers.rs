@@ -1,8 +1,8 @@
-//! Planned changes of a primary: the present primary first lets its work end.
+//! Planned handovers: the current primary finishes its in-flight work before its successor takes over.
 //!
-//! A node that fails loses its roles at once. If a role only moves, the state asks the primary to let its work end
-//! (`ChangeStage::Releasing`). Until its answer, the primary keeps its role and its epoch, so that the work can
-//! write its result. The leader ends a handover that takes too long.
+//! A node that fails loses its roles at once. If a role only moves, the state asks the primary to finish its work
+//! (`ChangeStage::Releasing`). Until it acknowledges, the primary keeps its role and its epoch, so that the work can
+//! write its result. The leader completes a handover that times out.
 //!
 //! Invariant: a handover is open only while it is possible. `revise_handovers` runs after every command, so no
 //! other rule has to care about open handovers.
@@ -21,7 +21,7 @@ use crate::partition::{Partition, Stage};
 use crate::planted;
 
 impl ClusterState {
-    /// Returns the open handover of `partition`: its primary lets its work end before another node takes over.
+    /// Returns the open handover of `partition`: its primary finishes its work before another node takes over.
     #[must_use]
     pub fn handover(&self, partition: PartitionId) -> Option<&Handover> {
         self.handovers.get(&partition)
@@ -32,19 +32,19 @@ impl ClusterState {
         self.handovers.iter().map(|(&id, handover)| (id, handover))
     }
 
-    /// Tells whether `node` is asked under `stage` to let its work as primary of `partition` end.
+    /// Tells whether `node` is asked under `stage` to finish its work as primary of `partition`.
     #[must_use]
     pub fn is_handing_over(&self, node: RaftId, partition: PartitionId, stage: StageId) -> bool {
         self.handover(partition)
             .is_some_and(|handover| (handover.primary, handover.stage) == (node, stage))
     }
 
-    /// Tells whether planned changes of primaries wait for the work of the present primary.
+    /// Tells whether planned handovers wait for the work of the current primary.
     pub(super) const fn lets_work_end(&self) -> bool {
         self.feature_level >= HANDOVERS_WAIT && self.config.handover_deadline_ms > 0
     }
 
-    /// Makes `successor` the primary of `id`, once the present primary has let its work end. Does so at once if the
+    /// Makes `successor` the primary of `id`, once the current primary has finished its work. Does so at once if the
     /// partition has no primary.
     pub(super) fn begin_handover(
         &mut self,
@@ -58,7 +58,7 @@ impl ClusterState {
         let Some(primary) = present else {
             return self.pass_on(id, successor, reason, change);
         };
-        // A primary that is asked again gets no more time than it had.
+        // A repeated request does not restart the timeout.
         let asked_at = self.handover(id).map_or(change.at, |known| known.asked_at);
         planted!(HandoverForgetsLimit => let asked_at = change.at);
         let handover = Handover {
@@ -171,7 +171,7 @@ impl ClusterState {
     }
 
     /// Returns the primary that `partition` gets from its running move, if that is complete, or from the plan, if
-    /// its row needs no copies.
+    /// its row needs no transfers.
     fn planned_primary(&self, id: PartitionId, partition: &Partition) -> Option<RaftId> {
         if let Stage::Syncing(migration) = &partition.stage {
             let is_complete = self.is_complete(partition, migration);

@@ -1,6 +1,6 @@
 //! Intents: handovers and restarts that an operator has declared.
 //!
-//! The node hands its primary roles over first. While a restart is expected, its copies are not replaced.
+//! The node hands its primary roles over first. While a restart is expected, its replicas are not replaced.
 //! When the intent ends, the node gets primary roles back. No data moves.
 
 use alloc::vec::Vec;
@@ -28,7 +28,7 @@ impl ClusterState {
             .map(|(&node, &intended)| (node, intended))
     }
 
-    /// Returns the time until which `node` is expected back from an announced restart. Its copies are not
+    /// Returns the time until which `node` is expected back from an announced restart. Its replicas are not
     /// replaced before that time.
     #[must_use]
     pub fn expected_until(&self, node: RaftId) -> Option<UnixMillis> {

@@ -1,6 +1,6 @@
-//! Broken links: a primary does not reach an in-sync replica, and cannot go on without it because of `min_in_sync`.
+//! Broken links: a primary cannot reach an in-sync replica, and cannot drop it from the ISR because of `min_in_sync`.
 //!
-//! The primary repeats its report while that lasts. The leader expires the links that are not reported any more.
+//! The primary repeats its report while that lasts. The leader expires the links that are no longer reported.
 
 use core::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::partition::Partition;
 const LASTING: Duration = Duration::from_secs(3);
 
 impl ClusterState {
-    /// Returns the links over which primaries do not reach in-sync replicas that they need.
+    /// Returns the links over which primaries cannot reach in-sync replicas that they need.
     #[must_use]
     pub fn broken_links(&self) -> &[BrokenLink] {
         &self.broken_links
     }
 
-    /// Returns the broken links for which the writes to `partition` wait. Empty if its primary reaches enough replicas.
+    /// Returns the broken links that block writes to `partition`. Empty if its primary reaches enough replicas.
     pub fn blocking_links<'a>(
         &'a self,
         partition: &'a Partition,

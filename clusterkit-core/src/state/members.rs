@@ -1,8 +1,8 @@
 //! Membership commands, and their effects on the partitions of the nodes.
 //!
 //! Two operations contain the rules. *Fail over* takes all primary roles from a node: an in-sync replica on
-//! another node is promoted, and the failed node's copies count as behind. *Revive* brings a node back:
-//! it determines the condition of each of its copies and asks the node to catch up where writes are missing.
+//! another node is promoted, and the failed node's replicas are marked as behind. *Revive* brings a node back:
+//! it determines the state of each of its replicas and asks the node to catch up where writes are missing.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -38,7 +38,7 @@ impl ClusterState {
                     node: known.raft_id,
                 });
             }
-            // The node has joined already and repeats the request because the answer was lost.
+            // The node has already joined, and retries because the response was lost.
             change.node = Some(known.raft_id);
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Refuses a node whose feature level is below that of the cluster.
+    /// Rejects a node whose feature level is below that of the cluster.
     fn refuse_older(&self, spec: &NodeSpec) -> Result<(), Rejected> {
         if spec.feature_level < self.feature_level {
             return Err(Rejected::OlderFeatureLevel {
@@ -364,8 +364,8 @@ impl ClusterState {
     }
 
     /// Takes all primary roles from the nodes `gone` at once. If a partition has another live in-sync member,
-    /// the copies on `gone` count as behind. Otherwise they stay in sync, because they are the last complete
-    /// copies.
+    /// the replicas on `gone` are marked as behind. Otherwise they stay in sync, because they are the last in-sync
+    /// replicas.
     pub(super) fn fail_over(
         &mut self,
         gone: &[RaftId],
@@ -430,7 +430,7 @@ impl ClusterState {
         }
     }
 
-    /// Marks a member up, determines the condition of its copies and asks it to catch up. The `NodeRejoined`
+    /// Marks a member up, determines the state of its replicas and asks it to catch up. The `NodeRejoined`
     /// event is inserted at `position`, before the events that the return causes. The nodes `with` are marked
     /// up by the same command.
     fn revive(&mut self, raft_id: RaftId, with: &[RaftId], position: usize, change: &mut Change) {
@@ -450,11 +450,11 @@ impl ClusterState {
         let absence = self.absences.remove(&raft_id);
         self.plan_with(absence.as_ref());
         let mut verdicts = Vec::new();
-        let mut judge = |partition, verdict| verdicts.push(CopyVerdict { partition, verdict });
+        let mut record = |partition, verdict| verdicts.push(CopyVerdict { partition, verdict });
         let held = absence.iter().flat_map(|a| a.held.iter().chain(&a.copied));
         for &id in held {
             if !self.partitions[id.index()].involves(raft_id) {
-                judge(id, CopyState::Foreign);
+                record(id, CopyState::Foreign);
             }
         }
         for i in 0..self.partitions.len() {
@@ -476,7 +476,7 @@ impl ClusterState {
                     Some(behind) if behind.diverged => CopyState::Diverged,
                     Some(behind) => CopyState::Behind(behind.since),
                 };
-                judge(id, verdict);
+                record(id, verdict);
             }
             // This is usually the node itself, or another member if the node's store was lost.
             if partition.primary.is_none()
@@ -493,7 +493,7 @@ impl ClusterState {
             return;
         }
         let last_seen_at = absence.as_ref().map_or(change.at, |absence| absence.since);
-        verdicts.sort_by_key(|judged| judged.partition);
+        verdicts.sort_by_key(|it| it.partition);
         change.emit_at(
             position,
             EventKind::NodeRejoined(NodeRejoined {
@@ -638,7 +638,7 @@ pub(super) fn set_primary(partition: &mut Partition, successor: Option<RaftId>) 
     partition.primary = successor;
 }
 
-/// Marks the in-sync copies on `nodes` as behind since the epoch `since`.
+/// Marks the in-sync replicas on `nodes` as behind since the epoch `since`.
 pub(super) fn mark_behind(partition: &mut Partition, nodes: &[RaftId], since: Epoch) {
     for &node in nodes {
         if partition.is_in_sync(node) {
@@ -654,7 +654,7 @@ pub(super) fn mark_behind(partition: &mut Partition, nodes: &[RaftId], since: Ep
     }
 }
 
-/// Closes the open tasks of the nodes `gone`: catching up, copying, and releasing copies.
+/// Closes the open tasks of the nodes `gone`: catching up, copying, and releasing replicas.
 fn forget_stage_of(partition: &mut Partition, gone: &[RaftId]) {
     for behind in &mut partition.behind {
         if gone.contains(&behind.node) {
@@ -709,7 +709,7 @@ pub(super) fn reopen_joining(
     change.emit_partition(id, partition, node, what);
 }
 
-/// Refuses a start count that is impossibly far ahead of the process `known`.
+/// Rejects a start count that is impossibly far ahead of the process `known`.
 fn refuse_too_far(spec: &NodeSpec, known: Incarnation) -> Result<(), Rejected> {
     if spec.incarnation.is_too_far_after(known) {
         return Err(Rejected::IncarnationTooFar {

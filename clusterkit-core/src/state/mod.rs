@@ -114,10 +114,10 @@ pub struct ClusterState {
     outages: BTreeMap<RaftId, Outages>,
     /// Invariant: has members only.
     intents: BTreeMap<RaftId, DeclaredIntent>,
-    /// Nodes whose present process has announced its stop; `true` after its goodbye. Invariant: has members
+    /// Nodes whose current process has announced its stop; `true` after its goodbye. Invariant: has members
     /// only.
     stops: BTreeMap<RaftId, bool>,
-    /// The last term whose leader is recorded in the log.
+    /// The last term whose leader is recorded in the Raft log.
     #[serde(default)]
     term: u64,
     /// Invariant: a handover is open only while it is possible.
@@ -160,22 +160,22 @@ impl ClusterState {
     }
 
     /// Returns the feature level of the cluster: the lowest level of all members, including those that are
-    /// down. A command that needs a higher level must not be written into the log.
+    /// down. A command that needs a higher level must not be appended to the Raft log.
     ///
-    /// The level never falls: a node with a lower level is refused when it joins or starts
+    /// The level never falls: a node with a lower level is rejected when it joins or starts
     /// ([`crate::command::Rejected::OlderFeatureLevel`]).
     #[must_use]
     pub const fn feature_level(&self) -> u32 {
         self.feature_level
     }
 
-    /// Returns the last term whose leader is recorded in the log, 0 if there is none.
+    /// Returns the last term whose leader is recorded in the Raft log, 0 if there is none.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.term
     }
 
-    /// Returns the log index of the last command applied.
+    /// Returns the Raft log index of the last command applied.
     #[must_use]
     pub const fn applied(&self) -> LogIndex {
         self.applied
@@ -238,7 +238,7 @@ impl ClusterState {
                 .is_some_and(|node| node.status == NodeStatus::Joining)
     }
 
-    /// Tells whether the node of the former member `raft_id` is a member again, since it joined on another disk.
+    /// Tells whether the node of the former member `raft_id` has rejoined as a new member on another disk.
     /// Returns `false` if an operator has removed it since.
     #[must_use]
     pub fn was_replaced(&self, raft_id: RaftId) -> bool {
@@ -291,21 +291,21 @@ impl ClusterState {
         !self.partitions.iter().all(Partition::is_unplaced)
     }
 
-    /// Returns the plan in force.
+    /// Returns the active plan.
     #[must_use]
     pub fn plan(&self) -> Option<&ActivePlan> {
         self.plan.as_deref()
     }
 
     /// Tells whether a new plan may distribute primaries better than the last one. This is the case after a
-    /// failover, after a wanted primary could not be promoted, and after a node returned or caught up.
+    /// failover, after a preferred primary could not be promoted, and after a node returned or caught up.
     #[must_use]
     pub const fn primaries_outdated(&self) -> bool {
         self.primaries_outdated
     }
 
     /// Returns the log index at which a health report, an intent or a stop last changed which nodes may become
-    /// primary. A plan that was computed before this index is refused.
+    /// primary. A plan that was computed before this index is rejected.
     #[must_use]
     pub const fn eligibility_changed_at(&self) -> LogIndex {
         self.eligibility_changed_at
@@ -375,7 +375,7 @@ impl ClusterState {
         (self.events.iter().skip(skip).cloned().collect(), missed)
     }
 
-    /// Returns a digest of all inputs of a placement except the present rows. If it differs from
+    /// Returns a digest of all inputs of a placement except the current rows. If it differs from
     /// [`Self::planned_basis`], the leader makes a new plan.
     #[must_use]
     pub fn plan_basis(&self) -> u64 {
@@ -411,7 +411,7 @@ impl ClusterState {
         moving.count()
     }
 
-    /// Builds the published topology, as seen by the member `this`. Before the cluster is formed, the
+    /// Builds the published topology, as seen by the member `this`. Before the cluster is bootstrapped, the
     /// topology has no nodes and one partition without a primary.
     ///
     /// # Panics

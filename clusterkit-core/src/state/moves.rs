@@ -1,7 +1,7 @@
 //! Partition moves: plan, start, synced, switch, cleanup, and cancelling.
 //!
-//! The order of the steps is guaranteed. A joining node copies while the present members serve. It becomes a
-//! member by a switch, which requires that the node is in sync. Former members release their copies after
+//! The order of the steps is guaranteed. A joining node copies while the current members serve. It becomes a
+//! member by a switch, which requires that the node is in sync. Former members release their replicas after
 //! the switch. Cancelling a move raises the epoch of the partition, as a switch does.
 
 use alloc::collections::BTreeMap;
@@ -126,9 +126,9 @@ impl ClusterState {
             return refuse(String::from("a node is named twice"));
         }
         if let Some(unknown) = row.iter().find(|node| self.node(**node).is_none()) {
-            return refuse(format!("{unknown} is no member"));
+            return refuse(format!("{unknown} is not a member"));
         }
-        // A node that has not caught up with the log would not receive its task.
+        // A node that has not caught up with the Raft log would not receive its task.
         let early = row.iter().find(|node| self.was_never_active(**node));
         early.map_or(Ok(()), |early| {
             refuse(format!("{early} has not joined yet"))
@@ -136,7 +136,7 @@ impl ClusterState {
     }
 
     /// Gives a partition its first members. There is no data to copy. Members that are down catch up when they
-    /// return. Members that still delete an earlier copy catch up afterwards: otherwise they would delete new
+    /// return. Members that still delete an earlier replica catch up afterwards: otherwise they would delete new
     /// writes, too.
     fn place_first(
         &mut self,
@@ -157,7 +157,7 @@ impl ClusterState {
         let behind = |&node: &RaftId| Behind {
             node,
             since: change.next,
-            // If the node has data, it comes from an earlier, lost copy of the partition.
+            // If the node has data, it comes from an earlier, lost replica of the partition.
             diverged: true,
             empty: false,
             stage: None,
@@ -254,7 +254,7 @@ impl ClusterState {
         if migration.joining.is_empty() {
             let primary = self.primary_after(partition, row, &[]);
             if primary == partition.primary && same_members(partition, row) {
-                // The move would only change the primary, and the wanted primary cannot be promoted yet.
+                // The move would only change the primary, and the preferred primary cannot be promoted yet.
                 self.drop_target(id);
                 self.primaries_outdated = true;
             } else {
@@ -320,7 +320,7 @@ impl ClusterState {
         }
     }
 
-    /// Applies reports about copies that a primary has admitted: see [`crate::command::Command::Admitted`].
+    /// Applies reports about replicas that a primary has admitted: see [`crate::command::Command::Admitted`].
     pub(super) fn admitted(
         &mut self,
         node: RaftId,
@@ -337,7 +337,7 @@ impl ClusterState {
             }
             change.refused.push((id, stage));
             if self.is_live(node) {
-                // The present primary does not know this copy.
+                // The current primary does not know this replica.
                 let partition = self.partitions[id.index()].clone();
                 self.copy_again(id, partition, node, change);
             }
@@ -363,8 +363,8 @@ impl ClusterState {
     }
 
     /// Tells whether the running move of `id` can switch: every joining node is live and in sync, and
-    /// afterwards the partition has as many live in-sync copies as before, or as the target has nodes. While
-    /// the primary lets its work end, the move waits.
+    /// afterwards the partition has as many live in-sync replicas as before, or as the target has nodes. While
+    /// the primary finishes its in-flight work, the move waits.
     #[must_use]
     pub fn can_switch(&self, id: PartitionId) -> bool {
         self.handover(id).is_none()
@@ -376,7 +376,7 @@ impl ClusterState {
                 })
     }
 
-    /// Tells whether all copies of `migration` are complete, and the switch keeps enough copies.
+    /// Tells whether all transfers of `migration` are complete, and the switch keeps enough replicas.
     pub(super) fn is_complete(&self, partition: &Partition, migration: &Migration) -> bool {
         let ready = |joining: &Joining| {
             planted!(SwitchBeforeSynced => return self.is_live(joining.node));
@@ -386,7 +386,7 @@ impl ClusterState {
         joining.iter().all(ready) && self.keeps_copies(partition, target, joining)
     }
 
-    /// Tells whether a switch to `target` keeps the present number of live in-sync copies, or at least as many
+    /// Tells whether a switch to `target` keeps the current number of live in-sync replicas, or at least as many
     /// as `target` has nodes.
     pub(super) fn keeps_copies(
         &self,
@@ -411,7 +411,7 @@ impl ClusterState {
         })
     }
 
-    /// Returns the primary after the switch: the wanted primary, otherwise the present one, otherwise another
+    /// Returns the primary after the switch: the preferred primary, otherwise the current one, otherwise another
     /// live in-sync member. Nodes that should not be primary are chosen last.
     pub(super) fn primary_after(
         &self,
@@ -430,8 +430,8 @@ impl ClusterState {
             .min_by_key(|&node| rank(node))
     }
 
-    /// Switches the partition to the target members. If that changes the primary, the present one lets its work
-    /// end first.
+    /// Switches the partition to the target members. If that changes the primary, the current one finishes its
+    /// in-flight work first.
     fn complete_move(&mut self, id: PartitionId, migration: &Migration, change: &mut Change) {
         let partition = &self.partitions[id.index()];
         let next = self.primary_after(partition, &migration.target, &migration.joining);
@@ -544,7 +544,7 @@ impl ClusterState {
                 matches!(&partition.stage, Stage::Syncing(migration) if migration.id == stage)
             });
             if open {
-                self.note_setback(id, change);
+                self.note_cancelled_move(id, change);
                 self.cut_short(id, change);
             } else {
                 change.refused.push((id, stage));
@@ -560,7 +560,7 @@ impl ClusterState {
         }
     }
 
-    /// Removes the row of `id` from the plan in force and requests a new plan, because the move to `target` was
+    /// Removes the row of `id` from the active plan and requests a new plan, because the move to `target` was
     /// cancelled. Does nothing if the plan has another row for `id`.
     pub(super) fn plan_again(&mut self, id: PartitionId, target: &[RaftId]) {
         let planned = self.plan.as_ref().and_then(|plan| plan.targets.get(&id));
@@ -605,7 +605,7 @@ impl ClusterState {
         }
     }
 
-    /// Removes all rows that name the leaving node `node` from the plan in force.
+    /// Removes all rows that name the leaving node `node` from the active plan.
     pub(super) fn forget_rows_naming(&mut self, node: RaftId) {
         if let Some(plan) = &mut self.plan
             && plan.targets.values().any(|row| row.contains(&node))
@@ -617,8 +617,8 @@ impl ClusterState {
         }
     }
 
-    /// Requests a new plan if the plan in force gives a new copy to `node`, which has gone down. Another node
-    /// can take that copy.
+    /// Requests a new plan if the active plan gives a new replica to `node`, which has gone down. Another node
+    /// can take that replica.
     pub(super) fn plan_without(&mut self, node: RaftId) {
         let Some(plan) = &self.plan else { return };
         let mut rows = plan.targets.iter();
@@ -629,7 +629,7 @@ impl ClusterState {
     }
 
     /// Requests a new plan for a node that has returned. Plans that were made during its absence gave it no
-    /// primaries and no new copies.
+    /// primaries and no new replicas.
     pub(super) fn plan_with(&mut self, absence: Option<&Absence>) {
         self.primaries_outdated |= absence.is_some();
         if absence.is_some_and(|absence| absence.passed_over) {
@@ -639,7 +639,7 @@ impl ClusterState {
 
     /// Tells whether the move of `id` to `row` can start: the partition is stable and has a primary, and all
     /// joining nodes are live. A move without joining nodes switches immediately, so it must also keep enough
-    /// in-sync copies.
+    /// in-sync replicas.
     #[must_use]
     pub fn can_start_move(&self, id: PartitionId, row: &[RaftId]) -> bool {
         let Some(partition) = self.partition(id) else {
@@ -711,7 +711,7 @@ impl ClusterState {
         self.remember_home();
     }
 
-    /// Saves the present placement as the home of all nodes, if all nodes are up. A placement that a repair
+    /// Saves the current placement as the home of all nodes, if all nodes are up. A placement that a repair
     /// made while a node was down is not saved.
     fn remember_home(&mut self) {
         if self.nodes.values().all(|node| node.status.is_live()) {
@@ -731,7 +731,7 @@ fn emit_completed(plan: &ActivePlan, change: &mut Change) {
     }));
 }
 
-/// Asks the nodes `leaving` to release their copies, and opens the cleanup stage that waits for them.
+/// Asks the nodes `leaving` to release their replicas, and opens the cleanup stage that waits for them.
 fn open_cleanup(
     id: PartitionId,
     partition: &mut Partition,

@@ -96,7 +96,7 @@ impl Partitions {
         self.len
     }
 
-    /// Tells whether there are no partitions, because no cluster is formed.
+    /// Tells whether there are no partitions, because the cluster is not bootstrapped.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0

@@ -1,7 +1,7 @@
 //! Paused work: which kind of work a move belongs to, and which partitions stay because of a pause.
 //!
 //! A partition moves as a whole, so a move belongs to its most urgent kind of work. Paused partitions are
-//! left out of new plans, and their moves in the plan in force do not start. After a resume the leader makes
+//! left out of new plans, and their moves in the active plan do not start. After a resume the leader makes
 //! a new plan. Invariant: pausing starts no moves, and moves that already run continue.
 
 use alloc::sync::Arc;

@@ -1,7 +1,7 @@
-//! Which events the state keeps, and how hooks catch up on events that it has dropped.
+//! Event retention: which events the state keeps, and how hooks catch up on events that it has dropped.
 //!
 //! One plan can change more partitions than the state has room for. So the state first drops the partition
-//! changes of old events and keeps only their number. A hook that missed them receives the present record of
+//! changes of old events and keeps only their number. A hook that missed them receives the current record of
 //! each changed partition instead. Events about nodes and the cluster cannot be replaced by a record, so they
 //! are kept longer.
 
@@ -23,7 +23,7 @@ pub struct Dropped {
     /// The newest dropped event. [`ClusterState::events_after`] returns all events after it.
     pub upto: EventSeq,
     /// The partitions that have changed since the cursor, in order. [`ClusterState::present_changes`] returns
-    /// the present record of each.
+    /// the current record of each.
     pub partitions: Vec<PartitionId>,
     /// The kept events about nodes and the cluster after the cursor and up to `upto`, oldest first.
     pub others: Vec<Arc<Event>>,
@@ -54,8 +54,8 @@ impl ClusterState {
         })
     }
 
-    /// Returns partition changes that describe the present record of `id`: first the nodes that serve the
-    /// partition, then the nodes that should delete their copy, then the nodes that should copy it.
+    /// Returns partition changes that describe the current record of `id`: first the nodes that serve the
+    /// partition, then the nodes that should delete their replica, then the nodes that should copy it.
     ///
     /// A `Switched` change has [`StageId`] 0, because the record does not contain closed stages.
     #[must_use]
@@ -175,7 +175,7 @@ const fn is_about_partitions(event: &Event) -> bool {
 /// The event limit divided by this number is the limit for additional events about nodes and the cluster.
 const OLDER_EVENTS_SHARE: u32 = 8;
 
-/// Returns the open tasks of `partition`: nodes that should delete their copy, and nodes that should copy.
+/// Returns the open tasks of `partition`: nodes that should delete their replica, and nodes that should copy.
 fn open_stages(partition: &Partition) -> Vec<(RaftId, What)> {
     let primary = partition.primary;
     let ask = |node, stage, id, role, reason| (node, what(stage, id, role, reason, primary));

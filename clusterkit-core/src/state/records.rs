@@ -12,10 +12,10 @@ use crate::event::{ChangeReason, PlanTrigger};
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
 use crate::time::UnixMillis;
 
-/// Time after which one outage of a node is forgotten, measured by the times in the log.
+/// Time after which one outage of a node is forgotten, measured by the timestamps of commands.
 const OUTAGE_MEMORY: Duration = Duration::from_secs(600);
 
-/// The plan in force, with the partitions that have not reached their target row.
+/// The active plan, with the partitions that have not reached their target row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivePlan {
     /// The identity of the plan.
@@ -24,13 +24,13 @@ pub struct ActivePlan {
     pub trigger: PlanTrigger,
     /// The node that caused the plan, if any.
     pub trigger_node: Option<RaftId>,
-    /// The target rows that are not reached yet, the wanted primary first.
+    /// The target rows that are not reached yet, the preferred primary first.
     pub targets: BTreeMap<PartitionId, Vec<RaftId>>,
     /// Number of partitions that the plan changes.
     pub partitions_to_move: u32,
     /// Number of partitions that have reached their target row.
     pub partitions_moved: u32,
-    /// The nodes that gain or lose a copy or a primary role.
+    /// The nodes that gain or lose a replica or a primary role.
     pub nodes_affected: Vec<RaftId>,
     /// When the plan was accepted.
     pub started_at: UnixMillis,
@@ -46,11 +46,11 @@ pub struct DataEntry {
     pub value: Arc<[u8]>,
 }
 
-/// The copies that a node had when it was last known to be up.
+/// The replicas that a node had when it was last known to be up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Absence {
     pub(super) since: UnixMillis,
-    /// Partitions of which the node was a member, or whose copy it had not released.
+    /// Partitions of which the node was a member, or whose replica it had not released.
     pub(super) held: Vec<PartitionId>,
     /// Partitions that the node was copying as a joining node.
     pub(super) copied: Vec<PartitionId>,
@@ -70,17 +70,17 @@ pub struct CancelledMoves {
     pub at: UnixMillis,
 }
 
-/// A planned change of a primary that waits until the work of the present primary has ended.
+/// A planned change of a primary that waits until the current primary has finished its in-flight work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Handover {
-    /// The present primary. It keeps its role and its epoch until it answers.
+    /// The current primary. It keeps its role and its epoch until it acknowledges.
     pub primary: RaftId,
     /// The epoch of the partition. Every other change of the ownership ends the handover.
     pub epoch: Epoch,
-    /// The node that takes over: an in-sync member, or a joining node whose copy is complete.
+    /// The node that takes over: an in-sync member, or a synced joining node.
     pub successor: RaftId,
-    /// The stage that the primary must name when its work has ended.
+    /// The stage id that the primary must include in its acknowledgement.
     pub stage: StageId,
     /// The reason for the change.
     pub reason: ChangeReason,
@@ -88,7 +88,7 @@ pub struct Handover {
     pub asked_at: UnixMillis,
 }
 
-/// A primary does not reach an in-sync replica without which it cannot commit.
+/// A link over which a primary cannot reach an in-sync replica that it needs to commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BrokenLink {
@@ -110,7 +110,7 @@ pub struct BrokenLink {
 pub struct DrainBegun {
     /// When the drain started.
     pub at: UnixMillis,
-    /// Number of partitions of which the node had a copy when the drain started.
+    /// Number of partitions of which the node had a replica when the drain started.
     pub held: u32,
 }
 

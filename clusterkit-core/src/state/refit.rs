@@ -1,7 +1,7 @@
-//! Changes the target of a running move: copies that the new target needs continue, others are cancelled.
+//! Changes the target of a running move: transfers that the new target needs continue, others are cancelled.
 //!
-//! No data is copied twice. If the new target needs further copies, the present members stay until this move
-//! ends. The missing copies are made by a later move, within the limits.
+//! No data is copied twice. If the new target needs further replicas, the current members stay until this move
+//! ends. A later move creates the missing replicas, within the concurrency limits.
 
 use alloc::vec::Vec;
 
@@ -13,8 +13,8 @@ use crate::id::{PartitionId, RaftId};
 use crate::partition::{Joining, Migration, Partition, Stage};
 
 impl ClusterState {
-    /// Changes the running move of `id`, if any, to the target `row`. Copies for nodes in `row` continue under
-    /// their stages, the others are cancelled. If no copy continues, the move ends.
+    /// Changes the running move of `id`, if any, to the target `row`. Transfers to nodes in `row` continue under
+    /// their stages, the others are cancelled. If no transfer continues, the move ends.
     pub(super) fn refit(&mut self, id: PartitionId, row: &[RaftId], change: &mut Change) {
         let Stage::Syncing(old) = &self.partitions[id.index()].stage else {
             return;
@@ -41,7 +41,7 @@ impl ClusterState {
             }
         }
         if joining.len() < old.joining.len() {
-            // As after every cancelled copy, messages of the earlier epoch must become invalid.
+            // As after every cancelled transfer, messages of the earlier epoch must become invalid.
             partition.epoch = change.next;
             change.published = true;
         }
@@ -66,7 +66,7 @@ impl ClusterState {
         self.partitions[id.index()] = partition;
     }
 
-    /// Cancels the copies of joining nodes that are down, and continues the running move of `id` with the
+    /// Cancels the transfers to joining nodes that are down, and continues the running move of `id` with the
     /// others. Cancels the whole move if all joining nodes are live or none is.
     pub(super) fn cut_short(&mut self, id: PartitionId, change: &mut Change) {
         let Stage::Syncing(migration) = &self.partitions[id.index()].stage else {
@@ -83,8 +83,8 @@ impl ClusterState {
         self.plan_again(id, &target);
     }
 
-    /// Returns the row nearest to `row` that needs no copies except those of `joining`. For each missing copy a
-    /// present member stays, preferably the primary.
+    /// Returns the row nearest to `row` that needs no transfers except those to `joining`. For each missing replica a
+    /// current member stays, preferably the primary.
     fn within_reach(
         &self,
         partition: &Partition,
@@ -106,7 +106,7 @@ impl ClusterState {
             .iter()
             .position(|&node| partition.primary == Some(node));
         if let Some(at) = primary.filter(|_| target.first() != row.first()) {
-            // The wanted primary has no copy yet, so the present primary stays.
+            // The preferred primary has no replica yet, so the current primary stays.
             target[..=at].rotate_right(1);
         }
         target

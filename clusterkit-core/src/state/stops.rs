@@ -1,4 +1,4 @@
-//! Announced stops of processes: the nodes are expected back, and no data moves.
+//! Graceful shutdowns: the nodes are expected back, and no data moves.
 //!
 //! A process first announces its stop and later says goodbye. Both records end when the next process of the
 //! node starts. Restarts announced by an operator are in `intents.rs`; [`crate::member::departure`] has the

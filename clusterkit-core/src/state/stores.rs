@@ -1,8 +1,8 @@
-//! Copies on live nodes that lack writes: the program's store was lost or replaced by an old copy, the program
-//! found a partition damaged, or a primary does not reach the node.
+//! Replicas on live nodes that lack writes: the application's store was lost or restored from an old backup, the
+//! application found a partition damaged, or a primary cannot reach the node.
 //!
-//! The log entry that reports such a copy also marks it as behind, so that it is never promoted or used as a
-//! source. If the primary has lost its copy, another in-sync member takes over. If there is none, the member with
+//! The Raft entry that reports such a replica also marks it as behind, so that it is never promoted or used as a
+//! source. If the primary has lost its replica, another in-sync member takes over. If there is none, the member with
 //! the newest data does: see `departures`.
 
 use alloc::vec::Vec;
@@ -18,7 +18,7 @@ use crate::planted;
 use crate::store::Kept;
 
 impl ClusterState {
-    /// Marks the copies of `node` as behind if its starting process found no store or an old one. `fail_over` and
+    /// Marks the replicas of `node` as behind if its starting process found no store or an old one. `fail_over` and
     /// `revive` change the primaries afterwards.
     pub(super) fn check_store(&mut self, node: RaftId, kept: Kept, change: &mut Change) {
         planted!(MissingStoreIsCurrent => return);
@@ -33,7 +33,7 @@ impl ClusterState {
         }
     }
 
-    /// Marks the copy of `id` on `node` as behind: any write may be missing. With `lost` the copy also counts
+    /// Marks the replica of `id` on `node` as behind: any write may be missing. With `lost` the replica also counts
     /// as empty. The primary does not change.
     fn distrust(&mut self, id: PartitionId, node: RaftId, lost: bool, change: &mut Change) {
         let mut partition = self.partitions[id.index()].clone();
@@ -41,7 +41,7 @@ impl ClusterState {
         mark_behind(&mut partition, &[node], Epoch(0));
         for behind in partition.behind.iter_mut().filter(|it| it.node == node) {
             behind.since = Epoch(0);
-            // An old copy may also have writes that the cluster has lost since.
+            // An old backup may also have writes that the cluster has lost since.
             behind.diverged = true;
             behind.empty |= lost;
             behind.stage = None;
@@ -60,13 +60,13 @@ impl ClusterState {
         change.published |= was_in_sync;
         self.partitions[id.index()] = partition;
         if is_lost {
-            // The joining nodes copy from the lost copy.
+            // The joining nodes copy from the lost replica.
             self.cancel_move(id, change);
         }
     }
 
-    /// Applies the report of a primary about `copies` on other nodes: see [`crate::command::Command::Lagging`].
-    /// Skips copies that it may not report.
+    /// Applies the report of a primary about unreachable replicas: see [`crate::command::Command::Lagging`].
+    /// Skips replicas that it may not report.
     pub(super) fn report_unreached(
         &mut self,
         reporter: RaftId,
@@ -99,8 +99,8 @@ impl ClusterState {
         }
     }
 
-    /// Stores `partition` and asks `node`, which is behind or joining, to copy it again. An earlier answer does not
-    /// count any more.
+    /// Stores `partition` and asks `node`, which is behind or joining, to copy it again. An earlier acknowledgement
+    /// becomes invalid.
     pub(super) fn copy_again(
         &mut self,
         id: PartitionId,
@@ -115,7 +115,7 @@ impl ClusterState {
         self.partitions[id.index()] = partition;
     }
 
-    /// Applies a report of a node about its own lost `copies`: see [`crate::command::Command::Lagging`].
+    /// Applies a report of a node about its own lost replicas: see [`crate::command::Command::Lagging`].
     pub(super) fn report_lost(
         &mut self,
         reporter: RaftId,

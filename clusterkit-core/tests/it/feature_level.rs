@@ -167,7 +167,7 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
         (pause(false, ""), "work_resumed"),
         (configure(1), "config_changed"),
     ];
-    for level in [CHANGES_TOLD - 1, CHANGES_TOLD] {
+    for level in [OPERATOR_EVENTS - 1, OPERATOR_EVENTS] {
         let mut world = World::default();
         let mut formed = bootstrap(4, 2);
         if let Command::Bootstrap { node, .. } = &mut formed {
@@ -185,7 +185,7 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
                 told.extend(events.into_iter().map(|it| (it.kind.name(), it.by)));
             }
             let expected = (*expected, Some(Arc::from("ada")));
-            let expected = (level >= CHANGES_TOLD).then_some(expected);
+            let expected = (level >= OPERATOR_EVENTS).then_some(expected);
             assert_eq!(
                 told,
                 Vec::from_iter(expected),
@@ -196,7 +196,7 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
 }
 
 /// The level from which on changes of operators are events.
-const CHANGES_TOLD: u32 = 4;
+const OPERATOR_EVENTS: u32 = 4;
 
 #[test]
 fn the_leader_of_each_term_is_recorded_once() {
