@@ -422,7 +422,7 @@ fn rule_07_a_leader_change_alone_moves_nothing() {
     assert_eq!(world.copies, copies, "nothing was copied twice");
 }
 
-/// Found by the simulator (full level, seed 44): nothing was ever placed.
+/// Otherwise the first placement waits forever.
 #[test]
 fn a_node_that_takes_no_data_counts_as_expected_node() {
     let mut world = Cluster::new(8);
@@ -463,7 +463,6 @@ fn the_first_placement_does_not_wait_for_a_removed_node() {
     world.check_settled();
 }
 
-/// Found by the simulator (full level, seed 107691): nothing was ever placed.
 #[test]
 fn the_first_placement_does_not_wait_for_a_node_removed_before_it_was_active() {
     let mut world = Cluster::new(8);
@@ -656,8 +655,7 @@ fn a_leader_elected_while_it_was_joining_activates_itself() {
     assert!(decision.commands.contains(&activate), "{decision:?}");
 }
 
-/// Found by the simulator (core level, seed 2036605): the leader was leaving, and the only other
-/// node had lost its disk, which the leader did not know yet.
+/// Covers a leaving leader whose only other node has lost its disk, which the leader does not know yet.
 #[test]
 fn a_leader_leaves_only_while_another_node_sends_heartbeats() {
     let mut world = World::formed(1, 4, 1);
@@ -689,7 +687,6 @@ fn a_leader_leaves_only_while_another_node_sends_heartbeats() {
     assert!(decision.commands.iter().any(leaves), "{decision:?}");
 }
 
-/// Found by the simulator (core level, seed 3040635).
 #[test]
 fn a_leader_that_skips_states_does_not_count_an_earlier_outage() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);

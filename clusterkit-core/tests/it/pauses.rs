@@ -1,4 +1,4 @@
-//! Rule 6: balance, repair and drain can be paused separately. Each pause holds back only its own
+//! Balance, repair and drain can be paused separately. Each pause holds back only its own
 //! work, on every node and under every leader.
 
 use std::time::Duration;

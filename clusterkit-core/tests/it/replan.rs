@@ -65,7 +65,7 @@ fn a_node_that_joins_during_a_move_stops_only_the_copies_it_takes_over() {
     assert!(cluster.state.holds_anything(five));
 }
 
-/// `PLACEMENT.md`, section 5: after any `k` of the `N` moves of a plan, the minimum that is left is
+/// After any `k` of the `N` moves of a plan, the minimum that is left is
 /// `N - k`. A cluster with a low limit of moves therefore copies no more than one that moves all at
 /// once, even with a new plan after every round.
 #[test]

@@ -144,7 +144,7 @@ proptest! {
     }
 }
 
-/// Found by the simulator (core level, seed 112797): a write was deleted with the earlier copy.
+/// Otherwise a new write would be deleted together with the earlier replica.
 #[test]
 fn a_lost_partition_is_placed_on_nodes_that_have_deleted_their_earlier_copy() {
     let mut world = World::placed(3, 1, &[1]);

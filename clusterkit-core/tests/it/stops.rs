@@ -1,4 +1,4 @@
-//! Rule 16: a node whose process announces its stop hands its primaries over and is expected back.
+//! A node whose process announces its stop hands its primaries over and is expected back.
 
 use std::time::Duration;
 
