@@ -1,7 +1,7 @@
-//! Changes that an operator makes to a running cluster, and their effects in advance.
+//! Changes that an operator makes to a running cluster, and dry runs of them.
 //!
 //! An [`Adjustment`] names nodes by the operator's ids and is converted to a [`Command`]. [`what_if`]
-//! applies a command to a copy of the state; [`may_stop()`] tells whether nodes can be stopped.
+//! applies a command to a clone of the state; [`may_stop()`] checks whether nodes can be stopped safely.
 //! [`ClusterState::apply`] decides whether a command is allowed.
 
 mod may_stop;
@@ -30,7 +30,7 @@ pub(crate) use risk::{Named, TooFew};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Adjustment {
-    /// Changes settings of a node. `None` keeps the present value.
+    /// Changes settings of a node. `None` keeps the current value.
     Node {
         /// The node.
         node: NodeId,
@@ -41,18 +41,18 @@ pub enum Adjustment {
     },
     /// Changes the settings that all nodes share.
     Config(ConfigChange),
-    /// Moves the data of a node away, or lets it take data again.
+    /// Drains a node, or lets it take data again.
     Drain {
         /// The node.
         node: NodeId,
-        /// Whether the data moves away.
+        /// Whether the node is drained.
         on: bool,
     },
     /// Moves all primary roles away from a node, temporarily or permanently. No data moves.
     Intent {
         /// The node.
         node: NodeId,
-        /// What the operator intends to do with the node; `None` withdraws the present intent.
+        /// What the operator intends to do with the node; `None` withdraws the current intent.
         intent: Option<Intent>,
         /// Skips the safety checks, as in [`Command::SetIntent`].
         force: bool,
@@ -69,8 +69,8 @@ pub enum Adjustment {
         /// The kind of work.
         work: Work,
     },
-    /// Declares the restart of a node if the cluster can spare it: see [`Command::ReserveStop`]. Below feature level 5, only
-    /// the checks of an unforced [`Self::Intent`] are made.
+    /// Declares the restart of a node if it can be stopped safely: see [`Command::ReserveStop`]. Below feature level 5,
+    /// only the checks of an unforced [`Self::Intent`] are made.
     ReserveStop {
         /// The node.
         node: NodeId,
@@ -163,10 +163,11 @@ impl Adjustment {
     }
 }
 
-/// Returns a copy of `state` with `command` applied.
+/// Returns a clone of `state` with `command` applied.
 ///
 /// # Errors
-/// [`Rejected`] when [`ClusterState::apply`] refuses the command.
+/// [`Rejected`] when [`ClusterState::apply`] rejects the command.
+#[doc(alias = "dry_run")]
 pub fn what_if(state: &ClusterState, command: &Command) -> Result<ClusterState, Rejected> {
     let mut then = state.clone();
     then.apply(LogIndex(state.applied().0 + 1), command)?;

@@ -1,6 +1,6 @@
-//! [`Status`]: the verdict on a whole cluster, in one sentence.
+//! [`Status`]: the overall health of a cluster, summarised in one sentence.
 //!
-//! The endpoint `/v1/status` and the dashboard show it. So they never judge differently.
+//! Both the endpoint `/v1/status` and the dashboard show it, so they never disagree.
 
 mod outage;
 mod text;
@@ -22,17 +22,17 @@ use crate::time::UnixMillis;
 use outage::Outage;
 use text::{are_down, names, repair};
 
-/// How a cluster is doing.
+/// The overall health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "documented as a closed set")]
 pub enum Verdict {
-    /// Every partition is served and has all its copies.
+    /// Every partition is served and fully replicated.
     Healthy,
-    /// The same, and data moves as planned.
+    /// The same, and a rebalance is in progress.
     Moving,
-    /// Every partition takes reads and writes, but copies are missing or a node is unhealthy.
+    /// Every partition accepts reads and writes, but some are under-replicated or a node is unhealthy.
     Degraded,
-    /// Some partitions refuse reads or writes, or the cluster has no quorum.
+    /// Some partitions reject reads or writes, or the cluster has no quorum.
     Unavailable,
 }
 
@@ -57,18 +57,16 @@ impl Verdict {
     }
 }
 
-/// The members of the log that vote, and whether a majority of them answers.
+/// The Raft voters, and whether a quorum of them is reachable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(
-    clippy::exhaustive_structs,
-    reason = "nodes build it for each question"
-)]
+#[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
 pub struct Votes {
     /// The voters.
     pub voters: Vec<RaftId>,
-    /// Whether a majority of them supports a leader now.
+    /// Whether a quorum currently supports a leader.
+    #[doc(alias = "has_quorum")]
     pub have_majority: bool,
-    /// The members that have the log and would vote in place of a lost voter.
+    /// The non-voting members that replicate the Raft log and can replace a lost voter.
     pub standbys: Vec<RaftId>,
 }
 
@@ -78,30 +76,32 @@ pub struct Votes {
 pub struct Status {
     /// The verdict.
     pub verdict: Verdict,
-    /// Since when something is wrong, `None` if nothing is or if the time is not known.
+    /// When the problem began. `None` if there is no problem, or if the time is unknown.
     pub since: Option<UnixMillis>,
-    /// What is going on.
+    /// A summary of the current situation.
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
     /// Number of partitions.
     pub partitions: usize,
-    /// How many complete copies each partition should have.
+    /// How many in-sync replicas each partition should have.
     pub wanted: usize,
-    /// Number of partitions with fewer complete copies than wanted.
+    /// Number of partitions with fewer live in-sync replicas than `wanted`.
+    #[doc(alias = "under_replicated")]
     pub short: usize,
     /// Number of partitions that no node serves.
     pub unserved: usize,
-    /// Number of partitions that refuse only writes: fewer replicas than `min_in_sync` are in sync, or have disk space.
+    /// Number of partitions that reject only writes: fewer than `min_in_sync` replicas are in sync, or have disk space.
     pub read_only: usize,
-    /// How many nodes may fail, whichever they are, before some data cannot be used, or has fewer than `min_in_sync` copies.
+    /// How many arbitrary nodes may fail before some partition is unavailable, or has fewer than `min_in_sync` in-sync
+    /// replicas.
     pub may_fail: usize,
-    /// Whether the voters set this limit. Otherwise the copies do.
+    /// Whether the Raft quorum limits `may_fail`. Otherwise the replicas do.
     pub is_limited_by_voters: bool,
 }
 
 impl Status {
-    /// Judges the cluster in `state` at the time `now`.
+    /// Computes the status of the cluster in `state` at the time `now`.
     #[must_use]
     pub fn of(state: &ClusterState, votes: &Votes, now: UnixMillis) -> Self {
         let takers = state.nodes().filter(|node| node.takes_data()).count();
@@ -119,7 +119,7 @@ impl Status {
             let found = outages.iter().filter(|(outage, _)| counts(*outage));
             found.count()
         };
-        // A node that has been down for long gets no more data, but its copies are still missed.
+        // An evicted node gets no more data, but its replicas still count as missing.
         let missed = state.nodes().filter(|node| {
             node.evicted && all().any(|partition| partition.is_member(node.raft_id))
         });
@@ -164,7 +164,7 @@ impl Status {
             (status.since, status.text, status.next) = outage::describe(state, &outages, now);
         } else if is_empty {
             status.verdict = Verdict::Moving;
-            status.text = String::from("no partition is on a node yet");
+            status.text = String::from("no partition is placed yet");
             let next = "partitions are placed when enough nodes have joined";
             status.next = Some(next.into());
         } else if !members.is_empty() {
@@ -177,7 +177,7 @@ impl Status {
             status.since = Some(report.since);
             status.text = format!("{} is unhealthy: {}", node.id, report.reason);
             let next =
-                "in-sync replicas on healthy nodes are primary in its place until it recovers";
+                "in-sync replicas on healthy nodes take over its primary roles until it recovers";
             status.next = Some(next.into());
         } else if short > 0 && !grows(state) {
             status.verdict = Verdict::Degraded;
@@ -185,18 +185,18 @@ impl Status {
             let asked = behind.filter_map(|it| it.stage.map(|_| it.asked_at));
             let planned = state.plan().map(|plan| plan.started_at);
             status.since = asked.chain(planned).min().or(last_change);
-            let verb = if short == 1 { "lacks" } else { "lack" };
-            status.text = format!("{} {verb} complete copies", counted(short, "partition"));
+            let verb = if short == 1 { "is" } else { "are" };
+            status.text = format!("{} {verb} under-replicated", counted(short, "partition"));
             status.next = Some(match state.is_paused(Work::Repair) {
-                true => "repair is paused, so they are not made".into(),
-                false => "the copies are being made".into(),
+                true => "repair is paused, so the missing replicas are not rebuilt".into(),
+                false => "the missing replicas are being rebuilt".into(),
             });
         } else if let Some(plan) = state.plan() {
             status.verdict = Verdict::Moving;
             let (done, all) = (plan.partitions_moved, plan.partitions_to_move);
             status.since = Some(plan.started_at);
             status.text = format!("{done} of {} moved", counted(all as usize, "partition"));
-            let next = "their present copies serve until the new ones are complete";
+            let next = "the current replicas serve until the new ones are in sync";
             status.next = Some(next.into());
         } else if let Some(due) = planned(state) {
             // A change has just been made. What moves is not known yet.
@@ -218,7 +218,7 @@ impl Status {
             }
             if takers < factor {
                 let nodes = counted(factor - takers, "more node");
-                notes.push(format!("{factor} copies of each partition need {nodes}"));
+                notes.push(format!("replication factor {factor} needs {nodes}"));
             }
             status.next = (!notes.is_empty()).then(|| notes.join("; "));
         }
@@ -226,7 +226,7 @@ impl Status {
     }
 }
 
-/// Returns the end of a sentence that counts the partitions below `min_in_sync`. `copies` has a number for each partition.
+/// Returns a clause that counts the partitions below `min_in_sync`. `copies` has the ISR size of each partition.
 fn scarce(state: &ClusterState, copies: &[usize]) -> String {
     let min = state.config().min_in_sync as usize;
     let all = state.partitions().iter().zip(copies);
@@ -234,13 +234,13 @@ fn scarce(state: &ClusterState, copies: &[usize]) -> String {
     match below.count() {
         0 => String::new(),
         count => format!(
-            ", which leaves {} with too few copies for writes (min_in_sync is {min})",
+            ", which leaves {} with too few in-sync replicas for writes (min_in_sync is {min})",
             counted(count, "partition")
         ),
     }
 }
 
-/// Returns whether copies are only missing because a new node is about to get them.
+/// Returns whether replicas are missing only because a new node is about to receive them.
 fn grows(state: &ClusterState) -> bool {
     let mut homes = state.home().zip(state.partitions().iter());
     let has_lost_one = homes.any(|(home, partition)| {

@@ -1,4 +1,4 @@
-//! [`may_stop`]: tells whether nodes can be stopped together, and the risks if they cannot.
+//! [`may_stop`]: checks whether nodes can be stopped together safely, and lists the risks if they cannot.
 
 use alloc::vec::Vec;
 
@@ -8,7 +8,7 @@ use super::risk::{MayStop, StopRisk, copy_risks};
 use crate::id::{NodeId, PartitionId, RaftId};
 use crate::state::ClusterState;
 
-/// Returns the partitions that would have no live in-sync copy without the nodes `stopped`, and those that
+/// Returns the partitions that would have no live in-sync replica without the nodes `stopped`, and those that
 /// would have fewer than `min_in_sync`. The nodes `leaving` do not count either.
 pub(crate) fn copies_without(
     state: &ClusterState,
@@ -41,11 +41,11 @@ pub struct UnknownMember {
     pub node: NodeId,
 }
 
-/// Tells whether `nodes` can be stopped together in the present `state`. `voters` are the voters of the log;
-/// if the list is empty, the majority is not checked.
+/// Checks whether `nodes` can be stopped together in the current `state`. `voters` are the Raft voters;
+/// if the list is empty, the quorum is not checked.
 ///
-/// The answer contains only risks that stopping the nodes would cause or increase. A partition that already
-/// has too few copies is not a risk if none of its live copies is on `nodes`. Nodes that are shutting down,
+/// The result contains only risks that stopping the nodes would cause or increase. A partition that is already
+/// under-replicated is not a risk if none of its live replicas is on `nodes`. Nodes that are shutting down,
 /// or whose restart is declared, count as stopped already.
 ///
 /// # Errors
@@ -88,7 +88,7 @@ pub(crate) fn risks_of_stopping(
             live,
             needed,
         };
-        // This risk comes after lost copies and before missing copies that can be created again.
+        // Losing the quorum ranks after losing all replicas, and before under-replication, which is repaired.
         let lost = |risk: &&StopRisk| matches!(risk, StopRisk::NoCopy { .. });
         let at = risks.iter().take_while(lost).count();
         risks.insert(at, risk);

@@ -10,18 +10,18 @@ use crate::id::{Epoch, PartitionId};
 /// Maximum number of partitions listed in the text of a risk.
 const NAMED_MAX: usize = 8;
 
-/// The answer to the question whether nodes can be stopped together.
+/// The result of checking whether nodes can be stopped together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MayStop {
-    /// The epoch of the state from which the answer was computed.
+    /// The epoch of the state that was checked.
     pub epoch: Epoch,
     /// The risks, the worst first; empty if the nodes can be stopped.
     pub risks: Vec<StopRisk>,
 }
 
 impl MayStop {
-    /// Tells whether the nodes can be stopped without risk.
+    /// Returns whether the nodes can be stopped without risk.
     #[must_use]
     pub const fn is_yes(&self) -> bool {
         self.risks.is_empty()
@@ -44,26 +44,27 @@ impl fmt::Display for MayStop {
 #[serde(tag = "risk", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StopRisk {
-    /// These partitions would have no live in-sync copy and could not be served.
+    /// These partitions would have no live in-sync replica and would be unavailable.
     NoCopy {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
     },
-    /// These partitions would have fewer live in-sync copies than `min_in_sync`; repair would start
+    /// These partitions would have fewer live in-sync replicas than `min_in_sync`; repair would start
     /// immediately.
     BelowMinInSync {
         /// The partitions, in order.
         partitions: Vec<PartitionId>,
-        /// The configured minimum number of copies.
+        /// The configured minimum number of in-sync replicas.
         min_in_sync: u32,
     },
-    /// The log would lose its majority: no command could be committed, so failovers would stop too.
+    /// Raft would lose its quorum: no command could be committed, so failovers would stop too.
+    #[doc(alias = "NoQuorum")]
     NoMajority {
         /// Number of voters.
         voters: u32,
         /// Number of voters that would still be live.
         live: u32,
-        /// Number of live voters that the log needs.
+        /// Number of live voters that a quorum needs.
         needed: u32,
     },
 }
@@ -72,14 +73,18 @@ impl fmt::Display for StopRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoCopy { partitions } => {
-                write!(f, "no live copy would be left of {}", Named(partitions))
+                write!(
+                    f,
+                    "no live in-sync replica would be left of {}",
+                    Named(partitions)
+                )
             }
             Self::BelowMinInSync {
                 partitions,
                 min_in_sync,
             } => write!(
                 f,
-                "fewer than {min_in_sync} live copies in sync would be left of {}",
+                "fewer than {min_in_sync} live in-sync replicas would be left of {}",
                 Named(partitions)
             ),
             Self::NoMajority {
@@ -88,7 +93,7 @@ impl fmt::Display for StopRisk {
                 needed,
             } => write!(
                 f,
-                "{live} of {voters} voters would be left, the log needs {needed}"
+                "{live} of {voters} voters would be left, a quorum needs {needed}"
             ),
         }
     }
@@ -110,7 +115,7 @@ impl fmt::Display for Named<'_> {
     }
 }
 
-/// Displays the partitions that would have too few copies.
+/// Displays the partitions that would have too few replicas.
 pub(crate) struct TooFew<'a> {
     pub(crate) lost: &'a [PartitionId],
     pub(crate) short: &'a [PartitionId],
@@ -125,7 +130,7 @@ impl fmt::Display for TooFew<'_> {
     }
 }
 
-/// Returns the risks of partitions that would have no copy, and of those that would have too few.
+/// Returns the risks of partitions that would have no replica, and of those that would have too few.
 pub(super) fn copy_risks(
     lost: Vec<PartitionId>,
     short: Vec<PartitionId>,

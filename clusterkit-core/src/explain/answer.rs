@@ -1,4 +1,4 @@
-//! [`PlanRecord::explain`]: answers questions about a plan from its record.
+//! [`PlanRecord::explain`]: explains a plan from its record.
 //!
 //! `pair.rs` finds the reasons for one partition on one node, `study.rs` computes the figures.
 
@@ -16,11 +16,11 @@ use crate::id::{Epoch, NodeId, PartitionId, PlanId};
 use crate::placement::ShareBound;
 use crate::time::UnixMillis;
 
-/// Answer to a question about a record.
+/// The result of [`PlanRecord::explain`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Explanation {
-    /// The id of the plan in the log; `None` for a plan that was only computed.
+    /// The id of the plan in the Raft log; `None` for a plan that was only computed.
     pub plan: Option<PlanId>,
     /// The epoch the plan was computed on.
     pub epoch: Epoch,
@@ -30,14 +30,14 @@ pub struct Explanation {
     pub trigger: PlanTrigger,
     /// The node that caused the plan, if one did.
     pub trigger_node: Option<NodeId>,
-    /// The number of copies that the plan makes.
+    /// The number of replicas that the plan copies.
     pub moves: u32,
-    /// The fewest copies that any placement within the same bounds needs, proven by the
+    /// The fewest moves that any placement within the same bounds needs, proven by the
     /// certificate; `None` without a valid certificate.
     pub minimum: Option<u32>,
-    /// The reasons that concern the whole cluster or the nodes asked about.
+    /// The reasons that concern the whole cluster or the requested nodes.
     pub reasons: Vec<Reason>,
-    /// The reasons for the partition asked about, one entry per node.
+    /// The reasons for the requested partition, one entry per node.
     pub placed: Vec<Placed>,
 }
 
@@ -141,8 +141,8 @@ impl PlanRecord {
         }
     }
 
-    /// Adds the reasons why the node at `at` is empty, or holds its number of replicas. With `of_copy`, the answer also has the
-    /// reasons for one of its copies.
+    /// Adds the reasons why the node at `at` is empty, or holds its number of replicas. With `of_copy`, the explanation
+    /// also has the reasons for one of its replicas.
     fn explain_node(&self, study: &Study<'_>, at: usize, of_copy: bool, reasons: &mut Vec<Reason>) {
         let known = &self.input.nodes[at];
         let node = || known.id.clone();
@@ -156,7 +156,7 @@ impl PlanRecord {
             return;
         };
         let (before, after) = (study.before[at], study.after[at]);
-        // A plan may take some copies of a node that is down. Only what is left waits for it.
+        // A plan may replace some replicas of a node that is down. Only the rest waits for it.
         if self.is_awaited(at) && after == before && !of_copy {
             reasons.push(Reason::AwaitsReturn { node: node() });
         }

@@ -20,14 +20,14 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// The condition of a node that is not a member any more.
+    /// The condition of a node that is no longer a member.
     pub(super) const GONE: Self = Self {
         status: NodeStatus::Left,
         drain: Drain::No,
         evicted: false,
     };
 
-    /// Tells whether the node is down.
+    /// Returns whether the node is down.
     #[must_use]
     pub const fn is_down(&self) -> bool {
         matches!(self.status, NodeStatus::Down)
@@ -73,11 +73,11 @@ pub enum Cause {
     Leaving,
     /// The weight of the node is 0.
     WeightZero,
-    /// The node is joining and has not caught up with the log yet.
+    /// The node is joining and has not caught up with the Raft log yet.
     Joining,
-    /// The node was down for longer than the repair delay, so its copies are made on other nodes.
+    /// The node was down for longer than the repair delay, so its replicas are rebuilt on other nodes.
     Evicted,
-    /// The node is not a member any more.
+    /// The node is no longer a member.
     Gone,
 }
 
@@ -87,11 +87,11 @@ impl fmt::Display for Cause {
             Self::Draining => "it is being drained",
             Self::Leaving => "it is being drained and will then leave the cluster",
             Self::WeightZero => "its weight is 0",
-            Self::Joining => "it is joining and has not caught up with the log yet",
+            Self::Joining => "it is joining and has not caught up with the Raft log yet",
             Self::Evicted => {
-                "it was down for longer than the repair delay, so other nodes replace its copies"
+                "it was down for longer than the repair delay, so other nodes rebuild its replicas"
             }
-            Self::Gone => "it is not a member any more",
+            Self::Gone => "it is no longer a member",
         })
     }
 }

@@ -1,4 +1,4 @@
-//! [`PlanHistory`]: records of the last plans that this node applied from the log.
+//! [`PlanHistory`]: records of the last plans that this node applied from the Raft log.
 //!
 //! A plan in the log consists of rows and a trigger. The state that it was computed from is the
 //! state in which a node applies it. So every node can record every plan and explain later why a
@@ -88,7 +88,7 @@ impl PlanHistory {
 impl PlanRecord {
     /// Returns the record of the plan in `command`, which is about to be applied to `state`. The
     /// record has no certificate. Returns `None` for other commands, and for a plan that was
-    /// computed on an older state, because `apply` refuses it.
+    /// computed on an older state, because `apply` rejects it.
     fn of_command(state: &ClusterState, index: LogIndex, command: &Command) -> Option<Self> {
         let Command::Plan {
             base,
@@ -114,7 +114,7 @@ impl PlanRecord {
         Some(record)
     }
 
-    /// Returns the record with the certificate that the log does not carry.
+    /// Returns the record with its certificate, which the Raft log does not carry.
     ///
     /// Computes the placement again with `strategy` and keeps its certificate if that also proves
     /// the recorded rows. Otherwise returns the record unchanged.
@@ -140,16 +140,16 @@ impl PlanRecord {
         Ok(proven)
     }
 
-    /// Tells whether the plan changes any partition.
+    /// Returns whether the plan changes any partition.
     #[must_use]
     pub fn changes_anything(&self) -> bool {
         (0..self.placement.rows.len()).any(|row| self.changes(PartitionId::from_index(row)))
     }
 
-    /// Tells whether the plan is relevant to a question about `partition`, `node` or both.
+    /// Returns whether the plan affects `partition`, `node` or both.
     ///
     /// - With `partition`: the plan changes that partition, and `node`, if given, was a member.
-    /// - With `node` alone: the plan gives the node a copy or a primary role, or takes one away.
+    /// - With `node` alone: the plan gives the node a replica or a primary role, or takes one away.
     /// - With neither: the plan changes anything.
     #[must_use]
     pub fn concerns(&self, partition: Option<PartitionId>, node: Option<&NodeId>) -> bool {

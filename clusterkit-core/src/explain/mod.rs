@@ -1,12 +1,12 @@
 //! Explains why data is where it is, from the record of the plan that placed it.
 //!
 //! [`PlanRecord`] keeps the input and the result of a placement; it can be stored and replayed.
-//! [`PlanRecord::explain`] answers with typed [`Reason`]s, whose text names the values.
+//! [`PlanRecord::explain`] returns typed [`Reason`]s, whose text includes their values.
 //! [`PlanRecord::preview`] returns the changes that a plan would make, with the [`PreviewId`] under
 //! which the plan can be applied.
 //!
 //! This module decides nothing: `placement` computes a placement, `placement::verify` checks it,
-//! and the cluster state carries it out. Every node keeps the records of the last plans in a
+//! and the cluster state executes it. Every node keeps the records of the last plans in a
 //! [`PlanHistory`].
 
 mod answer;
@@ -34,22 +34,22 @@ use serde::{Deserialize, Serialize};
 use crate::event::Role;
 use crate::id::{NodeId, PartitionId};
 
-/// Change that a plan made to a node's copy of a partition.
+/// Change that a plan made to a node's replica of a partition.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(
     clippy::exhaustive_enums,
-    reason = "a copy exists or not before the plan, and exists or not after it"
+    reason = "a replica exists or not before the plan, and exists or not after it"
 )]
 pub enum Outcome {
-    /// The node had a copy and keeps it.
+    /// The node had a replica and keeps it.
     Kept,
-    /// The node had no copy and gets one.
+    /// The node had no replica and gets one.
     Added,
-    /// The node had a copy and gives it up.
+    /// The node had a replica and drops it.
     Dropped,
-    /// The node had no copy and gets none.
+    /// The node had no replica and gets none.
     Absent,
 }
 
@@ -61,7 +61,7 @@ pub struct Placed {
     pub partition: PartitionId,
     /// The node.
     pub node: NodeId,
-    /// The change to the copy.
+    /// The change to the replica.
     pub outcome: Outcome,
     /// The role of the node for the partition before the plan.
     pub role_before: Role,
@@ -71,14 +71,14 @@ pub struct Placed {
     pub reasons: alloc::vec::Vec<Reason>,
 }
 
-/// Error of a question about a plan that has no answer.
+/// The reason why a plan cannot be explained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExplainError {
     /// The partition does not exist.
     #[error("partition is `{partition}`, must be 0 to {last}")]
     UnknownPartition {
-        /// The partition asked about.
+        /// The requested partition.
         partition: PartitionId,
         /// The highest partition id of the cluster.
         last: u32,
@@ -86,7 +86,7 @@ pub enum ExplainError {
     /// The node was not a member when the plan was made.
     #[error("no member was called `{node}` when the plan was made")]
     UnknownNode {
-        /// The node asked about.
+        /// The requested node.
         node: NodeId,
     },
     /// The record exceeds a limit of placement.

@@ -1,7 +1,7 @@
 //! Explains why a partition is on a node, comes to it, leaves it, or is not on it.
 //!
 //! The functions compare the input of the plan with its result. They check the causes in the order
-//! in which placement weighs them: members that take no data any more, missing copies, zones,
+//! in which placement weighs them: members that no longer take data, missing replicas, zones,
 //! shares, and last chains of moves. [`Reason::WouldCost`] is given only if the certificate proves
 //! it.
 

@@ -1,7 +1,7 @@
-//! [`Preview`]: the changes that a plan would make, before it is carried out.
+//! [`Preview`]: a dry run, which lists the changes that a plan would make.
 //!
 //! A preview is computed from a [`PlanRecord`] alone. To apply one, a node computes the plan again
-//! on the present state and compares the [`PreviewId`].
+//! on the current state and compares the [`PreviewId`].
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -22,6 +22,7 @@ use crate::pause::Work;
 pub const LIMITS_NAMED_MAX: usize = 16;
 
 /// Changes that a plan would make.
+#[doc(alias = "dry run")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Preview {
@@ -29,12 +30,12 @@ pub struct Preview {
     pub id: PreviewId,
     /// The epoch the plan was computed on.
     pub epoch: Epoch,
-    /// The number of copies that the plan makes.
+    /// The number of replicas that the plan copies.
     pub moves: u32,
-    /// The fewest copies that any placement within the same bounds needs, proven by the
+    /// The fewest moves that any placement within the same bounds needs, proven by the
     /// certificate; `None` without a valid certificate.
     pub minimum: Option<u32>,
-    /// Every copy that is made or given up, by partition.
+    /// Every replica that is added or dropped, by partition.
     pub transfers: Vec<Transfer>,
     /// Every primary that changes, by partition.
     pub primary_changes: Vec<PrimaryChange>,
@@ -44,17 +45,17 @@ pub struct Preview {
     pub limits: Vec<Limit>,
 }
 
-/// One copy that is made, one that is given up, or both.
+/// One replica that is added, one that is dropped, or both.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Transfer {
     /// The partition.
     pub partition: PartitionId,
-    /// The node that gives up its copy; `None` if a copy is only made. An additional copy is read
-    /// from any member in sync.
+    /// The node that drops its replica; `None` if a replica is only added. An additional replica is
+    /// copied from any in-sync replica.
     pub from: Option<NodeId>,
-    /// The node that receives a copy; `None` if a copy is only given up.
+    /// The node that receives a replica; `None` if a replica is only dropped.
     pub to: Option<NodeId>,
 }
 
@@ -71,7 +72,7 @@ pub struct PrimaryChange {
     pub to: Option<NodeId>,
 }
 
-/// Replicas and primaries of a node before and after the plan. A move under way counts as done.
+/// Replicas and primaries of a node before and after the plan. A move in progress counts as done.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -109,26 +110,26 @@ pub struct NodeLoad {
 pub enum Limit {
     /// No node takes data.
     Unavailable,
-    /// Fewer nodes take data than the replication factor asks for.
+    /// Fewer nodes take data than the replication factor requires.
     UnderReplicated { wanted: u32, nodes: u32 },
-    /// The cluster has fewer zones than copies of a partition.
+    /// The cluster has fewer zones than replicas of a partition.
     ZoneCap { zones: u32, per_zone: u32 },
     /// Some node is above its share by weight, because of zones or because a node holds a partition
     /// at most once.
     Overloaded,
     /// Some partitions have no member that may be primary.
     WithoutPrimary { partitions: u32 },
-    /// Some nodes have more or fewer primaries than their share, because the rows leave no choice.
+    /// Some nodes have more or fewer primaries than their share, because the replica placement leaves no choice.
     PrimaryBounds { partitions: u32 },
     /// More partitions change their members than may move at once.
     MovesInFlight { partitions: u32, at_most: u32 },
-    /// A node has to receive more copies than it may receive at once.
+    /// A node has to receive more replicas than it may receive concurrently.
     MovesPerNode {
         node: NodeId,
         copies: u32,
         at_most: u32,
     },
-    /// The search gave up: the rows are valid and balanced, but the plan may copy more than needed.
+    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than needed.
     Fallback,
     /// An operator has paused this kind of work, so some partitions do not move.
     Paused { work: Work, partitions: u32 },
@@ -207,7 +208,7 @@ impl PlanRecord {
         Some(node.id.clone())
     }
 
-    /// Pairs each copy that is made with one that is given up: first within a zone, then in order.
+    /// Pairs each added replica with a dropped one: first within a zone, then in order.
     fn add_transfers(&self, row: usize, transfers: &mut Vec<Transfer>) {
         let (before, after) = (&self.input.current, &self.placement.rows);
         let comes = after.members(row).filter(|&it| !before.contains(row, it));
@@ -336,11 +337,11 @@ impl fmt::Display for Limit {
             Self::Unavailable => f.write_str("No node takes data."),
             Self::UnderReplicated { wanted, nodes } => write!(
                 f,
-                "{wanted} copies of every partition are wanted, and {nodes} nodes take data."
+                "The replication factor is {wanted}, but only {nodes} nodes take data."
             ),
             Self::ZoneCap { zones, per_zone } => write!(
                 f,
-                "There are {zones} zones, so one zone holds up to {per_zone} copies of a partition."
+                "There are {zones} zones, so one zone holds up to {per_zone} replicas of a partition."
             ),
             Self::Overloaded => f.write_str(
                 "Some node holds more than its share by weight, because of zones or because a node \
@@ -355,7 +356,7 @@ impl fmt::Display for Limit {
             Self::PrimaryBounds { partitions } => write!(
                 f,
                 "{partitions} primaries are above or below the shares of their nodes, because the \
-                 rows leave no choice."
+                 replica placement leaves no choice."
             ),
             Self::MovesInFlight {
                 partitions,
@@ -370,7 +371,7 @@ impl fmt::Display for Limit {
                 at_most,
             } => write!(
                 f,
-                "{node} makes {copies} copies, at most {at_most} at once."
+                "{node} receives {copies} replicas, at most {at_most} at once."
             ),
             Self::Fallback => f.write_str(
                 "The placement is the systematic layout, which may copy more than needed.",

@@ -1,7 +1,7 @@
 //! [`Reason`]: one cause of a placement, together with its values.
 //!
-//! Programs match on the variant. The text is for operators and names the same values. `pair.rs`
-//! and `record.rs` determine which reasons apply.
+//! Applications match on the variant. The text is for operators and includes the same values. `pair.rs`
+//! and `answer.rs` determine which reasons apply.
 
 use core::fmt;
 
@@ -22,9 +22,9 @@ use crate::text::escaped;
 pub enum Reason {
     /// The node takes no data at all.
     TakesNothing { node: NodeId, cause: Cause },
-    /// The node is down. Its copies are not replaced until the repair delay ends.
+    /// The node is down. Its replicas are not replaced until the repair delay expires.
     AwaitsReturn { node: NodeId },
-    /// The node is down and expected back: it keeps its copies, and new copies go to other nodes.
+    /// The node is down and expected back: it keeps its replicas, and new replicas go to other nodes.
     NothingNew { node: NodeId },
     /// The replicas that the node should hold by its weight, and those that it holds.
     Share {
@@ -79,13 +79,13 @@ pub enum Reason {
     /// The node went down several times recently, so its share of primaries is halved this many
     /// times.
     FewerPrimaries { node: NodeId, halvings: u8 },
-    /// Fewer nodes take data than the replication factor asks for.
+    /// Fewer nodes take data than the replication factor requires.
     UnderReplicated { wanted: u32, nodes: u32 },
-    /// The cluster has fewer zones than copies of a partition, so zones hold several copies.
+    /// The cluster has fewer zones than replicas of a partition, so zones hold several replicas.
     ZoneCap { zones: u32, per_zone: u32 },
-    /// The search gave up: the rows are valid and balanced, but the plan may copy more than needed.
+    /// The solver gave up: the placement is valid and balanced, but the plan may copy more than needed.
     Fallback,
-    /// The node had the copy already, and keeping it costs nothing.
+    /// The node already had the replica, and keeping it costs nothing.
     KeptForFree {
         partition: PartitionId,
         node: NodeId,
@@ -97,19 +97,19 @@ pub enum Reason {
     PinnedRow { partition: PartitionId },
     /// The partition was placed for the first time.
     FirstPlacement { partition: PartitionId },
-    /// The partition had fewer copies than wanted.
+    /// The partition had too few replicas.
     MissingCopy {
         partition: PartitionId,
         had: u32,
         wanted: u32,
     },
-    /// The partition had more copies than wanted.
+    /// The partition had too many replicas.
     SurplusCopy {
         partition: PartitionId,
         had: u32,
         wanted: u32,
     },
-    /// A member that held a copy takes no data any more.
+    /// A member that held a replica no longer takes data.
     MemberMustGo {
         partition: PartitionId,
         gone: NodeId,
@@ -128,21 +128,21 @@ pub enum Reason {
         before: u32,
         ceil: u32,
     },
-    /// The node held more replicas than its share, so it had to give some up.
+    /// The node held more replicas than its share, so it had to drop some.
     AboveShare {
         node: NodeId,
         before: u32,
         floor: u32,
         ceil: u32,
     },
-    /// The zone held more copies of the partition than it may.
+    /// The zone held more replicas of the partition than it may.
     ZoneCrowded {
         partition: PartitionId,
         zone: alloc::string::String,
         had: u32,
         most: u32,
     },
-    /// The zone held fewer copies of the partition than it must.
+    /// The zone held fewer replicas of the partition than it must.
     ZoneMissing {
         partition: PartitionId,
         zone: alloc::string::String,
@@ -155,25 +155,25 @@ pub enum Reason {
         node: NodeId,
         moves: u32,
     },
-    /// The partition has all its copies already, so a copy on this node is not needed.
+    /// The partition is already fully replicated, so it needs no replica on this node.
     RowComplete { partition: PartitionId, copies: u32 },
     /// The node holds as many replicas as its share allows.
     NodeFull { node: NodeId, load: u32, ceil: u32 },
-    /// The zone holds as many copies of the partition as it may.
+    /// The zone holds as many replicas of the partition as it may.
     ZoneFull {
         partition: PartitionId,
         zone: alloc::string::String,
         holds: u32,
         most: u32,
     },
-    /// The certificate proves that the plan would copy more with a copy here.
+    /// The certificate proves that a replica on this node would take more moves.
     WouldCost {
         partition: PartitionId,
         node: NodeId,
         extra: u32,
         minimum: u32,
     },
-    /// A copy here might cost the same; a fixed tie-break chose another node.
+    /// A replica on this node might cost the same; a deterministic tie-break chose another node.
     Tie {
         partition: PartitionId,
         node: NodeId,
@@ -183,7 +183,7 @@ pub enum Reason {
         partition: PartitionId,
         node: NodeId,
     },
-    /// The former primary is not in the new row, or may not be primary any more.
+    /// The previous primary is not in the new replica set, or may no longer be primary.
     OrphanedPrimary {
         partition: PartitionId,
         old: Option<NodeId>,
@@ -202,15 +202,15 @@ pub enum Reason {
         new_primaries: u32,
         new_floor: u32,
     },
-    /// No member of the row may be primary.
+    /// No replica of the partition may be primary.
     WithoutPrimary { partition: PartitionId },
-    /// The partition is moving: its present members serve it until the copy is complete.
+    /// The partition is moving: its current replicas serve it until the transfer is complete.
     InFlight { partition: PartitionId },
     /// The partition does not move, because an operator has paused this kind of work.
     Paused { partition: PartitionId, work: Work },
     /// An operator has paused this kind of work, so this many partitions do not move.
     WorkPaused { work: Work, partitions: u32 },
-    /// The plan in force moves the partition, but the move has not started yet.
+    /// The active plan moves the partition, but the move has not started yet.
     Waiting {
         partition: PartitionId,
         in_flight: u32,
@@ -231,13 +231,13 @@ impl fmt::Display for Reason {
             }
             Self::AwaitsReturn { node } => write!(
                 f,
-                "{node} is down. Its copies are not replaced until the repair delay ends: a \
-                 restart copies nothing."
+                "{node} is down. Its replicas are not replaced until the repair delay expires: a \
+                 restart moves no data."
             ),
             Self::NothingNew { node } => write!(
                 f,
-                "{node} is down and expected back: it keeps its copies, and new copies go to other \
-                 nodes."
+                "{node} is down and expected back: it keeps its replicas, and new replicas go to \
+                 other nodes."
             ),
             Self::Share {
                 node,
@@ -269,7 +269,9 @@ impl fmt::Display for Reason {
                      than their floor; {node} is one of them with {ceil}"
                 )?;
                 f.write_str(match kept {
-                    true => ", because it held that many before and keeping a copy costs nothing.",
+                    true => {
+                        ", because it held that many before and keeping a replica costs nothing."
+                    }
                     false => ".",
                 })
             }
@@ -302,7 +304,7 @@ impl fmt::Display for Reason {
                         f.write_str("a node holds a partition at most once")?;
                     }
                     ShareBound::AsHeld => {
-                        f.write_str("it is down, and is given nothing until it returns")?;
+                        f.write_str("it is down, and receives nothing until it returns")?;
                     }
                     ShareBound::ZoneLeast => write!(
                         f,
@@ -331,7 +333,7 @@ impl fmt::Display for Reason {
             Self::Tolerance { permille } => write!(
                 f,
                 "Loads may differ from the shares by up to {permille} permille, so that fewer \
-                 copies are made."
+                 replicas move."
             ),
             Self::Pinned { node, partitions } => write!(
                 f,
@@ -363,17 +365,17 @@ impl fmt::Display for Reason {
             ),
             Self::UnderReplicated { wanted, nodes } => write!(
                 f,
-                "{wanted} copies of every partition are wanted, but {nodes} nodes take data, so \
-                 every partition has {nodes}."
+                "The replication factor is {wanted}, but only {nodes} nodes take data, so \
+                 every partition has {nodes} replicas."
             ),
             Self::ZoneCap { zones, per_zone } => write!(
                 f,
-                "There are {zones} zones, fewer than the copies wanted, so one zone holds up to \
-                 {per_zone} copies of a partition."
+                "There are {zones} zones, fewer than the replication factor, so one zone holds up \
+                 to {per_zone} replicas of a partition."
             ),
             Self::Fallback => f.write_str(
                 "The placement is the systematic layout, which is valid and balanced but may copy \
-                 more than needed: the search gave up or its result failed the check.",
+                 more than needed: the solver gave up or its result failed verification.",
             ),
             Self::KeptForFree {
                 partition,
@@ -384,7 +386,7 @@ impl fmt::Display for Reason {
             } => {
                 write!(
                     f,
-                    "{node} held partition {partition} already, and keeping a copy costs nothing; \
+                    "{node} held partition {partition} already, and keeping a replica costs nothing; \
                      its load of {load} is within its share of "
                 )?;
                 range(f, *floor, *ceil)?;
@@ -404,8 +406,8 @@ impl fmt::Display for Reason {
                 wanted,
             } => write!(
                 f,
-                "Partition {partition} had {had} copies on nodes that take data, and {wanted} are \
-                 wanted."
+                "Partition {partition} had {had} replicas on nodes that take data, and should have \
+                 {wanted}."
             ),
             Self::SurplusCopy {
                 partition,
@@ -413,7 +415,7 @@ impl fmt::Display for Reason {
                 wanted,
             } => write!(
                 f,
-                "Partition {partition} had {had} copies, and {wanted} are wanted."
+                "Partition {partition} had {had} replicas, and should have {wanted}."
             ),
             Self::MemberMustGo {
                 partition,
@@ -421,7 +423,7 @@ impl fmt::Display for Reason {
                 cause,
             } => write!(
                 f,
-                "{gone} held a copy of partition {partition} and must give it up: {cause}."
+                "{gone} held a replica of partition {partition} and must drop it: {cause}."
             ),
             Self::BelowShare {
                 node,
@@ -431,7 +433,7 @@ impl fmt::Display for Reason {
             } => {
                 write!(f, "{node} held {before} replicas, and its share is ")?;
                 range(f, *floor, *ceil)?;
-                f.write_str(", so it had to be given some.")
+                f.write_str(", so it had to receive some.")
             }
             Self::RoomLeft { node, before, ceil } => write!(
                 f,
@@ -445,7 +447,7 @@ impl fmt::Display for Reason {
             } => {
                 write!(f, "{node} held {before} replicas, and its share is ")?;
                 range(f, *floor, *ceil)?;
-                f.write_str(", so it had to give some up.")
+                f.write_str(", so it had to drop some.")
             }
             Self::ZoneCrowded {
                 partition,
@@ -454,7 +456,7 @@ impl fmt::Display for Reason {
                 most,
             } => write!(
                 f,
-                "Zone `{}` held {had} copies of partition {partition} and may hold {most}.",
+                "Zone `{}` held {had} replicas of partition {partition} and may hold {most}.",
                 escaped(zone)
             ),
             Self::ZoneMissing {
@@ -464,7 +466,7 @@ impl fmt::Display for Reason {
                 least,
             } => write!(
                 f,
-                "Zone `{}` held {had} copies of partition {partition} and must hold {least}.",
+                "Zone `{}` held {had} replicas of partition {partition} and must hold {least}.",
                 escaped(zone)
             ),
             Self::Chain {
@@ -474,16 +476,16 @@ impl fmt::Display for Reason {
             } => write!(
                 f,
                 "The change of partition {partition} on {node} makes room for other moves: within \
-                 the shares and zones, no placement needs fewer than {moves} copies in total."
+                 the shares and zones, no placement needs fewer than {moves} moves in total."
             ),
             Self::RowComplete { partition, copies } => write!(
                 f,
-                "Partition {partition} has all its {copies} copies already, so a copy on another \
-                 node is not needed."
+                "Partition {partition} already has all its {copies} replicas, so it needs none on \
+                 another node."
             ),
             Self::NodeFull { node, load, ceil } => write!(
                 f,
-                "{node} holds {load} replicas, and its share ends at {ceil}."
+                "{node} holds {load} replicas, and its share is at most {ceil}."
             ),
             Self::ZoneFull {
                 partition,
@@ -492,7 +494,7 @@ impl fmt::Display for Reason {
                 most,
             } => write!(
                 f,
-                "Zone `{}` holds {holds} copies of partition {partition} and may hold {most}.",
+                "Zone `{}` holds {holds} replicas of partition {partition} and may hold {most}.",
                 escaped(zone)
             ),
             Self::WouldCost {
@@ -508,7 +510,7 @@ impl fmt::Display for Reason {
             Self::Tie { partition, node } => write!(
                 f,
                 "Partition {partition} on {node} might cost the same: the certificate does not \
-                 rule it out. A fixed tie-break chooses between equal placements."
+                 rule it out. A deterministic tie-break chooses between equal placements."
             ),
             Self::PrimaryKept { partition, node } => write!(
                 f,
@@ -521,16 +523,15 @@ impl fmt::Display for Reason {
                 in_sync,
             } => {
                 match old {
-                    Some(old) => write!(
-                        f,
-                        "{old} cannot be primary of partition {partition} any more"
-                    )?,
+                    Some(old) => {
+                        write!(f, "{old} can no longer be primary of partition {partition}")?
+                    }
                     None => write!(f, "Partition {partition} had no primary")?,
                 }
                 write!(f, ", so {new} becomes primary")?;
                 f.write_str(match in_sync {
-                    true => "; it held a copy already.",
-                    false => " once its copy is complete.",
+                    true => "; it already held a replica.",
+                    false => " once its replica is in sync.",
                 })
             }
             Self::PrimaryBalance {
@@ -553,8 +554,8 @@ impl fmt::Display for Reason {
             ),
             Self::InFlight { partition } => write!(
                 f,
-                "Partition {partition} is moving now: its present members serve until the copy is \
-                 complete."
+                "Partition {partition} is moving now: its current replicas serve until the \
+                 transfer is complete."
             ),
             Self::Paused { partition, work } => write!(
                 f,
@@ -571,8 +572,8 @@ impl fmt::Display for Reason {
                 per_node_limit,
             } => write!(
                 f,
-                "The plan in force will move partition {partition} later: {in_flight} moves are \
-                 under way (at most {in_flight_limit}, and at most {per_node_limit} per node)."
+                "The active plan will move partition {partition} later: {in_flight} moves are \
+                 in progress (at most {in_flight_limit}, and at most {per_node_limit} per node)."
             ),
         }
     }

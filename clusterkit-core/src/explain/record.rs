@@ -22,13 +22,13 @@ use crate::time::UnixMillis;
 
 /// The input and the result of a plan.
 ///
-/// A pure value: the same record gives the same answers on every node. Its size grows with the
+/// A pure value: the same record gives the same explanations on every node. Its size grows with the
 /// number of partitions (about 20 bytes each at replication factor 3), so code that keeps records
 /// must limit their number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlanRecord {
-    /// The id of the plan in the log; `None` for a plan that was only computed.
+    /// The id of the plan in the Raft log; `None` for a plan that was only computed.
     pub plan: Option<PlanId>,
     /// The epoch the plan was computed on.
     pub epoch: Epoch,
@@ -51,13 +51,13 @@ pub struct PlanRecord {
     pub nodes: Vec<RecordedNode>,
     /// The partitions that were moving when the plan was computed, in order.
     pub moving: Vec<PartitionId>,
-    /// The partitions whose moves in the plan in force had not started, in order.
+    /// The partitions whose moves in the active plan had not started, in order.
     pub waiting: Vec<PartitionId>,
     /// The partitions that did not move because an operator had paused that kind of work, in order.
     pub paused: Vec<(PartitionId, Work)>,
     /// How many partitions may move at once.
     pub moves_in_flight: u32,
-    /// How many copies one node may receive at once, and how many it may serve at once.
+    /// How many replicas one node may receive concurrently, and how many it may send concurrently.
     pub moves_per_node: u32,
 }
 
@@ -72,7 +72,7 @@ pub struct RecordedNode {
 }
 
 impl PlanRecord {
-    /// Records the answer of `strategy` to `request`, which was made from `state`.
+    /// Records the result of `strategy` for `request`, which was built from `state`.
     #[must_use]
     pub fn new(
         state: &ClusterState,
@@ -118,7 +118,7 @@ impl PlanRecord {
     /// Computes the placement again with `strategy`.
     ///
     /// The result equals [`Self::placement`] if `strategy` is the one that computed it. It differs
-    /// if the answer had failed its check, because the record then contains the systematic layout.
+    /// if that result had failed verification, because the record then contains the systematic layout.
     ///
     /// # Errors
     /// [`PlacementError`] when the input is beyond a limit of the strategy.
@@ -134,7 +134,7 @@ impl PlanRecord {
         verify(&self.input, &self.placement)
     }
 
-    /// Tells whether the plan changes the members or the primary of `partition`.
+    /// Returns whether the plan changes the members or the primary of `partition`.
     #[must_use]
     pub fn changes(&self, partition: PartitionId) -> bool {
         let at = partition.index();

@@ -191,14 +191,14 @@ fn each_cause_of_an_empty_node_has_its_own_reason() {
     }
     let told = text(&record, Some(0), Some("d"));
     assert!(
-        told.contains("d held a copy of partition 0 and must give it up: it is being drained."),
+        told.contains("d held a replica of partition 0 and must drop it: it is being drained."),
         "{told}"
     );
     // The node that receives the copy is given the same reason.
     let new = record.placement.rows.row(0)[1];
     let new = record.input.nodes[usize::from(new)].id.clone();
     let told = text(&record, Some(0), Some(new.as_str()));
-    assert!(told.contains("must give it up"), "{told}");
+    assert!(told.contains("must drop it"), "{told}");
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn zones_caps_and_replica_bounds_name_their_values() {
     let few = record(8, 3, &THREE[..2], Rows::new());
     let told = text(&few, None, None);
     assert!(
-        told.starts_with("3 copies of every partition are wanted, but 2 nodes take data"),
+        told.starts_with("The replication factor is 3, but only 2 nodes take data"),
         "{told}"
     );
 }
@@ -455,7 +455,7 @@ fn explanations_say_whether_a_partition_moves_or_waits() {
     assert!(told.starts_with("Partition 2 is moving now"), "{told}");
     let told = text(&record, Some(5), None);
     assert!(
-        told.contains("1 moves are under way (at most 4, and at most 2 per node)"),
+        told.contains("1 moves are in progress (at most 4, and at most 2 per node)"),
         "{told}"
     );
 }

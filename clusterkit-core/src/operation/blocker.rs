@@ -18,8 +18,8 @@ use crate::time::UnixMillis;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named as the text names them")]
 pub enum Blocker {
-    /// A node has not reported that its copy is complete. `copied` is its last reported progress, and `left_ms` the time
-    /// that the rest takes at the same rate.
+    /// A node has not reported that its transfer is complete. `copied` is its last reported progress, and `left_ms` the
+    /// remaining time at the same rate.
     CopyUnanswered {
         node: NodeId,
         #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -32,22 +32,22 @@ pub enum Blocker {
         #[serde(skip_serializing_if = "Option::is_none", default)]
         left_ms: Option<u64>,
     },
-    /// A former holder has not confirmed that it released its copy.
+    /// A former holder has not acknowledged that it released its replica.
     ReleaseUnanswered {
         node: NodeId,
         partition: PartitionId,
         stage: StageId,
         waited_ms: u64,
     },
-    /// A primary lets its work end before `successor` takes over.
+    /// A primary finishes its in-flight work before `successor` takes over.
     WorkUnfinished {
         node: NodeId,
         partition: PartitionId,
         successor: NodeId,
         waited_ms: u64,
     },
-    /// A node is down, and its copies are not replaced before the repair delay ends. The delay is longer when the node has
-    /// failed several times: see `outages`.
+    /// A node is down, and its replicas are not replaced until the repair delay expires. The delay is longer when the
+    /// node has failed several times: see `outages`.
     RepairDelay {
         node: NodeId,
         until: UnixMillis,
@@ -66,24 +66,24 @@ pub enum Blocker {
         in_flight_limit: u32,
         per_node_limit: u32,
     },
-    /// No live node holds the partition, so there is no source to copy from.
+    /// No live node has a replica of the partition, so there is no source to copy from.
     NoLiveSource { partition: PartitionId },
-    /// The node that should receive the copy is down.
+    /// The node that should receive the replica is down.
     NodeDown { node: NodeId },
-    /// The node has not reported that it caught up with the log.
+    /// The node has not reported that it caught up with the Raft log.
     NotCaughtUp { node: NodeId },
-    /// The copies are complete, but a switch would reduce the number of live copies.
+    /// The transfers are complete, but a switch would reduce the number of live replicas.
     WouldLoseCopies { partition: PartitionId },
-    /// The move was cancelled and starts again later.
+    /// The move was cancelled and is retried after a backoff.
     Retry {
         partition: PartitionId,
         times: u32,
         until: UnixMillis,
         left_ms: u64,
     },
-    /// A new plan has to be made first.
+    /// A new plan has to be computed first.
     AwaitsPlan,
-    /// Former holders have to release their copies before the partition moves again.
+    /// Former holders have to release their replicas before the partition moves again.
     AwaitsCleanup { partition: PartitionId },
 }
 
@@ -126,7 +126,7 @@ impl fmt::Display for Blocker {
             } => write!(
                 f,
                 "{node} has to release partition {partition} (stage {stage}) and has not \
-                 confirmed for {:?}.",
+                 acknowledged for {:?}.",
                 waited(waited_ms)
             ),
             Self::WorkUnfinished {
@@ -136,8 +136,8 @@ impl fmt::Display for Blocker {
                 waited_ms,
             } => write!(
                 f,
-                "{successor} takes over partition {partition} when the work of {node} on it has \
-                 ended. {node} has not confirmed for {:?}.",
+                "{successor} takes over partition {partition} when {node} has finished its \
+                 in-flight work. {node} has not acknowledged for {:?}.",
                 waited(waited_ms)
             ),
             Self::RepairDelay {
@@ -149,14 +149,14 @@ impl fmt::Display for Blocker {
                 let left = waited(left_ms);
                 write!(
                     f,
-                    "{node} is down. If it does not return within {left:?}, its copies are replaced on \
+                    "{node} is down. If it does not return within {left:?}, its replicas are rebuilt on \
                      other nodes."
                 )?;
                 match outages {
                     0 | 1 => Ok(()),
                     _ => write!(
                         f,
-                        " It has more time because it failed {outages} times lately."
+                        " The delay is longer because it failed {outages} times recently."
                     ),
                 }
             }
@@ -178,21 +178,21 @@ impl fmt::Display for Blocker {
             } => write!(
                 f,
                 "{waiting} partitions wait to move: {in_flight} of at most {in_flight_limit} moves \
-                 are running, with at most {per_node_limit} copies per node."
+                 are running, with at most {per_node_limit} transfers per node."
             ),
             Self::NoLiveSource { partition } => write!(
                 f,
-                "No live node holds partition {partition}: it waits until a holder returns."
+                "Partition {partition} has no live replica: it waits until one returns."
             ),
-            Self::NodeDown { node } => write!(f, "{node} has to copy data but is down."),
+            Self::NodeDown { node } => write!(f, "{node} has to receive a replica but is down."),
             Self::NotCaughtUp { node } => write!(
                 f,
-                "{node} has not reported that it has caught up with the log."
+                "{node} has not reported that it has caught up with the Raft log."
             ),
             Self::WouldLoseCopies { partition } => write!(
                 f,
-                "The copies of partition {partition} are complete, but a switch now would reduce \
-                 the number of live copies."
+                "The transfers of partition {partition} are complete, but a switch now would reduce \
+                 the number of live replicas."
             ),
             Self::Retry {
                 partition,
@@ -202,13 +202,13 @@ impl fmt::Display for Blocker {
             } => write!(
                 f,
                 "The move of partition {partition} was cancelled {times} times in a row and \
-                 starts again in {:?}.",
+                 is retried in {:?}.",
                 waited(left_ms)
             ),
-            Self::AwaitsPlan => f.write_str("A new plan has to be made first."),
+            Self::AwaitsPlan => f.write_str("A new plan has to be computed first."),
             Self::AwaitsCleanup { partition } => write!(
                 f,
-                "Former holders of partition {partition} have to release their copies first."
+                "Former holders of partition {partition} have to release their replicas first."
             ),
         }
     }

@@ -20,7 +20,7 @@ const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Returns the operations in `state` at `now`: first nodes, then the plan, then partitions in
 /// order. `protected`: whether protected mode is on, if known. `copies`: the reported progress of
-/// copies.
+/// transfers.
 #[must_use]
 pub fn operations(
     state: &ClusterState,

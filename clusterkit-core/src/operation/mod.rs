@@ -1,8 +1,8 @@
 //! [`Operation`]: a long-running task of the cluster, with its progress and what it waits for.
 //!
-//! Operations are found in the replicated state, so every node can list them. Only the leader knows
-//! whether protected mode is on. [`crate::coordinator`] decides about operations that take too
-//! long; an operator may [cancel](Operation::cancel) some of them.
+//! Operations are derived from the replicated state, so every node can list them. Only the leader knows
+//! whether protected mode is on. [`crate::coordinator`] handles operations that exceed their
+//! deadline; an operator may [cancel](Operation::cancel) some of them.
 
 mod blocker;
 mod find;
@@ -31,23 +31,23 @@ use crate::time::UnixMillis;
 pub enum OperationKind {
     /// A node was admitted and is not active yet.
     Join,
-    /// A node is down, and the repair delay runs before its copies are replaced.
+    /// A node is down, and the repair delay runs before its replicas are replaced.
     Repair,
-    /// A node is being emptied and stays a member.
+    /// A node is being drained and stays a member.
     Drain,
-    /// A node is being emptied and then leaves.
+    /// A node is being drained and then leaves.
     Leave,
     /// A node hands its primary roles over and still has some.
     Handover,
     /// A node is about to stop and start again.
     Restart,
-    /// An active plan is being carried out.
+    /// A placement plan is being executed.
     Plan,
     /// A partition is being copied to new members.
     Migration,
-    /// A node copies the writes that it missed while it was away.
+    /// A replica catches up on the writes that it missed while its node was unavailable.
     CatchUp,
-    /// Former holders of a partition release their copies.
+    /// Former holders of a partition release their replicas.
     Cleanup,
 }
 
@@ -83,13 +83,13 @@ impl fmt::Display for OperationKind {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum OperationState {
-    /// It is running, and the nodes that were asked to act are within their time.
+    /// It is running, and its deadline has not passed.
     Running,
     /// It waits for a free slot or for another condition.
     Waiting,
     /// An operator has paused this kind of work.
     Paused,
-    /// Its deadline is over; its blockers say why.
+    /// Its deadline has passed; its blockers say why.
     Overdue,
 }
 
@@ -106,7 +106,7 @@ impl OperationState {
     }
 }
 
-/// The progress of an operation, in copies or partitions.
+/// The progress of an operation, in replicas or partitions.
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(
@@ -136,7 +136,7 @@ pub struct Operation {
     pub state: OperationState,
     /// Its start time.
     pub since: UnixMillis,
-    /// When it should end, by the wall clock. A leader elected in the meantime allows more time.
+    /// Its deadline, by the wall clock. A leader elected in the meantime allows more time.
     pub deadline: UnixMillis,
     /// Its progress.
     pub progress: Progress,

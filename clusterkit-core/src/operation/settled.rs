@@ -1,4 +1,4 @@
-//! [`unsettled`]: returns what a cluster still has to do.
+//! [`unsettled`]: the work that is pending before a cluster has converged.
 //!
 //! The embedding node decides whether that node itself is ready to serve.
 
@@ -10,13 +10,14 @@ use crate::node::NodeStatus;
 use crate::partition::Partition;
 use crate::state::ClusterState;
 
-/// Returns the most urgent work that the cluster still has to do, or `None` when it is settled. A
-/// settled cluster has a primary and all possible copies in sync for every partition, every
+/// Returns the most urgent pending work of the cluster, or `None` when it is settled. In a
+/// settled cluster, every partition has a primary and as many in-sync replicas as possible, every
 /// expected node is up and healthy, and no plan, move, handover or restart is pending.
+#[doc(alias = "converged")]
 #[must_use]
 pub fn unsettled(state: &ClusterState) -> Option<String> {
     if state.cluster().is_none() {
-        return Some(String::from("no cluster is formed yet"));
+        return Some(String::from("the cluster is not bootstrapped yet"));
     }
     let takers = state.nodes();
     let takers = takers.filter(|node| node.takes_data() && node.status.is_live());
@@ -33,8 +34,8 @@ pub fn unsettled(state: &ClusterState) -> Option<String> {
     partitions(state, "have no primary", headless)
         .or_else(|| nodes(state))
         .or_else(|| partitions(state, "are moving", moving))
-        .or_else(|| partitions(state, "have too few copies", short))
-        .or_else(|| partitions(state, "have a copy that is behind", stale))
+        .or_else(|| partitions(state, "are under-replicated", short))
+        .or_else(|| partitions(state, "have a lagging replica", stale))
         .or_else(|| {
             let waits = |it: &Partition| state.blocking_links(it).next().is_some();
             partitions(
@@ -51,7 +52,9 @@ fn handovers(state: &ClusterState) -> Option<String> {
     let mut open = state.handovers();
     let (count, (first, _)) = (open.len(), open.next()?);
     let first = format!("the first is {first}");
-    Some(format!("{count} partitions get another primary ({first})"))
+    Some(format!(
+        "{count} partitions are being handed over to a new primary ({first})"
+    ))
 }
 
 fn partitions(
@@ -87,7 +90,7 @@ fn nodes(state: &ClusterState) -> Option<String> {
 /// Returns what the cluster has to plan or to move.
 pub(crate) fn planned(state: &ClusterState) -> Option<String> {
     if state.plan().is_some() {
-        return Some(String::from("a plan is being carried out"));
+        return Some(String::from("a plan is being executed"));
     }
     let basis = state.plan_basis();
     let is_outdated =

@@ -1,4 +1,4 @@
-//! [`Outage`]: why a partition refuses reads or writes, and the sentences that tell it.
+//! [`Outage`]: why a partition rejects reads or writes, and the text that describes it.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,7 +13,7 @@ use crate::state::ClusterState;
 use crate::text::counted;
 use crate::time::UnixMillis;
 
-/// The reason why a partition refuses reads or writes, the worst first.
+/// The reason why a partition rejects reads or writes, the worst first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outage {
     NoPrimary,
@@ -26,7 +26,7 @@ pub(super) enum Outage {
     FullDisk,
 }
 
-/// Since when something is wrong, what, and what happens next.
+/// When the problem began, what it is, and what happens next.
 type Description = (Option<UnixMillis>, String, Option<String>);
 
 impl Outage {
@@ -43,7 +43,7 @@ impl Outage {
         matches!(self, Self::BelowMinInSync | Self::FullDisk)
     }
 
-    /// Returns the partitions that refuse reads or writes. Before the first placement there are none.
+    /// Returns the partitions that reject reads or writes. Before the first placement there are none.
     pub(super) fn of_all(state: &ClusterState) -> Vec<(Self, PartitionId)> {
         let all = state.partitions_by_id();
         let found = all.filter_map(|(id, partition)| Some((Self::of(state, id, partition)?, id)));
@@ -82,6 +82,7 @@ impl Outage {
     ) -> Option<Description> {
         let &(_, first) = partitions.first()?;
         let count = counted(partitions.len(), "partition");
+        let verb = if partitions.len() == 1 { "is" } else { "are" };
         let down = |counts: &dyn Fn(PartitionId, &Partition, RaftId) -> bool| -> Vec<&Arc<Node>> {
             let counts = |node| partitions.iter().any(|(id, it)| counts(*id, it, node));
             let down = state.nodes().filter(|node| !node.status.is_live());
@@ -96,11 +97,11 @@ impl Outage {
                     partition.is_in_sync(node) || (stands_in && eligible.contains(&node))
                 });
                 let next = format!(
-                    "start {} again: no other node has their newest data. If a node is lost for good, \
-                     `clusterkit remove NODE --force` goes on with older data",
+                    "start {} again: no other node has their newest data. If a node is permanently lost, \
+                     `clusterkit remove NODE --force` continues with older data",
                     names(&newest)
                 );
-                let text = format!("{count} cannot be used");
+                let text = format!("{count} {verb} unavailable");
                 match newest.is_empty() {
                     true => (None, text, None),
                     false => {
@@ -112,14 +113,14 @@ impl Outage {
             Self::BlockedPrimary => {
                 let primary = first.primary?;
                 let (name, report) = (state.name_of(primary), state.unhealthy_report(primary)?);
-                let text = format!("{count} may refuse requests on {name}: {}", report.reason);
+                let text = format!("{count} may reject requests on {name}: {}", report.reason);
                 let next = format!("no in-sync replica can take over: repair {name}");
                 (Some(report.since), text, Some(next))
             }
             Self::BrokenLink => {
                 let link = state.blocking_links(first).next()?;
                 let [primary, replica] = [link.primary, link.replica].map(|it| state.name_of(it));
-                let text = format!("{count} cannot be used: {primary} cannot reach {replica}");
+                let text = format!("{count} {verb} unavailable: {primary} cannot reach {replica}");
                 let next = format!("check the link between {primary} and {replica}");
                 (Some(link.since), text, Some(next))
             }
@@ -134,7 +135,7 @@ impl Outage {
                 }
                 let text = format!("{text}: {}", are_down(&missing));
                 let next = repair(state, &missing, now)
-                    + ". Until then, a partition whose primary failed during a write also refuses reads";
+                    + ". Until then, a partition whose primary failed during a write also rejects reads";
                 (since(&missing), text, Some(next))
             }
             Self::FullDisk => {
@@ -145,7 +146,7 @@ impl Outage {
                     .iter()
                     .flat_map(|it| state.unhealthy_report(it.raft_id));
                 let text = format!("{count} cannot be written: disk full on {}", names(&full));
-                let next = "delete data or add disk space; reads and deletes go on".into();
+                let next = "delete data or add disk space; reads and deletes still work".into();
                 (reports.map(|it| it.since).min(), text, Some(next))
             }
         })

@@ -11,16 +11,16 @@ use crate::pause::Work;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// Says what happens to the copies of nodes that are down.
+/// Describes what happens to the replicas of the nodes that are down.
 pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis) -> String {
     if state.is_paused(Work::Repair) {
-        return String::from("repair is paused, so their copies are not replaced");
+        return String::from("repair is paused, so their replicas are not replaced");
     }
     let live = state.nodes().filter(|node| state.is_live(node.raft_id));
     let live = live.filter(|node| node.takes_data()).count();
     if live < state.config().replication_factor as usize {
         return String::from(
-            "no other node is free for the missing copies: start it again, or add a node",
+            "no other node can take the missing replicas: start it again, or add a node",
         );
     }
     let waited_for = down.iter().filter(|node| !node.evicted);
@@ -29,12 +29,12 @@ pub(super) fn repair(state: &ClusterState, down: &[&Arc<Node>], now: UnixMillis)
     let is_urgent = all.any(|it| it.primary.is_some() && state.is_below_min_in_sync(it));
     if is_protected && !is_urgent {
         return String::from(
-            "no copies are replaced while so many nodes are down (max_down_permille): start them again, or remove them",
+            "no replicas are replaced while so many nodes are down (max_down_permille): start them again, or remove them",
         );
     }
     let replaced = match is_protected {
         true => "other nodes get replicas of the partitions below min_in_sync",
-        false => "other nodes replace the missing copies",
+        false => "other nodes rebuild the missing replicas",
     };
     let left = waited_for.map(|node| {
         let waited = now.saturating_since(node.status_since);

@@ -1,4 +1,4 @@
-//! Rule 10: [`may_stop`] tells an operator which risks there are if given nodes stop together.
+//! [`may_stop`] tells an operator which risks there are if given nodes stop together.
 
 use clusterkit_core::adjust::{MayStop, StopRisk, may_stop};
 use clusterkit_core::command::Command;
@@ -29,7 +29,7 @@ fn nodes_that_hold_the_last_live_copies_may_not_stop_together() {
     assert_eq!(all_three.risks, lost);
     assert_eq!(
         all_three.to_string(),
-        "no live copy would be left of 12 partitions (0, 1, 2, 3, 4, 5, 6, 7, ..)"
+        "no live in-sync replica would be left of 12 partitions (0, 1, 2, 3, 4, 5, 6, 7, ..)"
     );
     // Copies on down nodes do not count, nor do copies that are behind.
     world.down(&[3]);
@@ -61,7 +61,7 @@ fn nodes_may_not_stop_if_too_few_copies_in_sync_would_be_left() {
     assert_eq!(two.risks, [short]);
     assert_eq!(
         two.to_string(),
-        "fewer than 2 live copies in sync would be left of 2 partitions (0, 1)"
+        "fewer than 2 live in-sync replicas would be left of 2 partitions (0, 1)"
     );
     // Too few copies are in sync already: a node without copies in sync may still stop.
     world.down(&[2, 3]);
@@ -82,7 +82,7 @@ fn nodes_may_not_stop_if_the_log_would_lose_its_majority() {
     assert_eq!(two.risks, [lost]);
     assert_eq!(
         two.to_string(),
-        "1 of 3 voters would be left, the log needs 2"
+        "1 of 3 voters would be left, a quorum needs 2"
     );
     world.down(&[5]);
     assert!(
@@ -122,7 +122,7 @@ fn a_reserved_stop_counts_against_the_next_one_until_the_node_has_restarted() {
     assert!(!ask(&world, &[2], &[1, 2, 3]).is_yes());
     assert_eq!(
         world.refused(reserve(2)).to_string(),
-        "node `n2` may not stop now: 1 of 3 voters would be left, the log needs 2"
+        "node `n2` may not stop now: 1 of 3 voters would be left, a quorum needs 2"
     );
     world.restart(1);
     world.sync(1);

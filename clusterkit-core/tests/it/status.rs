@@ -52,7 +52,7 @@ fn the_verdict_names_the_worst_and_what_follows() {
         1,
     );
     world.down(&[3]);
-    let paused = "repair is paused, so their copies are not replaced";
+    let paused = "repair is paused, so their replicas are not replaced";
     check(&world, Verdict::Degraded, "n3 is down", Some(paused), 0);
     world.ok(Command::Pause {
         work: Work::Repair,
@@ -61,13 +61,13 @@ fn the_verdict_names_the_worst_and_what_follows() {
         at: AT,
         by: None,
     });
-    let next = "no other node is free for the missing copies: start it again, or add a node";
+    let next = "no other node can take the missing replicas: start it again, or add a node";
     check(&world, Verdict::Degraded, "n3 is down", Some(next), 0);
     assert_eq!(judge(&world, true, Duration::ZERO).since, Some(AT));
 
     let mut larger = World::placed(4, 4, &[1, 2, 3]);
     larger.down(&[3]);
-    let next = "other nodes replace the missing copies in 4 min, unless the node returns";
+    let next = "other nodes rebuild the missing replicas in 4 min, unless the node returns";
     check(&larger, Verdict::Degraded, "n3 is down", Some(next), 0);
     let mut idle = World::placed(4, 4, &[1, 2, 3]);
     idle.down(&[4]);
@@ -79,7 +79,7 @@ fn the_verdict_names_the_worst_and_what_follows() {
         ..ConfigChange::default()
     });
     small.plan(&[]);
-    let next = "3 copies of each partition need 1 more node";
+    let next = "replication factor 3 needs 1 more node";
     check(&small, Verdict::Healthy, all, Some(next), 0);
 
     let lost = judge(&world, false, Duration::ZERO);
@@ -92,12 +92,12 @@ fn the_verdict_names_the_worst_and_what_follows() {
     );
     assert_eq!(lost.next.as_deref(), Some("start n3 again"));
     world.down(&[1, 2]);
-    let next = "start n1, n2 again: no other node has their newest data. If a node is lost for good, \
-                `clusterkit remove NODE --force` goes on with older data";
+    let next = "start n1, n2 again: no other node has their newest data. If a node is permanently lost, \
+                `clusterkit remove NODE --force` continues with older data";
     check(
         &world,
         Verdict::Unavailable,
-        "4 partitions cannot be used: n1, n2 are down",
+        "4 partitions are unavailable: n1, n2 are down",
         Some(next),
         0,
     );
@@ -147,7 +147,7 @@ fn a_cluster_whose_node_catches_up_says_since_when() {
     world.down(&[3]);
     world.up(&[3]);
     let status = judge(&world, true, Duration::from_secs(60));
-    assert_eq!(status.text, "4 partitions lack complete copies");
+    assert_eq!(status.text, "4 partitions are under-replicated");
     assert_eq!(status.since, Some(AT));
 }
 
@@ -167,7 +167,7 @@ fn the_status_counts_the_copies_that_writes_need() {
     assert_eq!(Status::of(&world.state, &votes, AT).may_fail, 1);
     world.down(&[2, 3]);
     let status = Status::of(&world.state, &votes, AT);
-    let text = "n2, n3 are down, which leaves 4 partitions with too few copies for writes (min_in_sync is 2)";
+    let text = "n2, n3 are down, which leaves 4 partitions with too few in-sync replicas for writes (min_in_sync is 2)";
     assert_eq!(status.text, text);
     let next = "other nodes get replicas of the partitions below min_in_sync in 5 min, unless the node returns";
     assert_eq!(status.next.as_deref(), Some(next));
