@@ -1,11 +1,11 @@
-//! Decides which commands the leader proposes, from the replicated state, the reports and the time.
+//! Decides which commands the leader proposes, from the replicated state, the heartbeats and the time.
 //!
 //! Sans-IO: the `handle_*` methods take input, [`Coordinator::decide`] returns the commands to
 //! propose. The coordinator proposes nothing itself and computes no placement: a [`PlanRequest`]
 //! carries the input to the caller, which runs the strategy off the event loop.
 //!
-//! Invariant: every decision can be repeated. If a proposal is lost, a later call decides the same
-//! again. If a deposed leader made it, the log refuses it.
+//! Invariant: every decision can be repeated. If a proposal is lost, a later call makes the same
+//! decision. If a deposed leader made it, Raft rejects it.
 
 mod deadlines;
 mod decision;
@@ -120,7 +120,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Returns a coordinator that does not lead.
+    /// Returns a coordinator for a process that is not the leader.
     ///
     /// # Errors
     /// [`ConfigError`] from [`DetectorConfig::validate`].
@@ -163,8 +163,8 @@ impl Coordinator {
         self
     }
 
-    /// Sets the process of the node that this coordinator runs in. A leader whose process is not in
-    /// the log yet marks its own previous process down together with other silent nodes.
+    /// Sets the incarnation of the node that this coordinator runs in. A leader whose incarnation is not in
+    /// the replicated state yet marks its own previous process down together with other unreachable nodes.
     #[must_use]
     pub const fn with_process(mut self, process: Incarnation) -> Self {
         self.process = Some(process);
@@ -182,8 +182,8 @@ impl Coordinator {
         self.hoped = nodes;
     }
 
-    /// Records that this process leads as node `me` in `term`, or with `None` that it does not
-    /// lead. A new term is a new leadership and clears what the old one knew, even if the process
+    /// Records that this process is the leader of `term` as node `me`, or with `None` that it is not the
+    /// leader. A new term is a new leadership and clears the state of the old one, even if the process
     /// saw no other leader.
     pub fn handle_leadership(&mut self, me: Option<RaftId>, term: u64, now: Instant) {
         match me {
@@ -211,8 +211,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes the latest proof of leadership, looked up at `now`. Call it before each decision and
-    /// with each lease request: silence of a node counts only while a majority confirms the leader.
+    /// Handles the latest proof of leadership, looked up at `now`. Call it before each decision and
+    /// with each lease request: missed heartbeats count only while a quorum confirms the leader.
     pub fn handle_proof(&mut self, proof: LeadershipProof, now: Instant) {
         self.leases.handle_proof(proof);
         if self.leases.term() == Some(proof.term) {
@@ -220,7 +220,7 @@ impl Coordinator {
         }
     }
 
-    /// Records that the log certainly did not accept the last proposal to mark `nodes` down. Those
+    /// Records that Raft definitely did not commit the last proposal to mark `nodes` down. Those
     /// that send heartbeats again stay up and get leases.
     pub fn handle_refusal(&mut self, nodes: &[RaftId]) {
         self.leases.renew_again(nodes);
@@ -235,7 +235,7 @@ impl Coordinator {
         self.successors = successors;
     }
 
-    /// Records a heartbeat of `node`, which has applied the log up to `applied`.
+    /// Records a heartbeat of `node`, which has applied the Raft log up to `applied`.
     pub fn handle_heartbeat(
         &mut self,
         node: RaftId,
@@ -250,12 +250,12 @@ impl Coordinator {
         heard
     }
 
-    /// Records that a new `process` of `node` asks to be announced, and the farewell of the
+    /// Records that a new `process` of `node` has requested its announcement, and the farewell of the
     /// previous one. `state` is the state applied here.
     ///
-    /// After a restart of all nodes, the log cannot accept the start of one node while the others
+    /// After a restart of all nodes, the state cannot accept the start of one node while the others
     /// still count as live. The coordinator then marks all of them down together, without waiting
-    /// for silence. Returns whether this process is news.
+    /// for the heartbeat timeout. Returns whether this process was unknown before.
     pub fn handle_new_process(
         &mut self,
         (node, process): (RaftId, Incarnation),
@@ -272,7 +272,7 @@ impl Coordinator {
         self.returned.insert(node, process) != Some(process)
     }
 
-    /// Records a progress report of a copying node. The next decision drops reports about copies
+    /// Records a progress report of a copying node. The next decision drops reports about transfers
     /// that the cluster does not wait for.
     pub fn handle_copy(&mut self, report: CopyReport, now: Instant, wall: UnixMillis) {
         let (partition, stage) = (report.partition, report.stage);
@@ -281,14 +281,14 @@ impl Coordinator {
         }
     }
 
-    /// Returns the progress of all copies, as reported to this leader.
+    /// Returns the progress of all transfers, as reported to this leader.
     #[must_use]
     pub const fn copies(&self) -> &Arc<CopyBook> {
         &self.copies
     }
 
     /// Records a sighting: node `by` probed node `of` at `age` before `now`, by its own clock, and
-    /// the process `incarnation` answered. Call it only after a heartbeat of `by` that counted.
+    /// the process `incarnation` responded. Call it only after an accepted heartbeat of `by`.
     pub fn handle_sighting(
         &mut self,
         by: RaftId,
@@ -300,13 +300,13 @@ impl Coordinator {
         self.detector.handle_sighting(by, of, incarnation, age, now)
     }
 
-    /// Returns the lease book, which takes lease requests and returns grants.
+    /// Returns the lease book, which handles lease requests and issues grants.
     pub const fn leases(&mut self) -> &mut LeaseBook {
         &mut self.leases
     }
 
     /// Returns whether protected mode is on: too many nodes are down, so only partitions below `min_in_sync`
-    /// get new replicas. `None` unless this process leads.
+    /// get new replicas. `None` unless this process is the leader.
     #[must_use]
     pub const fn protected(&self) -> Option<bool> {
         if self.detector.is_leading() {
@@ -323,7 +323,7 @@ impl Coordinator {
     }
 
     /// Returns whether every live node except `node` and the leader `me` has sent a heartbeat in
-    /// this leadership. Before that the log must not accept the start of `node`: it could promote
+    /// this leadership. Before that the start of `node` must not be committed: it could promote
     /// nodes that are dead and not marked down yet.
     #[must_use]
     pub fn has_heard_all_except(&self, state: &ClusterState, node: RaftId, me: RaftId) -> bool {
@@ -383,8 +383,8 @@ impl Coordinator {
         decision
     }
 
-    /// Returns the command that names this leader in the log, until the log has it. The leader proposes nothing
-    /// before that.
+    /// Returns the command that records this leader in the replicated state, until it is applied. The leader proposes
+    /// nothing else before that.
     #[must_use]
     pub fn unnamed(&self, state: &ClusterState, at: UnixMillis) -> Option<Command> {
         let (node, term) = (self.detector.leading()?, self.leases.term()?);

@@ -1,34 +1,34 @@
-//! Failure detector of the leader. Takes heartbeats and the time, and returns which nodes are down.
+//! Failure detector of the leader: heartbeats with a timeout, cross-checked by indirect probes.
 //!
-//! A [`Detector`] only finds silent nodes and nodes that are back. [`crate::coordinator`] turns its
+//! A [`Detector`] only finds nodes that are unreachable or have recovered. [`crate::coordinator`] turns its
 //! verdicts into commands and promotions. [`crate::lease`] limits what a node may still do while it
 //! cannot reach the leader.
 //!
-//! A tracked node is *up* while its heartbeats arrive and *suspect* after a silence of the lease
-//! plus the drift margin (its *patience*). It is *down* when the log says so, and *up* again when
-//! its heartbeats return. The detector collects suspects for one window and reports them down
+//! A tracked node is *up* while its heartbeats arrive and *suspect* after the heartbeat timeout, which is the
+//! lease plus the drift margin. It is *down* once that is committed to the Raft log, and *up* again when
+//! its heartbeats resume. The detector collects suspects for one window and reports them down
 //! together.
 //!
-//! Members also probe each other ([`Mesh`]) and send their sightings to the leader. A suspect that
-//! other members have seen is *vouched for*: it is not reported down, but gets no lease, because
-//! its link to the leader is broken. A member that hears it is a better leader;
-//! [`Verdicts::hearers`] lists these members. If no possible leader hears every node, the detector
+//! Members also probe each other ([`Mesh`]) and send the successful probes (*sightings*) to the leader. A suspect
+//! that other members have seen is *vouched for*: it is not reported down, but gets no lease, because
+//! its link to the leader is broken. A member that reaches it is a better leader;
+//! [`Verdicts::hearers`] lists these members. If no possible leader reaches every node, the detector
 //! reports the suspect down after [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit), so that its
 //! partitions get new primaries.
 //!
 //! Invariants:
 //! - a node whose heartbeat arrived within the lease is never reported down;
-//! - a node that a live member has seen within the patience is not reported down before it was
-//!   silent for the [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit). A leader that is cut off from
-//!   one node therefore cannot remove it;
+//! - a node that a live member has seen within the heartbeat timeout is not reported down before its heartbeats
+//!   have been missing for the [`seen_by_others_limit`](DetectorConfig::seen_by_others_limit). A leader that is
+//!   partitioned from one node therefore cannot remove it;
 //! - sightings only delay verdicts. A dead node is not seen again, and its last sighting expires
 //!   before the window ends if the window is longer than the heartbeat interval;
-//! - a node is reported down only if an earlier poll already suspected it. Heartbeats that waited
-//!   to be read are therefore read first;
+//! - a node is reported down only if an earlier poll already suspected it. Queued heartbeats
+//!   are therefore handled first;
 //! - after a late poll, no node is reported down for one window, up to four times in a row: the
 //!   leader itself was paused or had no CPU time;
 //! - a new leader reports no node down for one full lease;
-//! - silence counts only while a majority confirms this leader. A leader that is cut off from all
+//! - missed heartbeats count only while a quorum confirms this leader. A leader that was partitioned from all
 //!   nodes starts again like a new leader once it is confirmed. Before its first confirmation, a leader
 //!   reports no node down.
 
@@ -71,9 +71,9 @@ const STRIKES_MAX: u32 = 16;
 pub enum Liveness {
     /// Its heartbeats arrive.
     Up,
-    /// Silent for longer than the lease and the drift margin, and not marked down in the log.
+    /// No heartbeat for longer than the lease and the drift margin, but not marked down yet.
     Suspect,
-    /// Marked down in the log.
+    /// Marked down in the replicated state.
     Down,
 }
 
@@ -96,24 +96,24 @@ pub enum Heard {
 #[must_use]
 #[non_exhaustive]
 pub struct Verdicts {
-    /// Nodes to mark down with one command. Repeated after a lease while the log does not have them
+    /// Nodes to mark down with one command. Repeated after a lease until they are marked
     /// down (see [`Detector::track`]), because a proposal may get lost.
     pub down: Vec<RaftId>,
-    /// Nodes to mark up: they are down in the log, and their heartbeats are back. Repeated like
+    /// Nodes to mark up: they are marked down, and their heartbeats have resumed. Repeated like
     /// `down`.
     pub up: Vec<RaftId>,
-    /// Nodes that are silent for longer than the lease and the drift margin, including those in
+    /// Nodes without a heartbeat for longer than the lease and the drift margin, including those in
     /// `down`.
     pub suspect: Vec<RaftId>,
-    /// Suspects that are not in `down` although their window is over, because other members see
+    /// Suspects that are not in `down` although their window has passed, because other members see
     /// them.
     pub seen_by_others: Vec<RaftId>,
-    /// Members that hear nodes in `seen_by_others`, those that hear most first. Each is a better leader.
+    /// Members that reach nodes in `seen_by_others`, those that reach the most first. Each is a better leader.
     pub hearers: Vec<RaftId>,
-    /// Nodes in `down` that other members still see: they were silent at this leader for the limit.
+    /// Nodes in `down` that other members still see: [`DetectorConfig::seen_by_others_limit`] has expired.
     pub down_although_seen: Vec<RaftId>,
-    /// Nodes that are heard again and stay down until they have been heard for this long without a gap,
-    /// because they went down again and again.
+    /// Flapping nodes whose heartbeats have resumed. They stay down until heartbeats have arrived for this long
+    /// without a gap.
     pub returning: Vec<(RaftId, Duration)>,
     /// When to poll again at the latest. Always later than this poll.
     pub next: Instant,
@@ -175,7 +175,7 @@ impl Tracked {
     }
 }
 
-/// The failure detector of one process. Does nothing unless this process leads.
+/// The failure detector of one process. Does nothing unless this process is the leader.
 ///
 /// Call [`poll`](Self::poll) after handling the messages that have arrived, and no later than the
 /// `next` of the last result.
@@ -191,7 +191,7 @@ impl Tracked {
 /// detector.lead(me, Instant::ZERO);
 /// detector.track(me, false, Instant::ZERO);
 /// detector.track(other, false, Instant::ZERO);
-/// detector.confirm(Instant::ZERO, Instant::ZERO);          // A majority follows this leader.
+/// detector.confirm(Instant::ZERO, Instant::ZERO);          // A quorum follows this leader.
 /// let mut now = detector.poll(Instant::ZERO).next;         // lease and margin: 1.05 s
 /// let verdicts = detector.poll(now);
 /// assert_eq!((verdicts.suspect, verdicts.down), (vec![other], vec![]));
@@ -250,7 +250,7 @@ impl Detector {
 
     /// Starts detection: this process, node `me`, became leader.
     ///
-    /// All nodes count as heard at `now`: the previous leader may have granted leases until this
+    /// All heartbeat timers restart at `now`: the previous leader may have granted leases until this
     /// moment, and no node has sent a heartbeat to this leader yet.
     pub fn lead(&mut self, me: RaftId, now: Instant) {
         self.leading = Some(me);
@@ -268,11 +268,11 @@ impl Detector {
         }
     }
 
-    /// Records that a majority confirmed this leader in a round begun at `begun_at`: the latest
+    /// Records that a quorum confirmed this leader in a round begun at `begun_at`: the latest
     /// round known at `now`. Call it before each poll.
     ///
     /// While the last round is too old, no node is reported down. After that, the first recent
-    /// round makes all nodes count as heard at `now`. Time between two calls does not count:
+    /// round restarts all heartbeat timers at `now`. Time between two calls does not count:
     /// otherwise a leader that calls this rarely would start again forever.
     pub fn confirm(&mut self, begun_at: Instant, now: Instant) {
         let Some(me) = self.leading else { return };
@@ -304,22 +304,22 @@ impl Detector {
         self.asked = None;
     }
 
-    /// Returns the node of this process, while it leads.
+    /// Returns the node of this process, while it is the leader.
     #[must_use]
     pub const fn leading(&self) -> Option<RaftId> {
         self.leading
     }
 
-    /// Returns whether this process leads.
+    /// Returns whether this process is the leader.
     #[must_use]
     pub const fn is_leading(&self) -> bool {
         self.leading.is_some()
     }
 
-    /// Tracks `node`, and records whether the log has it down.
+    /// Tracks `node`, and records whether it is marked down in the replicated state.
     ///
     /// Idempotent: call it for every node whenever the state changes, including this process's own.
-    /// A node that is new or that the log marked up gets a full lease from `now`.
+    /// A node that is new or was just marked up gets a full lease from `now`.
     pub fn track(&mut self, node: RaftId, down_in_log: bool, now: Instant) {
         let Some(tracked) = self.nodes.get_mut(&node) else {
             self.nodes.insert(node, Tracked::new(down_in_log, now));
@@ -341,7 +341,7 @@ impl Detector {
         }
     }
 
-    /// Removes the last strike of `node`: the node was stopped in good order.
+    /// Removes the last strike of `node`: the node shut down gracefully.
     pub fn remove_strike(&mut self, node: RaftId) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.strikes = node.strikes.saturating_sub(1);
@@ -411,14 +411,14 @@ impl Detector {
             .map_or(0, |tracked| tracked.strikes(self.config.strike_memory, now))
     }
 
-    /// Returns when the last heartbeat of `node` arrived, or from when its silence counts.
+    /// Returns when the last heartbeat of `node` arrived, or when its heartbeat timer was restarted.
     #[must_use]
     pub fn last_heard(&self, node: RaftId) -> Option<Instant> {
         self.nodes.get(&node).map(|tracked| tracked.last_heard)
     }
 
     /// Withdraws the verdict on `node`, which the caller did not act on. The detector repeats the
-    /// verdict if the node stays silent.
+    /// verdict if the node stays unreachable.
     pub fn withdraw(&mut self, node: RaftId) {
         if let Some(node) = self.nodes.get_mut(&node) {
             node.issued_at = None;
@@ -455,7 +455,7 @@ impl Detector {
         verdicts
     }
 
-    /// Delays verdicts for one window. Call it when most nodes report late loops. Works at most
+    /// Delays verdicts for one window. Call it when most nodes report lagging event loops. Works at most
     /// four times while any node is suspect, so that a dead node is still reported down.
     pub fn excuse(&mut self, now: Instant) {
         if self.doubts < EXCUSES_MAX && now >= self.excused_until {

@@ -1,17 +1,17 @@
-//! Deadlines of moves: a copy that takes too long is cancelled and retried later, a cleanup that
-//! takes too long is closed without the answers of the former holders, and a primary whose work does
-//! not end loses its role all the same. A broken link that is not reported any more expires.
+//! Deadlines of moves: a transfer that times out is cancelled and retried later, a cleanup that
+//! times out is closed without the acknowledgements of the former holders, and a primary that does not
+//! finish its work loses its role anyway. A broken link that is no longer reported expires.
 //!
-//! The time of a copy counts from its last reported progress. A copy that keeps advancing is never
+//! The timeout of a transfer counts from its last reported progress. A transfer that keeps advancing is never
 //! cancelled, except by an operator.
 //!
-//! All are safe. A cancelled copy leaves the present holders unchanged. The work of a former primary
-//! has lost its ownership token. A former holder has no role. If it is asked to copy the partition
-//! again, its program sees that request after the earlier one, and the state refuses a late answer
+//! All are safe. A cancelled transfer leaves the current replicas unchanged. The work of a former primary
+//! has lost its ownership token. A former holder has no role. If it has to copy the partition
+//! again, its application sees that request after the earlier one, and the state rejects a late acknowledgement
 //! because it names a closed stage.
 //!
 //! The leader counts from the moment it first saw the stage, by its own clock. A changed wall clock
-//! or a new leader therefore ends nothing early.
+//! or a new leader therefore makes nothing expire early.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

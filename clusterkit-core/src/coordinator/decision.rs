@@ -21,18 +21,17 @@ pub struct LeaderDecision {
     pub plan: Option<PlanRequest>,
     /// When to call [`Coordinator::decide`](super::Coordinator::decide) again at the latest.
     pub next: Instant,
-    /// Protected mode: too many nodes are down, so no copies start.
+    /// Protected mode: too many nodes are down, so only partitions below `min_in_sync` get new replicas.
     pub protected: bool,
-    /// Nodes that send no heartbeats to this leader but answer other members. They are not marked
+    /// Nodes that send no heartbeats to this leader but respond to other members' probes. They are not marked
     /// down and get no lease.
     pub seen_by_others: Vec<RaftId>,
-    /// Nodes that are marked down although other members still reach them: they were silent at the
-    /// leader for [`seen_by_others_limit`](crate::detector::DetectorConfig::seen_by_others_limit).
+    /// Nodes that are marked down although other members still reach them: the leader has had no heartbeat from
+    /// them for [`seen_by_others_limit`](crate::detector::DetectorConfig::seen_by_others_limit).
     pub down_although_seen: Vec<RaftId>,
-    /// Nodes that run again and stay marked down until they have reported for this long, because they went
-    /// down again and again.
+    /// Flapping nodes that run again, and stay marked down until they have sent heartbeats for this long.
     pub returning: Vec<(RaftId, Duration)>,
-    /// The nodes to hand Raft leadership to, best first. Empty unless these nodes hear a node in
+    /// The nodes to transfer Raft leadership to, best first. Empty unless these nodes reach a node in
     /// `seen_by_others`, or this node is about to stop or to hand its roles over.
     pub next_leaders: Vec<RaftId>,
 }

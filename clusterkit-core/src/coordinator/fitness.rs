@@ -1,8 +1,8 @@
 //! Health reports of nodes, and how the leader uses them.
 //!
-//! The health that a program reports goes into the log and takes effect there. A report that the
-//! node's own loops are late does not go into the log. For a while after it, the leader prefers
-//! other nodes as new primaries. While most nodes report late loops, the leader delays marking
+//! The health that an application reports is committed to the Raft log and takes effect there. A report that
+//! the node's own event loops are lagging is not committed. For a while after it, the leader prefers
+//! other nodes as new primaries. While most nodes report lagging loops, the leader delays marking
 //! nodes down.
 
 use alloc::vec::Vec;
@@ -19,7 +19,7 @@ use crate::time::{Instant, UnixMillis};
 const DOUBT_LEASES: u32 = 3;
 
 impl Coordinator {
-    /// Records the health report of `node`, and whether its own loops were `late`. Returns `false`
+    /// Records the health report of `node`, and whether its event loops were `late`. Returns `false`
     /// if the node reports itself down: the caller must then not pass its heartbeat to
     /// [`Self::handle_heartbeat`].
     pub fn handle_health(
@@ -116,7 +116,7 @@ impl Coordinator {
         failover::promotions(&*self.strategy, state, down, wall, &fit)
     }
 
-    /// Returns whether `node` has recently reported that its own loops were late.
+    /// Returns whether `node` has recently reported that its event loops were lagging.
     #[must_use]
     pub fn doubts(&self, node: RaftId, now: Instant) -> bool {
         let lasts: Duration = self.detector.config().lease * DOUBT_LEASES;

@@ -1,9 +1,9 @@
 //! Changes a placement so that it replaces only the holders that must be replaced. Used while
 //! balance is paused.
 //!
-//! A strategy also moves copies for balance. While balance is paused, only lost copies and copies
+//! A strategy also moves replicas for balance. While balance is paused, only lost replicas and replicas
 //! on drained nodes may move, so this module keeps all other holders and takes only the missing
-//! ones from the strategy's answer.
+//! ones from the strategy's result.
 
 use alloc::vec::Vec;
 

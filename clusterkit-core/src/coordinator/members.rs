@@ -1,6 +1,6 @@
 //! Decides which nodes are marked down or up, evicted, removed or activated.
 //!
-//! The detector says which nodes are silent. This module adds leases, limits and health reports.
+//! The detector says which nodes have missed their heartbeats. This module adds leases, limits and health reports.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! The leader's end of a report: health, heartbeat, sightings, copies and lease, in this order.
+//! The leader's handling of a heartbeat message: health, liveness, sightings, transfers and lease, in this order.
 
 use super::Coordinator;
 use crate::detector::Heard;
@@ -11,8 +11,8 @@ use crate::state::ClusterState;
 use crate::time::Instant;
 
 impl Coordinator {
-    /// Handles the report of a member, or of this leader itself. Returns the answer, and whether the leader should
-    /// decide at once.
+    /// Handles the heartbeat of a member, or of this leader itself. Returns the response, and whether the leader should
+    /// decide immediately.
     ///
     /// Call [`Self::handle_proof`] first: only a confirmed leader renews leases.
     pub fn handle_report(

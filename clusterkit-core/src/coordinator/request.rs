@@ -30,7 +30,7 @@ pub struct PlanRequest {
     pub members: Vec<RaftId>,
     /// The epoch of the state that the plan is computed on.
     pub base: Epoch,
-    /// The log index at which it last changed which nodes may be primary.
+    /// The log index of the last change to the set of nodes that may be primary.
     pub eligibility_changed_at: LogIndex,
     /// A digest of the nodes and settings that the plan depends on.
     pub basis: u64,
@@ -39,7 +39,7 @@ pub struct PlanRequest {
     /// The node that caused the plan, if one did.
     pub trigger_node: Option<RaftId>,
     /// The time for which the plan is computed. Past failures of nodes count less with time, so the
-    /// plan carries it into the log.
+    /// plan carries it into the Raft log.
     pub at: UnixMillis,
 }
 
@@ -107,8 +107,8 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     })
 }
 
-/// Returns how many copies each node should hold without outages and pauses. Nodes that take no data are left out. Changes
-/// only with the topology.
+/// Returns how many replicas each node should hold without outages and pauses. Nodes that take no data are left out.
+/// Changes only with the topology.
 #[must_use]
 pub fn fair_shares(state: &ClusterState) -> BTreeMap<RaftId, NodeShare> {
     let Some(request) = plan_request(state, state.plan_basis(), state.planned_at()) else {
@@ -126,9 +126,9 @@ pub fn fair_shares(state: &ClusterState) -> BTreeMap<RaftId, NodeShare> {
 impl PlanRequest {
     /// Computes the placement with `strategy` and verifies its certificate.
     ///
-    /// All plans are verified here: strategies do not verify their own answers.
+    /// All plans are verified here: strategies do not verify their own results.
     ///
-    /// If the certificate is wrong, the answer is replaced by a placement that is valid by
+    /// If the certificate is wrong, the result is replaced by a placement that is valid by
     /// construction, and the error is returned with it. A placement without a certificate is
     /// returned as it is; the state checks its rows when it applies the plan.
     ///

@@ -1,7 +1,8 @@
 //! The only repair in protected mode: new replicas for the partitions that are below `min_in_sync`.
 //!
-//! Such a partition takes no writes, and may be one failure away from its loss. Once the repair delay of its missing members
-//! has passed, a plan replaces them in these partitions alone. The nodes are not evicted, so all other partitions wait for them.
+//! Such a partition accepts no writes, and may be one failure away from data loss. Once the repair delay of its missing
+//! members has expired, a plan replaces them in these partitions alone. The nodes are not evicted, so all other
+//! partitions wait for them.
 
 use alloc::vec::Vec;
 use core::time::Duration;

@@ -1,9 +1,8 @@
 //! Chooses the moves of the active plan that start now: the most urgent first, within the limits.
 //!
 //! [`plan_steps`] gives the order. A partition moves as a whole, so its most urgent step decides
-//! its place. The limits count copies: partitions that copy in the cluster, copies that a node
-//! receives, and copies that a node serves. Each limit is the lower of the operator's limit and the
-//! present window (`window`).
+//! its place. The limits count concurrent transfers: in the whole cluster, into one node, and out of
+//! one node. Each limit is the lower of the operator's limit and the current adaptive window (`window`).
 //!
 //! Invariant: a move that waits for a busy node does not block the moves after it.
 

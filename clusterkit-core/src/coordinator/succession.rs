@@ -1,9 +1,9 @@
-//! Decides when a leader hands Raft leadership over: when other members hear a node that it does
-//! not hear, or when its own node stops or hands its roles over.
+//! Decides when a leader transfers Raft leadership: when other members reach a node whose heartbeats it does
+//! not receive, or when its own node stops or hands its roles over.
 //!
-//! A node that the leader does not hear gets no lease, so its primaries accept no writes although
-//! the node is healthy. Another leader avoids that gap. A node that an operator hands over or
-//! restarts should not lead either: when it stops, the cluster has no leader until the next
+//! A node that cannot reach the leader gets no lease, so its primaries accept no writes although
+//! the node is healthy. Another leader avoids that outage. A node that an operator hands over or
+//! restarts should not be the leader either: when it stops, the cluster has no leader until the next
 //! election.
 
 use alloc::sync::Arc;

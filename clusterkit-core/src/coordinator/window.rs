@@ -1,11 +1,11 @@
-//! Limits how many copies run at once: more while copies end quickly, fewer when they slow down.
+//! Adaptive concurrency limit for transfers: more while they finish quickly, fewer when they slow down.
 //!
-//! A copy that ends within [`QUICK`] was small, and the nodes can take more. A slower copy shows
-//! that hooks, disk or network are busy: more copies would only wait. The limits that an operator
+//! A transfer that finishes within [`QUICK`] was small, and the nodes can take more. A slower one shows
+//! that hooks, disk or network are busy: more transfers would only queue. The limits that an operator
 //! sets are upper bounds for all windows; `start` applies both.
 //!
-//! A copy counts in three windows: that of the cluster, that of the node that receives it and that
-//! of the node that serves it.
+//! A transfer counts in three windows: that of the cluster, that of the receiving node and that
+//! of the source node.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;

@@ -25,7 +25,7 @@ pub struct DetectorConfig {
     /// healthy nodes down. If it is too long, the partitions of a dead primary wait longer for a
     /// new one.
     pub lease: Duration,
-    /// Added to the lease because clocks do not run equally fast. Default 50 ms; from 2 permille of
+    /// Added to the lease to allow for clock drift. Default 50 ms; from 2 permille of
     /// the lease to the lease. If it is too short, a node with a slow clock may use its lease after
     /// it was marked down.
     pub drift_margin: Duration,
@@ -34,16 +34,16 @@ pub struct DetectorConfig {
     /// are marked down together and sightings from before their death have expired. Every failover
     /// takes longer by this time.
     pub window: Duration,
-    /// How long a node that other members see may be silent at the leader before it is reported
+    /// How long the leader may miss the heartbeats of a node that other members see before it is reported
     /// down anyway. Default 20 times the lease and the drift margin, 21 s; from twice the lease and
     /// the margin to 1 day.
     ///
-    /// A leader that misses a node first hands leadership to a member that hears it. The limit
-    /// matters only if no possible leader hears every node. Until it ends, the partitions of the
-    /// silent node have no primary with a lease. If it is too long, they wait; if it is too short,
+    /// A leader that misses a node first transfers leadership to a member that reaches it. This timeout
+    /// matters only if no possible leader reaches every node. Until it expires, the partitions of the
+    /// unreachable node have no primary with a lease. If it is too long, they wait; if it is too short,
     /// a healthy node with one broken link is marked down.
     pub seen_by_others_limit: Duration,
-    /// How long one strike against a flapping node counts. Default 1 min; 1 s to 1 day.
+    /// How long one strike against a flapping node is remembered. Default 1 min; 1 s to 1 day.
     pub strike_memory: Duration,
     /// The longest time for which heartbeats of a flapping node must arrive before it is up again.
     /// Default 30 s; from one window to 1 day.

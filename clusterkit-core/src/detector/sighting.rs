@@ -1,13 +1,13 @@
-//! Sightings: reports that another member reached a node that the leader does not hear.
+//! Sightings: indirect probes, in which another member reached a node whose heartbeats the leader misses.
 //!
-//! The link between the leader and a node may be broken while other members reach the node. Silence
-//! at the leader is therefore not enough to report a node down that a prober has seen recently. The
+//! The link between the leader and a node may be broken while other members reach the node. Missed heartbeats
+//! are therefore not enough to report a node down that a prober has seen recently. The
 //! age of a sighting counts from when the probe was *sent*. Only sightings by nodes that are up
-//! count: a part of the cluster that the leader cannot reach at all cannot vouch for itself. A
+//! are accepted: a part of the cluster that the leader cannot reach at all cannot vouch for itself. A
 //! missing report is not a sighting.
 //!
-//! The leader itself probes nodes that are joining, because they send no heartbeats yet, and nodes that are silent. These
-//! sightings delay the verdict on the node, but they make no other member a better leader.
+//! The leader itself probes nodes that are joining, because they send no heartbeats yet, and nodes whose heartbeats it
+//! misses. These sightings delay the verdict on the node, but they make no other member a better leader.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -37,7 +37,7 @@ pub(super) struct Vouched {
 
 impl Detector {
     /// Records a sighting: node `by` probed node `of` at `age` before `now`, and the process
-    /// `incarnation` answered. Call it after each heartbeat of `by` that counts.
+    /// `incarnation` responded. Call it after each accepted heartbeat of `by`.
     pub fn handle_sighting(
         &mut self,
         by: RaftId,

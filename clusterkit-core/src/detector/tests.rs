@@ -193,8 +193,8 @@ fn silence_does_not_count_while_no_majority_confirms_the_leader() {
     scene.poll(4_350, "down:3 suspect:3 next:5150");
 }
 
-/// Found by the simulator (core level, seeds 131796 and 1048502): all links were cut right after the election. The log
-/// keeps a decision of that time, and takes it when the links are back.
+/// All links are cut right after the election. Raft keeps a proposal from that time, and commits it when the links are
+/// back.
 #[test]
 fn silence_before_the_first_confirmation_of_a_leader_does_not_count() {
     let mut scene = Scene::new(&[2, 3]);

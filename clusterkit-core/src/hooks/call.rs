@@ -1,4 +1,4 @@
-//! What a node passes to the hooks of its program: committed events with the records of their nodes.
+//! What a node passes to the application's hooks: committed events with the records of their nodes.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use crate::node::Node;
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
 
-/// Names one hook of a program.
+/// Identifies one hook of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum HookKind {
@@ -19,7 +19,7 @@ pub enum HookKind {
     PartitionChange,
     /// A node has become active for the first time.
     NodeJoin,
-    /// A known node has returned.
+    /// A known node has rejoined.
     NodeRejoin,
     /// A node was marked down or has left.
     NodeLeave,
@@ -29,7 +29,7 @@ pub enum HookKind {
     RebalanceComplete,
     /// The health of the cluster changed.
     HealthChange,
-    /// The last complete copy of a partition is lost for good.
+    /// The last in-sync replica of a partition is permanently lost.
     PartitionLost,
     /// Events about nodes or the cluster were dropped before their hooks could be called.
     EventsMissed,
@@ -83,10 +83,10 @@ impl HookKind {
 }
 
 /// Events that were dropped before this reader received them, because the reader was too slow or
-/// this node was away for too long. The topology is up to date in spite of this.
+/// this node was unavailable for too long. The topology is nevertheless up to date.
 ///
 /// Hooks receive this payload only if some of the events were about nodes or the cluster. For
-/// partitions with dropped events, the node calls the hooks with the present state.
+/// partitions with dropped events, the node calls the hooks with the current state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventsMissed {
@@ -132,14 +132,14 @@ impl Change {
         Some(Self { at, local, change })
     }
 
-    /// Returns the stage that is open until this node has answered, and the meaning of that answer.
+    /// Returns the stage that stays open until this node acknowledges it, and the meaning of that acknowledgement.
     #[must_use]
     pub fn asks_for(&self) -> Option<(OpenStage, HookAnswer)> {
         let answer = HookAnswer::to(self.change.stage).filter(|_| self.local)?;
         Some(((self.change.partition, self.change.stage_id), answer))
     }
 
-    /// Replaces the holders, the primary and their epoch by the present ones, for a call that comes late or again.
+    /// Replaces the holders, the primary and their epoch by the current ones, for a delayed or retried call.
     pub(super) fn refresh(&mut self, state: &ClusterState) {
         let Some(partition) = state.partition(self.change.partition) else {
             return;
@@ -176,20 +176,21 @@ impl DueCall {
     }
 }
 
-/// The meaning of `Ok` from a hook of this node.
+/// The acknowledgement that `Ok` from a hook of this node stands for.
+#[doc(alias = "ack")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver proposes every answer")]
 pub enum HookAnswer {
     /// This node has every write of the partition.
     Synced,
-    /// This node has deleted its copy.
+    /// This node has deleted its replica.
     Released,
-    /// The work of this node as primary has ended.
+    /// This node has finished its in-flight work as primary.
     WorkEnded,
 }
 
 impl HookAnswer {
-    /// Returns the answer that `stage` asks for.
+    /// Returns the acknowledgement that `stage` requires.
     #[must_use]
     pub const fn to(stage: ChangeStage) -> Option<Self> {
         match stage {
@@ -200,14 +201,14 @@ impl HookAnswer {
         }
     }
 
-    /// Returns whether the call is of no use once its stage has ended. It is then stopped, and a later process is not
-    /// asked again under the same stage.
+    /// Returns whether the call is obsolete once its stage has ended. It is then cancelled, and it is not repeated
+    /// for the same stage after a restart.
     #[must_use]
     pub const fn ends_with_stage(self) -> bool {
         matches!(self, Self::Synced | Self::WorkEnded)
     }
 
-    /// Returns whether the cluster waits for this answer from `me`.
+    /// Returns whether the cluster waits for this acknowledgement from `me`.
     #[must_use]
     pub fn is_awaited(self, state: &ClusterState, me: RaftId, open: OpenStage) -> bool {
         let (id, stage) = open;
@@ -222,7 +223,7 @@ impl HookAnswer {
         })
     }
 
-    /// Returns whether the hook should still be called. Deleting a copy is still right when its stage was closed
+    /// Returns whether the hook should still be called. Deleting a replica is still correct when its stage was closed
     /// for another reason, but not when this node is to hold the partition again.
     #[must_use]
     pub fn is_wanted(self, state: &ClusterState, me: RaftId, open: OpenStage) -> bool {
@@ -235,20 +236,21 @@ impl HookAnswer {
     }
 }
 
-/// The answers of this node that the cluster has not applied yet. Proposing them twice does no harm.
+/// The acknowledgements of this node that the cluster has not applied yet. Proposing them is idempotent.
+#[doc(alias = "acks")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "the driver proposes both")]
 pub struct Answers {
     /// The stages in which this node has copied the partition.
     pub synced: Vec<OpenStage>,
-    /// Those in which a primary has admitted the copy, with its epoch.
+    /// The stages in which a primary has admitted the replica, each with the primary's epoch.
     pub admitted: Vec<(PartitionId, StageId, Epoch)>,
-    /// The stages in which this node has deleted its copy, or has let its work as primary end.
+    /// The stages in which this node has deleted its replica, or has finished its work as primary.
     pub released: Vec<OpenStage>,
 }
 
 impl Answers {
-    /// Returns the commands with which `node` gives these answers at the time `at`.
+    /// Returns the commands that carry these acknowledgements of `node`, at the time `at`.
     #[must_use]
     pub fn commands(self, node: RaftId, at: UnixMillis) -> Vec<Command> {
         let stages = self.synced;

@@ -1,15 +1,16 @@
-//! [`HookOrder`]: which hook of a program is called when, and which answers the cluster still needs.
+//! [`HookOrder`]: schedules the application's hooks, and tracks the acknowledgements that the cluster still needs.
 //!
-//! Sans-IO. The driver passes every new state, makes the calls that [`HookOrder::poll`] returns, reports how they
-//! ended, and proposes the [`Answers`]. The embedded node and the simulator run the same machine.
+//! Sans-IO. The driver passes every new state, makes the calls that [`HookOrder::poll`] returns, reports their
+//! outcomes, and proposes the acknowledgements ([`Answers`]). The embedded node and the simulator run the same state
+//! machine.
 //!
-//! Events wait in lanes: one for each partition, and one for nodes and the cluster. The hook for the first event
-//! of a lane is called; the others wait behind it. Events for which there is no room stay in the replicated state,
-//! so no other component waits for a hook.
+//! Events wait in FIFO queues (*lanes*): one for each partition, and one for nodes and the cluster. Only the hook for
+//! the first event of a lane runs. Events that do not fit into the queues stay in the replicated state, so a slow
+//! hook blocks no other component.
 //!
-//! The state keeps a limited number of events. If events of a partition were dropped, this machine *recalls* the
-//! partition: it calls the hooks with the present record of the partition, after it has taken all remaining events
-//! about it. Invariant: until these calls have ended, the cursor stays before the first dropped event.
+//! The state retains a bounded number of events. If events of a partition were dropped, the scheduler resynchronises
+//! (*recalls*) the partition: it calls the hooks with the partition's current record, after it has consumed all
+//! remaining events about it. Invariant: until these calls have ended, the cursor stays before the first dropped event.
 
 mod call;
 
@@ -28,50 +29,50 @@ use crate::time::{Instant, UnixMillis};
 
 pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind};
 
-/// The maximum number of answers of one kind and the other in one [`Answers`].
+/// The maximum number of acknowledgements of all kinds in one [`Answers`].
 const ANSWERS_MAX: usize = 4_096;
 
-/// How often an answer that the cluster has not applied yet is given again.
+/// The interval at which an acknowledgement is proposed again until the cluster has applied it.
 const REPEAT: Duration = Duration::from_secs(1);
 
-/// The pause before a hook that has failed is called again: after the first failure, and at most.
+/// The initial and the maximum backoff before a failed hook is retried.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// A stage in which the cluster waits for an answer of this node.
+/// A stage in which the cluster waits for an acknowledgement from this node.
 pub type OpenStage = (PartitionId, StageId);
 
 /// The limits of the hooks of one node.
 #[derive(Clone, Copy, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "two limits")]
 pub struct Limits {
-    /// How many hooks run at once.
+    /// How many hooks run concurrently.
     pub at_once: usize,
     /// How many events wait for their hooks; further ones stay in the replicated state.
     pub queue: usize,
 }
 
-/// The number of a call, which its end carries.
+/// Identifies a call, to report its outcome with [`HookOrder::ended`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(Lane, u64);
 
-/// How a call ended.
+/// The outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver reports every end")]
 pub enum End {
     /// The hook returned `Ok`.
     Done,
-    /// The copy is complete, and the primary of this epoch has admitted it.
+    /// The replica has caught up, and the primary of this epoch has admitted it.
     Admitted(Epoch),
-    /// The hook has returned, and the program answers later. The driver reports that answer as another end of
+    /// The hook has returned, and the application acknowledges later. The driver reports that as a second outcome of
     /// the same call.
     Later,
     /// The hook failed.
     Failed,
-    /// The driver has dropped the call, because [`HookOutput::Cancel`] asked for it.
+    /// The driver has dropped the call, as requested by [`HookOutput::Cancel`].
     Cancelled,
 }
 
-/// A piece of work for the driver.
+/// An action for the driver.
 #[derive(Clone, Debug)]
 #[allow(
     clippy::exhaustive_enums,
@@ -80,20 +81,20 @@ pub enum End {
 pub enum HookOutput {
     /// Call the hook.
     Call {
-        /// The number for [`HookOrder::ended`].
+        /// The id for [`HookOrder::ended`].
         id: CallId,
         /// The event.
         seq: EventSeq,
         /// The payload.
         call: DueCall,
     },
-    /// Stop this call: its stage has ended, so its answer is not needed any more.
+    /// Cancel this call: its stage has ended, so its acknowledgement is no longer needed.
     Cancel(CallId),
-    /// Something to write into the program's log.
+    /// Something to log.
     Note(HookNote),
 }
 
-/// Something that people should know.
+/// An occurrence that the driver logs for operators.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "the driver words every note")]
 pub enum HookNote {
@@ -105,7 +106,8 @@ pub enum HookNote {
     Missed(EventsMissed),
 }
 
-/// Counters since the start of the process.
+/// Statistics of the hooks. Counters start with the process.
+#[doc(alias = "metrics", alias = "stats")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -120,7 +122,7 @@ pub struct Figures {
     pub superseded: u64,
     /// Events in the ranges of [`EventsMissed`].
     pub missed: u64,
-    /// Partitions whose hooks were called with the present state, because their events were dropped.
+    /// Partitions whose hooks were called with the current state, because their events were dropped.
     pub recalled: u64,
 }
 
@@ -140,7 +142,7 @@ enum Progress {
     Ready,
     /// Its hook runs.
     Running(u64),
-    /// Its hook has returned, and the program answers later.
+    /// Its hook has returned, and the application acknowledges later.
     Later(u64),
     /// Its hook has failed, and is called again at this time.
     Pausing(Instant),
@@ -192,7 +194,7 @@ struct Given {
     sent_at: Option<Instant>,
 }
 
-/// The hooks of one process.
+/// The hook scheduler of one process.
 #[derive(Debug)]
 pub struct HookOrder {
     me: RaftId,
@@ -227,9 +229,9 @@ pub struct HookOrder {
 }
 
 impl HookOrder {
-    /// Returns the hooks of the member `me`, which need no call for events up to `cursor`. `handles` has the
-    /// hooks that the program has set. A program without [`HookKind::PartitionChange`] has nothing to copy, so
-    /// every stage is answered at once. Only the end of work is a call in any case.
+    /// Returns the scheduler for the member `me`, which skips events up to `cursor`. `handles` has the hooks that
+    /// the application has registered. An application without [`HookKind::PartitionChange`] has nothing to copy, so
+    /// every stage is acknowledged immediately. Only [`HookAnswer::WorkEnded`] always needs a call.
     #[must_use]
     pub fn new(me: RaftId, cursor: EventSeq, handles: BTreeSet<HookKind>, limits: Limits) -> Self {
         Self {
@@ -256,14 +258,14 @@ impl HookOrder {
         }
     }
 
-    /// Returns the first cursor of a member that has called no hook yet: it begins with its own admission.
+    /// Returns the initial cursor of a member that has called no hook yet: it begins with its own admission.
     #[must_use]
     pub fn first_cursor(state: &ClusterState, me: RaftId) -> EventSeq {
         // The Raft id of a member is the log index of its admission.
         state.last_event_before(LogIndex(me.0))
     }
 
-    /// Takes the newest state of this node.
+    /// Handles the latest state that this node has applied.
     pub fn take_state(&mut self, state: Arc<ClusterState>) {
         self.state = state;
         let (state, me) = (&*self.state, self.me);
@@ -301,8 +303,8 @@ impl HookOrder {
         }
     }
 
-    /// Returns the next piece of work, or `None` until there is a new state, a call has ended, or
-    /// [`Self::wakes_at`] has come.
+    /// Returns the next action, or `None` until there is a new state, a call has ended, or
+    /// [`Self::wakes_at`] is reached.
     pub fn poll(&mut self, now: Instant) -> Option<HookOutput> {
         self.wake(now);
         loop {
@@ -318,7 +320,7 @@ impl HookOrder {
         }
     }
 
-    /// Handles the end of a call. Returns the pause before the next one, if the hook is called again.
+    /// Handles the outcome of a call. Returns the backoff if the hook will be retried.
     pub fn ended(&mut self, id: CallId, end: End, now: Instant) -> Option<Duration> {
         let CallId(lane, call) = id;
         let queue = self.lanes.get_mut(&lane)?;
@@ -358,13 +360,13 @@ impl HookOrder {
         None
     }
 
-    /// Returns whether there are answers to propose.
+    /// Returns whether there are acknowledgements to propose.
     #[must_use]
     pub fn has_answers(&self) -> bool {
         !self.due.is_empty()
     }
 
-    /// Returns the answers to propose now. They are returned again after a second, until the state shows them.
+    /// Returns the acknowledgements to propose now. They are returned again every second until they are applied.
     pub fn answers(&mut self, now: Instant) -> Answers {
         let mut answers = Answers::default();
         for _ in 0..ANSWERS_MAX {
@@ -398,9 +400,9 @@ impl HookOrder {
 
     /// Returns the last event up to which no hook has to be called after a restart.
     ///
-    /// A stage in which this node copies a partition does not hold the cursor back: after a restart, the process
-    /// is asked to copy again under a new stage. If the old stage had not ended, it may be asked once more under
-    /// that one first.
+    /// A stage in which this node copies a partition does not hold the cursor back: after a restart, the transfer is
+    /// requested again under a new stage. If the old stage had not ended, the hook may be called once more for that
+    /// one first.
     #[must_use]
     pub fn cursor(&self) -> EventSeq {
         let oldest = self.holding.first_key_value();
@@ -413,7 +415,7 @@ impl HookOrder {
         self.figures
     }
 
-    /// Returns whether a hook is called for this stage, or was called and its answer is given.
+    /// Returns whether a call for this stage is queued or running, or its acknowledgement is not applied yet.
     #[must_use]
     pub fn works_on(&self, open: OpenStage) -> bool {
         self.open.contains(&open) || self.given.contains_key(&open)
@@ -582,7 +584,7 @@ impl HookOrder {
         let hook = HookKind::PartitionChange;
         if !self.handles.contains(&hook) {
             match HookAnswer::to(change.stage).filter(|_| change.target == self.me) {
-                // The driver knows whether work of the program runs.
+                // The driver knows whether the application has work in flight.
                 Some(HookAnswer::WorkEnded) => {}
                 Some(answer) => {
                     let open = (change.partition, change.stage_id);
@@ -773,8 +775,8 @@ impl Rejoin {
     }
 }
 
-/// Returns the pause after failure number `failures` of a hook. It doubles with each failure. Up to as much again is
-/// added, so that many hooks that failed together are not called together.
+/// Returns the backoff after failure number `failures` of a hook. It doubles with each failure. Up to 100% of jitter is
+/// added, so that hooks that failed together are not retried together.
 fn pause(me: RaftId, open: OpenStage, failures: u32) -> Duration {
     let pause = RETRY.0.saturating_mul(1 << failures.min(16)).min(RETRY.1);
     let who = (u64::from(open.0.0) << 32) ^ open.1.0;

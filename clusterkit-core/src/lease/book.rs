@@ -23,7 +23,8 @@ const UNPROVEN_MAX: usize = 64;
 /// The term of the first leadership of a log.
 const FIRST_TERM: u64 = 1;
 
-/// The leases that a leader has granted. Empty while this process does not lead.
+/// The leases that a leader has granted. Empty while this process is not the leader.
+#[doc(alias = "lease table", alias = "lessor")]
 #[derive(Clone, Debug)]
 pub struct LeaseBook {
     timing: LeaseTiming,
@@ -182,19 +183,19 @@ struct Holder {
     pending: VecDeque<(u64, Instant)>,
 }
 
-/// Why the leader refuses a lease request. A later request may be granted.
+/// Why the leader rejects a lease request. A later request may be granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaseRefused {
-    /// This process does not lead, or has not applied a state in its leadership yet.
-    #[error("this node does not lead")]
+    /// This process is not the leader, or has not applied a state in its term yet.
+    #[error("this node is not the leader")]
     NotLeading,
-    /// The node is not a live member, or the log names another process of it.
+    /// The node is not a live member, or the replicated state has another incarnation of it.
     #[error("process {incarnation} is not a live process of node {node}")]
     NotLive {
         /// The node.
         node: RaftId,
-        /// The process that asked.
+        /// The requesting process.
         incarnation: Incarnation,
     },
     /// The leader is marking the node down.
@@ -216,7 +217,7 @@ pub enum LeaseRefused {
 }
 
 impl LeaseBook {
-    /// Returns an empty book, for a process that does not lead.
+    /// Returns an empty book, for a process that is not the leader.
     #[must_use]
     pub const fn new(timing: LeaseTiming) -> Self {
         Self {
@@ -226,14 +227,15 @@ impl LeaseBook {
         }
     }
 
-    /// Records that this process has just formed the cluster. Its first leadership has no earlier
+    /// Records that this process has just bootstrapped the cluster. Its first leadership has no earlier
     /// leader, so it waits for no old leases. A restarted process must not call this: the previous
-    /// process may have led in the same term.
+    /// process may have been the leader in the same term.
+    #[doc(alias = "bootstrap")]
     pub const fn found(&mut self) {
         self.founds = true;
     }
 
-    /// Records that this process leads in `term`, learned at `now`. Idempotent. A new term is a new
+    /// Records that this process is the leader of `term`, learned at `now`. Idempotent. A new term is a new
     /// leadership: another leader may have granted leases in between.
     pub fn lead(&mut self, term: u64, now: Instant) {
         if self.era.as_ref().is_some_and(|era| era.term == term) {
@@ -259,18 +261,18 @@ impl LeaseBook {
         });
     }
 
-    /// Returns the term in which this process leads.
+    /// Returns the term in which this process is the leader.
     #[must_use]
     pub fn term(&self) -> Option<u64> {
         self.era.as_ref().map(|era| era.term)
     }
 
-    /// Records that this process does not lead.
+    /// Records that this process is not the leader.
     pub fn follow(&mut self) {
         self.era = None;
     }
 
-    /// Takes the applied state, which must contain everything committed before this leadership
+    /// Handles the applied state, which must contain everything committed before this leadership
     /// began.
     pub fn observe(&mut self, state: &ClusterState, now: Instant) {
         let wait = self.wait();
@@ -317,7 +319,7 @@ impl LeaseBook {
         }
     }
 
-    /// Takes the farewell of an earlier process of `node`, received at `now`. `state` is the state
+    /// Handles the farewell of an earlier process of `node`, received at `now`. `state` is the state
     /// applied here.
     pub fn handle_farewell(
         &mut self,
@@ -389,7 +391,7 @@ impl LeaseBook {
         Ok(())
     }
 
-    /// Takes a proof of leadership. A proof of another term is ignored.
+    /// Handles a proof of leadership. A proof of another term is ignored.
     pub fn handle_proof(&mut self, proof: LeadershipProof) {
         if let Some(era) = self.era.as_mut().filter(|era| era.term == proof.term) {
             era.proven_at = era.proven_at.max(Some(proof.begun_at));
@@ -476,8 +478,8 @@ impl LeaseBook {
         }
     }
 
-    /// Returns the time from which no process of `node` can hold a live lease, unless it asks
-    /// again.
+    /// Returns the time from which no process of `node` can hold a live lease, unless it requests a
+    /// renewal.
     #[must_use]
     pub fn over_at(&self, node: RaftId) -> Instant {
         let wait = self.wait();
@@ -492,14 +494,14 @@ impl LeaseBook {
         ours.fold(era.since + self.predecessors_wait(), Instant::max)
     }
 
-    /// Returns whether `node` may be marked down at `now`: all leases that it may have got are
-    /// over.
+    /// Returns whether `node` may be marked down at `now`: all leases that it may have been granted have
+    /// expired.
     #[must_use]
     pub fn may_commit_down(&self, node: RaftId, now: Instant) -> bool {
         self.over_at(node) <= now
     }
 
-    /// Stops granting leases to `nodes` until the log has marked them down and up again. Call it
+    /// Stops granting leases to `nodes` until they have been marked down and up again. Call it
     /// when their `MarkDown` is proposed at `now`: the proposal may take effect at any later time
     /// in this leadership.
     pub fn stop_renewing(&mut self, nodes: &[RaftId], now: Instant) {
@@ -517,7 +519,7 @@ impl LeaseBook {
         }
     }
 
-    /// Records that the log has marked `nodes` down with the command at `index`.
+    /// Records that the command at log index `index` has marked `nodes` down.
     pub fn note_down(&mut self, nodes: &[RaftId], index: LogIndex) {
         let Some(era) = &mut self.era else { return };
         era.looked = None;
@@ -528,7 +530,7 @@ impl LeaseBook {
         }
     }
 
-    /// Allows leases for `nodes` again: the log certainly did not accept the last proposal to mark
+    /// Allows leases for `nodes` again: Raft definitely did not commit the last proposal to mark
     /// them down. A node that was proposed earlier too gets none, because that proposal may still
     /// take effect.
     pub fn renew_again(&mut self, nodes: &[RaftId]) {

@@ -1,5 +1,5 @@
 //! The node's side: its lease, measured by its own clock, and the ownership tokens that it may
-//! make.
+//! issue.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -19,7 +19,7 @@ const ASKED_KEPT: usize = 64;
 /// An ownership that this process had: a partition, and the epoch of the ownership.
 pub type Ownership = (PartitionId, Epoch);
 
-/// The lease of one process. Grants renew it; it ends by the clock of the process.
+/// The lease of one process. Grants renew it; it expires by the clock of the process.
 #[derive(Clone, Debug)]
 pub struct Lease {
     lease: Duration,
@@ -33,7 +33,7 @@ pub struct Lease {
     pub(super) view: LeaseView,
 }
 
-/// The part of a [`Lease`] from which ownership tokens are made, together with the applied state.
+/// The part of a [`Lease`] from which ownership tokens are issued, together with the applied state.
 ///
 /// Threads that share the lease read a copy of this value. A reader must load this value and the state as one
 /// pair: a later state may not be replaced by an earlier one once a later lease is known.
@@ -49,16 +49,17 @@ pub struct LeaseView {
     /// Whether the process has ended the lease itself.
     ended: bool,
     fence: Epoch,
-    /// Partitions whose copy the program reported as lost, each with its epoch in the report.
+    /// Partitions whose replica the application reported as lost, each with its epoch in the report.
     lost: BTreeMap<PartitionId, Epoch>,
 }
 
 /// Proof that this process is the only one that may act as primary of a partition.
 ///
-/// Ends at [`Self::valid_until`], or at once when the node learns that the ownership changed. Call
+/// Expires at [`Self::valid_until`], or as soon as the node learns that the ownership changed. Call
 /// [`Lease::check`] before and after every action that must not happen twice. For storage that
-/// other processes can reach, use `(partition, epoch)` as the fencing token: it rises with every
+/// other processes can reach, use `(partition, epoch)` as the fencing token: it increases with every
 /// change of ownership.
+#[doc(alias = "fencing token")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct OwnershipToken {
@@ -82,7 +83,7 @@ impl OwnershipToken {
         self.epoch
     }
 
-    /// Returns when the token ends at the latest, by the clock of this process. A later token of
+    /// Returns when the token expires at the latest, by the clock of this process. A later token of
     /// the same epoch is valid longer.
     #[must_use]
     pub const fn valid_until(&self) -> Instant {
@@ -90,7 +91,7 @@ impl OwnershipToken {
     }
 }
 
-/// Why the lease gives no token. The error changes nothing.
+/// Why the lease issues no token. The error changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoToken {
@@ -100,9 +101,10 @@ pub enum NoToken {
         /// The partition.
         partition: PartitionId,
     },
-    /// The lease is over or was not granted yet: the leader cannot be reached, or this node has not
-    /// caught up with the log. A retry can succeed.
-    #[error("the lease of this node is not live")]
+    /// The lease has expired or was not granted yet: the leader is unreachable, or this node has not
+    /// caught up with the Raft log. A retry can succeed.
+    #[error("the lease of this node has expired or was not granted yet")]
+    #[doc(alias = "LeaseExpired")]
     LeaseOver,
     /// The previous primary may still act, because the ownership changed recently. A retry can
     /// succeed.
@@ -118,29 +120,29 @@ pub enum NoToken {
         /// The epoch that every process with a possibly live lease has applied.
         fence: Epoch,
     },
-    /// Another node is about to take over the partition: running work may end, and no other work begins. Ask
-    /// again when the topology has changed.
+    /// Another node is about to take over the partition: in-flight work may finish, and no new work begins. Retry
+    /// when the topology has changed.
     #[error("another node is taking over partition {partition} from this one")]
     HandingOver {
         /// The partition.
         partition: PartitionId,
     },
-    /// The program reported that its copy is lost, and the cluster has not replaced this primary yet.
-    #[error("the copy of partition {partition} on this node is lost")]
+    /// The application reported that its replica is lost, and the cluster has not replaced this primary yet.
+    #[error("the replica of partition {partition} on this node is lost")]
     CopyLost {
         /// The partition.
         partition: PartitionId,
     },
     /// The token belongs to an earlier ownership.
     #[error(
-        "stale token for partition {partition}: its epoch is {given}, the present one {current}"
+        "stale token for partition {partition}: its epoch is {given}, the current one {current}"
     )]
     Superseded {
         /// The partition.
         partition: PartitionId,
         /// The token's epoch.
         given: Epoch,
-        /// The epoch of the present ownership.
+        /// The epoch of the current ownership.
         current: Epoch,
     },
 }
@@ -169,14 +171,14 @@ impl Lease {
         }
     }
 
-    /// Returns the part that ownership tokens are made from.
+    /// Returns the part that ownership tokens are issued from.
     #[must_use]
     pub const fn view(&self) -> &LeaseView {
         &self.view
     }
 
-    /// Takes a newly applied state. Tokens for partitions that this node lost in it end at once. Returns these
-    /// ownerships: call [`Self::work_ended`] when no work runs under them.
+    /// Handles a newly applied state. Tokens for partitions that this node lost in it become invalid immediately.
+    /// Returns these ownerships: call [`Self::work_ended`] when no work runs under them.
     #[must_use]
     pub fn observe(&mut self, state: &Arc<ClusterState>) -> Vec<Ownership> {
         if state.applied() <= self.state.applied() {
@@ -204,8 +206,8 @@ impl Lease {
         }
     }
 
-    /// Returns the highest epoch of which this process can say: it works as primary only for partitions that it owns
-    /// in this epoch or a later one.
+    /// Returns the highest epoch such that this process works as primary only for partitions that it owns in that
+    /// epoch or a later one.
     #[must_use]
     pub fn released(&self) -> Epoch {
         planted!(ReleaseBeforeWorkEnds => return self.state.epoch());
@@ -267,8 +269,8 @@ impl Lease {
         view.sent = wall.map(|wall| (sent, wall));
     }
 
-    /// Ends the lease for good: later grants do not renew it, no token is made, and existing tokens
-    /// end. A process calls this before it says goodbye.
+    /// Relinquishes the lease permanently: later grants do not renew it, no token is issued, and existing tokens
+    /// become invalid. A process calls this before it proposes its goodbye.
     pub const fn end(&mut self) {
         self.view.ended = true;
     }
@@ -287,7 +289,7 @@ impl Lease {
     }
 
     /// Returns whether this node is primary of a partition but gets no token yet, because the fence
-    /// is too low. The node should then ask the leader again soon.
+    /// is too low. The node should then send its next request soon.
     #[must_use]
     pub fn awaits_fence(&self) -> bool {
         let (me, fence) = (self.view.me, self.view.fence);
@@ -295,8 +297,8 @@ impl Lease {
         self.state.epoch() > fence && self.state.partitions().iter().any(mine)
     }
 
-    /// Takes note that the program reports its copy of `partition` as lost, with the partition's `epoch`.
-    /// The lease gives no token for the partition until its ownership has changed: a primary without the
+    /// Records that the application reports its replica of `partition` as lost, with the partition's `epoch`.
+    /// The lease issues no token for the partition until its ownership has changed: a primary without the
     /// data must not serve it, and no other node may copy from it.
     pub fn lose(&mut self, partition: PartitionId, epoch: Epoch) {
         self.view.lost.insert(partition, epoch);
@@ -320,8 +322,8 @@ impl Lease {
 }
 
 impl LeaseView {
-    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has advanced further
-    /// since the lease was requested. The monotonic clock may have stood still while the machine was suspended.
+    /// Returns the time against which to check this lease: `now`, or a later time if the wall clock has advanced
+    /// further since the lease was requested. The monotonic clock may have stopped while the machine was suspended.
     #[must_use]
     pub fn clock(&self, now: Instant, wall: UnixMillis) -> Instant {
         self.sent.map_or(now, |(sent, sent_wall)| {
@@ -335,13 +337,13 @@ impl LeaseView {
         self.until.is_some_and(|until| now < until) && !self.ended
     }
 
-    /// Returns when the lease ends, if it was ever granted.
+    /// Returns when the lease expires, if it was ever granted.
     #[must_use]
     pub const fn until(&self) -> Option<Instant> {
         self.until
     }
 
-    /// Returns whether the process has ended the lease.
+    /// Returns whether the process has relinquished the lease.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         self.ended
@@ -403,7 +405,7 @@ impl LeaseView {
     /// twice ends when it gets none.
     ///
     /// # Errors
-    /// [`NoToken`] when the ownership is lost, or the lease had run out in between.
+    /// [`NoToken`] when the ownership is lost, or the lease expired in between.
     pub fn continue_with(
         &self,
         state: &ClusterState,

@@ -15,14 +15,14 @@ use crate::config::ConfigError;
     reason = "built with struct update syntax from a profile by people who tune it"
 )]
 pub struct LeaseTiming {
-    /// How often a node asks for a renewal. Default 100 ms; 1 ms to a third of the lease. If it is
-    /// too long, a few lost requests end the lease; if it is too short, the requests load the
+    /// How often a node requests a renewal. Default 100 ms; 1 ms to a third of the lease. If it is
+    /// too long, a few lost requests let the lease expire; if it is too short, the requests load the
     /// leader.
     pub heartbeat: Duration,
     /// How long a granted lease lasts. Default 1 s; 10 ms to 10 min. If it is too short, a pause of
-    /// the machine ends it; if it is too long, every failover takes longer.
+    /// the machine lets it expire; if it is too long, every failover takes longer.
     pub lease: Duration,
-    /// How much longer than the lease the leader waits, because clocks do not run equally fast.
+    /// How much longer than the lease the leader waits, to allow for clock drift.
     /// Default 50 ms; from 2 permille of the lease, which allows for clocks 0.1 % off, to the
     /// lease.
     pub drift_margin: Duration,
@@ -79,7 +79,7 @@ impl LeaseTiming {
         self.lease.saturating_add(self.drift_margin)
     }
 
-    /// Returns the largest error of any clock's rate that is still safe, in millionths.
+    /// Returns the largest drift of any clock that is still safe, in parts per million.
     #[must_use]
     pub fn tolerated_drift_ppm(&self) -> u32 {
         let margin = self.drift_margin.as_nanos();

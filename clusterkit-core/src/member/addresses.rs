@@ -1,7 +1,7 @@
-//! [`Addresses`]: where the members answer at present.
+//! [`Addresses`]: the current addresses of the members.
 //!
-//! A member that starts at another address announces it in the log. Before that, the members have to find each
-//! other, so a newer address that another node has named replaces the one in the log.
+//! A member that starts at another address announces it through Raft. Before that, the members have to find each
+//! other, so a newer address learned from another node overrides the one in the replicated state.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -12,13 +12,12 @@ use crate::id::RaftId;
 use crate::node::Node;
 use crate::state::ClusterState;
 
-/// The members whose present process is not in the log yet.
+/// The members whose current incarnation is not in the replicated state yet.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses(BTreeMap<RaftId, Peer>);
 
 impl Addresses {
-    /// Records where a member was found, unless `state` knows that process already. Returns whether this is
-    /// news.
+    /// Records where a member was found, unless `state` knows that process already. Returns whether anything changed.
     pub fn find(&mut self, peer: &Peer, state: &ClusterState) -> bool {
         let Some(id) = peer.raft_id else { return false };
         let is_later = |node: &Node| {
@@ -38,7 +37,7 @@ impl Addresses {
         true
     }
 
-    /// Forgets the members whose present process is in the log.
+    /// Forgets the members whose current incarnation is in `state`.
     pub fn catch_up(&mut self, state: &ClusterState) {
         self.0.retain(|id, peer| match state.node(*id) {
             Some(node) => node.incarnation < peer.incarnation,
@@ -46,7 +45,7 @@ impl Addresses {
         });
     }
 
-    /// Returns the present process of `node` and where peers reach it, as far as known.
+    /// Returns the current process of `node` and its peer address, as far as known.
     #[must_use]
     pub fn peer(&self, node: &Node) -> Peer {
         let found = self.0.get(&node.raft_id);
@@ -60,13 +59,13 @@ impl Addresses {
         })
     }
 
-    /// Returns the members that were found and are not in the log yet.
+    /// Returns the members that were found and are not in the replicated state yet.
     #[must_use]
     pub fn all_found(&self) -> Vec<Peer> {
         self.0.values().cloned().collect()
     }
 
-    /// Returns the address at which the member `id` was found, if it is not in the log yet.
+    /// Returns the address at which the member `id` was found, if it is not in the replicated state yet.
     #[must_use]
     pub fn found(&self, id: RaftId) -> Option<&Arc<str>> {
         self.0.get(&id).map(|peer| &peer.address)

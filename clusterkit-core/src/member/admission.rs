@@ -1,4 +1,4 @@
-//! Admission: the leader's answer to a node that wants to become a member, or that announces a new process.
+//! Admission: how the leader handles a join request, from a new node or from a new process of a member.
 //!
 //! The leader first calls the node back at the address that it announced, so no node becomes a member that the
 //! others cannot reach. Then it makes sure that no earlier process of the node still runs.
@@ -48,7 +48,7 @@ impl Member {
 
     fn refuse_at_once(&self, request: &JoinRequest) -> Option<JoinReply> {
         let Some(cluster) = self.state.cluster() else {
-            return Some(later("no cluster is formed yet"));
+            return Some(later("the cluster is not bootstrapped yet"));
         };
         if let Some(mismatch) = request.wanted.mismatch(cluster, self.state.config()) {
             return Some(refused(Refusal::Mismatch, &mismatch));
@@ -59,7 +59,7 @@ impl Member {
             return Some(JoinReply::NotLeader { leader });
         }
         if self.admissions.is_closed {
-            let why = "this node abandons its new cluster to join another one";
+            let why = "this node is abandoning its new cluster to join another one";
             return Some(later(why));
         }
         if let Some(node) = request.member
@@ -95,7 +95,7 @@ impl Member {
         };
         let who = match reply {
             Ok(PeerReply::Identify(who)) => Ok(who),
-            Ok(_) => Err(String::from("the answer has another form")),
+            Ok(_) => Err(String::from("unexpected response type")),
             Err(NoReply::Silent(reason) | NoReply::Foreign(reason)) => Err(reason),
         };
         let Candidate { request, waits_for } = candidate;
@@ -196,7 +196,7 @@ impl Member {
         time: Time,
     ) -> Result<Step, JoinReply> {
         if !self.leadership.is_leader {
-            return Err(later("this node does not lead any more"));
+            return Err(later("this node is no longer the leader"));
         }
         let (spec, at) = (request.spec.clone(), time.wall);
         let Some(node) = request.member else {
@@ -222,7 +222,7 @@ impl Member {
             return Ok(Step::Commit);
         }
         if time.now >= until {
-            let why = "some members have not reported since this leader was elected";
+            let why = "some members have sent no heartbeat since this leader was elected";
             return Err(later(why));
         }
         let again_at = time.now + timing.heartbeat;
@@ -385,7 +385,7 @@ impl Member {
 /// Returns the reason for a refusal when another process of the node answers at `address`.
 fn copied(spec: &NodeSpec, address: &str) -> String {
     format!(
-        "another process of node `{}` answers at {address}: one of the two runs on a copy of the data directory",
+        "another process of node `{}` is running at {address}: one of the two runs on a copy of the data directory",
         spec.id
     )
 }

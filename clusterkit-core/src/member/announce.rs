@@ -1,7 +1,7 @@
 //! How a process announces itself to the cluster of which its node is a member.
 //!
-//! The leader proposes its own announcement. Every other process asks the leader, and any other node for its
-//! address.
+//! The leader proposes its own announcement. Every other process sends a request to the leader, and learns the
+//! leader's address from any other node.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -103,7 +103,7 @@ impl Member {
         }
         let reply = match reply {
             Ok(PeerReply::Join(reply)) => Ok(reply),
-            Ok(_) => Err(NoReply::Silent("the answer has another form".into())),
+            Ok(_) => Err(NoReply::Silent("unexpected response type".into())),
             Err(error) => Err(error),
         };
         // Once admitted, the process waits until its own state shows that. It asks again if that takes long.

@@ -1,7 +1,6 @@
-//! [`Asking`]: how a node asks for its admission.
+//! [`Asking`]: the client side of a join, which retries the request until it is admitted or rejected.
 //!
-//! It asks the addresses that it knows in turn, and the leader that an answer names, until one of them gives a
-//! final answer.
+//! It tries the known addresses in turn, and follows redirects to the leader, until it gets a final response.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -14,10 +13,10 @@ use super::message::{JoinReply, Refusal};
 use crate::id::{ClusterId, RaftId};
 use crate::time::Instant;
 
-/// How long one node may take to answer: admission waits for a commit.
+/// The timeout of one join request: admission waits for a commit.
 pub const ANSWER_LIMIT: Duration = Duration::from_secs(6);
 
-/// The pause between two rounds of questions: at first, and at most.
+/// The initial and the maximum backoff between two rounds of requests.
 pub const ROUND_PAUSE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(500));
 
@@ -28,13 +27,13 @@ const FOLLOWED_MAX: u8 = 2;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver knows both cases")]
 pub enum NoReply {
-    /// No node answered in time, or the answer could not be read.
+    /// The request timed out, or the response could not be read.
     Silent(String),
-    /// A node of another cluster answers at the address.
+    /// The node at the address belongs to another cluster.
     Foreign(String),
 }
 
-/// The next step of a node that asks.
+/// The next step of a joining node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver handles every case")]
 pub enum Ask {
@@ -46,10 +45,11 @@ pub enum Ask {
     Wait(Instant),
 }
 
-/// The final answer: the id in the log, or the reason for a refusal.
+/// The final response: the cluster and the node's Raft id, or the reason for the rejection.
 pub type Admission = Result<(ClusterId, RaftId), (Refusal, String)>;
 
-/// The questions of one node that asks for its admission.
+/// The join requests of one node.
+#[doc(alias = "join client")]
 #[derive(Clone, Debug)]
 pub struct Asking {
     targets: Vec<Arc<str>>,
@@ -71,7 +71,7 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Returns a node that asks at `targets`, with pauses of at most `longest` between the rounds.
+    /// Returns a client that tries `targets`, with a backoff of at most `longest` between the rounds.
     #[must_use]
     pub fn new(targets: Vec<Arc<str>>, longest: Duration) -> Self {
         Self {
@@ -89,13 +89,13 @@ impl Asking {
         }
     }
 
-    /// Returns whether the next question begins a new round.
+    /// Returns whether the next request begins a new round.
     #[must_use]
     pub const fn is_between_rounds(&self) -> bool {
         self.at == 0 && self.asked.is_none() && self.leader.is_none()
     }
 
-    /// Sets the addresses to ask in the next round.
+    /// Sets the addresses to try in the next round.
     pub fn find(&mut self, targets: Vec<Arc<str>>) {
         self.targets = targets;
     }
@@ -116,7 +116,7 @@ impl Asking {
         Ask::Send(target)
     }
 
-    /// Handles the reply to the last request. Returns the final answer, if it is one.
+    /// Handles the reply to the last request. Returns the outcome, if it is final.
     pub fn handle(&mut self, reply: Result<JoinReply, NoReply>, now: Instant) -> Option<Admission> {
         let asked = self.asked.take()?;
         if let Ok(JoinReply::Admitted { .. } | JoinReply::Refused { .. }) = &reply {
@@ -162,11 +162,11 @@ impl Asking {
         None
     }
 
-    /// Returns the last answer of each address that was asked, and the address that has not answered yet.
+    /// Returns the last response from each address that was tried, and the address that has not responded yet.
     #[must_use]
     pub fn attempts(&self) -> Vec<String> {
         let open = self.asked.iter().filter(|it| !self.last.contains_key(*it));
-        let open = open.map(|address| format!("{address}: no answer yet"));
+        let open = open.map(|address| format!("{address}: no response yet"));
         let answers = self.last.iter();
         let answers = answers.map(|(address, answer)| format!("{address}: {answer}"));
         answers.chain(open).collect()

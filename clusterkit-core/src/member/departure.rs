@@ -1,10 +1,10 @@
-//! Decides the next step of a process that stops in good order, from the replicated state.
+//! Decides the next step of a graceful shutdown, from the replicated state.
 //!
-//! The process announces its stop, which hands its primary roles over: its work ends first. [`crate::coordinator`] hands
-//! Raft leadership over. Then the process ends its lease and says goodbye. The state shows which
-//! steps are done, so the node calls [`next_step`] again after each step, also when a message was
-//! lost. The embedding node sets the limits, tracks requests in flight and checks whether other
-//! nodes still answer.
+//! The process announces its stop, which hands its primary roles over once its in-flight work has finished.
+//! [`crate::coordinator`] transfers Raft leadership. Then the process relinquishes its lease and proposes its goodbye.
+//! The state shows which steps are done, so the node calls [`next_step`] again after each step, also when a message was
+//! lost. The embedding node sets the timeouts, tracks requests in flight and checks whether other
+//! nodes are still reachable.
 
 use alloc::sync::Arc;
 
@@ -12,17 +12,17 @@ use crate::id::{Incarnation, RaftId};
 use crate::node::Node;
 use crate::state::ClusterState;
 
-/// The next step of a process that stops.
+/// The next step of a graceful shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "a stop consists of these steps")]
 pub enum Step {
     /// Propose [`Command::Stop`](crate::command::Command::Stop).
     Announce,
-    /// Wait until the work of this node as primary has ended and other nodes have taken over.
+    /// Wait until this node has finished its work as primary and other nodes have taken over.
     AwaitSuccessors,
     /// Wait until another node is the Raft leader.
     AwaitLeader,
-    /// End the lease, then propose [`Command::Goodbye`](crate::command::Command::Goodbye).
+    /// Relinquish the lease, then propose [`Command::Goodbye`](crate::command::Command::Goodbye).
     SayGoodbye,
     /// Nothing is left to do: the cluster knows that this process has stopped, or no other node is
     /// left that could use that knowledge.
@@ -30,7 +30,7 @@ pub enum Step {
 }
 
 /// Returns the next step for stopping the process `incarnation` of node `me`. `leads`: whether it
-/// is the Raft leader. `hurries`: whether it does not wait for its work as primary any more.
+/// is the Raft leader. `hurries`: whether it has stopped waiting for its work as primary.
 #[must_use]
 pub fn next_step(
     state: &ClusterState,

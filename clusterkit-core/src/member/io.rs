@@ -1,4 +1,4 @@
-//! What goes into a [`Member`](super::Member) and what comes out.
+//! The inputs and outputs of a [`Member`](super::Member).
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -22,14 +22,14 @@ use crate::node::NodeSpec;
 use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
-/// How long a node may take to answer who it is.
+/// The timeout of a [`PeerRequest::Identify`].
 pub const IDENTIFY_LIMIT: Duration = Duration::from_secs(1);
 
-/// How long a restarted node waits for the answer of each other member.
+/// How long a restarted node waits for the response of each other member.
 pub const RETURN_LIMIT: Duration = Duration::from_millis(300);
 
-/// How often a member that knows a leader contacts the addresses at which no live member is known. A node that knows no other
-/// node may have started there, also on an empty disk in place of a member.
+/// How often a member that knows a leader contacts the addresses at which no live member is known. A node that knows no
+/// other node may have started there, also on an empty disk in place of a member.
 pub const GREET_EVERY: Duration = Duration::from_secs(5);
 
 /// How long a member may take to answer a report or a probe, in report intervals.
@@ -51,7 +51,7 @@ pub struct Time {
 pub struct MemberSettings {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The id of the node in the log.
+    /// The Raft id of the node.
     pub me: RaftId,
     /// The record that the process announces.
     pub spec: NodeSpec,
@@ -59,22 +59,23 @@ pub struct MemberSettings {
     pub wanted: Wanted,
     /// The farewell of an earlier process on the same data directory.
     pub farewell: Option<Farewell>,
-    /// The times of leases and reports.
+    /// The timing of leases and heartbeats.
     pub timing: LeaseTiming,
-    /// Addresses of other nodes besides those in the log.
+    /// Addresses of other nodes besides those in the replicated state.
     pub seeds: Vec<Arc<str>>,
 }
 
-/// The number of a request to another node or to the log, which its answer carries.
+/// The correlation id of an outgoing request or proposal, which its response carries.
+#[doc(alias = "correlation id")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(super) u64);
 
-/// The number of a request from another node, which the driver gives out.
+/// The id of an incoming request, assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[allow(clippy::exhaustive_structs, reason = "a number of the driver")]
 pub struct RequestId(pub u64);
 
-/// A fact for [`Member::handle`](super::Member::handle).
+/// An input for [`Member::handle`](super::Member::handle).
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "every driver passes every fact")]
 #[allow(
@@ -89,11 +90,11 @@ pub enum Input {
         /// The leadership.
         leadership: Leadership,
     },
-    /// A majority has confirmed this leader.
+    /// A quorum has confirmed this leader.
     Proof(LeadershipProof),
     /// The members that can take over the leadership, `None` while unknown.
     Successors(Option<Vec<RaftId>>),
-    /// Another node has named the present address of a member.
+    /// Another node has reported the current address of a member.
     Found(Peer),
     /// The cluster is settled: it will not be abandoned for another one.
     Settled,
@@ -101,38 +102,38 @@ pub enum Input {
     Admits(bool),
     /// The health of this node has changed.
     Health(HealthReport),
-    /// The progress of copies on this node.
+    /// The progress of transfers to this node.
     Copies(Vec<CopyReport>),
-    /// The program has lost these copies, each with the epoch of its partition.
+    /// The application has lost these replicas, each with the epoch of its partition.
     Lost(Vec<(PartitionId, Epoch)>),
     /// No work runs under these ownerships, which this node has lost.
     WorkEnded(Vec<Ownership>),
-    /// This process makes no ownership tokens any more, because it stops.
+    /// This process is shutting down and issues no more ownership tokens.
     EndLease,
-    /// Another node asks for something.
+    /// A request from another node.
     Request {
-        /// The number for the answer.
+        /// The id for the response.
         id: RequestId,
         /// The request.
         body: PeerRequest,
     },
-    /// Another node has answered a request, or has not.
+    /// A request to another node has completed or failed.
     Replied {
-        /// The number of the request.
+        /// The ticket of the request.
         ticket: Ticket,
-        /// The answer.
+        /// The response.
         reply: Result<PeerReply, NoReply>,
     },
-    /// The log has answered a proposal.
+    /// A Raft proposal has completed or failed.
     Proposed {
-        /// The number of the proposal.
+        /// The ticket of the proposal.
         ticket: Ticket,
-        /// The answer.
+        /// The result.
         result: Result<Applied, ProposeError>,
     },
     /// A placement was computed. `None`: the strategy has failed.
     Placed {
-        /// The number of the request.
+        /// The ticket of the request.
         ticket: Ticket,
         /// The command with the plan.
         plan: Option<Command>,
@@ -148,29 +149,30 @@ pub enum Input {
     reason = "every driver carries every request"
 )]
 pub enum PeerRequest {
-    /// A report to the leader.
+    /// A heartbeat to the leader.
     Report(Box<Report>),
-    /// A node asks for admission.
+    /// A request to join the cluster.
     Join(Box<JoinRequest>),
-    /// Asks whether a member answers.
+    /// A liveness probe.
     Probe(Probe),
-    /// Asks which node answers at an address. A [`ClusterSearch`](super::joining::ClusterSearch) answers it, not a [`Member`](super::Member).
+    /// Requests the identity of the node at an address. A [`ClusterSearch`](super::joining::ClusterSearch) handles it,
+    /// not a [`Member`](super::Member).
     Identify,
 }
 
-/// The answer to a [`PeerRequest`].
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_enums, reason = "every driver carries every answer")]
 pub enum PeerReply {
-    /// The answer to a report.
+    /// The response to a heartbeat.
     Report(ReportReply),
-    /// The answer to a node that asks for admission.
+    /// The response to a join request.
     Join(JoinReply),
-    /// The answer to a probe.
+    /// The response to a probe.
     Probe(ProbeReply),
     /// The node at the address.
     Identify(Box<Greeting>),
-    /// The node cannot answer, for this reason.
+    /// The node cannot handle the request, for this reason.
     Unavailable(String),
 }
 
@@ -186,7 +188,7 @@ pub enum Receiver {
     Holder(Arc<str>, KeyId),
 }
 
-/// A piece of work for the driver.
+/// An action for the driver.
 #[derive(Debug)]
 #[allow(
     clippy::exhaustive_enums,
@@ -199,75 +201,75 @@ pub enum Receiver {
 pub enum Output {
     /// [`Member::view`](super::Member::view) has changed: other threads may use it from now on.
     Publish,
-    /// The answer to a request of another node.
+    /// The response to a request from another node.
     Answer {
-        /// The number of the request.
+        /// The id of the request.
         id: RequestId,
-        /// The answer.
+        /// The response.
         body: PeerReply,
     },
     /// A request to another node.
     Send {
-        /// The number for the answer.
+        /// The ticket for the response.
         ticket: Ticket,
         /// The receiver.
         to: Receiver,
         /// The request.
         body: PeerRequest,
-        /// How long to wait for the answer.
+        /// The timeout.
         limit: Duration,
     },
-    /// A command for the log, decided as the leader of `term`.
+    /// A command to propose to Raft, decided as the leader of `term`.
     Propose {
-        /// The number for the answer.
+        /// The ticket for the result.
         ticket: Ticket,
         /// The command.
         command: Command,
         /// The term.
         term: u64,
     },
-    /// A placement to compute, while this machine continues.
+    /// A placement to compute asynchronously.
     Place {
-        /// The number for the answer.
+        /// The ticket for the result.
         ticket: Ticket,
         /// The input of the strategy.
         request: Box<PlanRequest>,
     },
     /// Transfer the leadership to one of these members, best first; to any if the list is empty.
     Transfer {
-        /// The number for the answer.
+        /// The ticket for the result.
         ticket: Ticket,
         /// The members.
         to: Vec<RaftId>,
-        /// How long to try.
+        /// The timeout.
         limit: Duration,
     },
     /// This node has lost these ownerships: end the work under them, then pass [`Input::WorkEnded`].
     EndWork(Vec<Ownership>),
-    /// Something to write into the program's log.
+    /// Something to log.
     Note(Note),
     /// Nothing is left to do before this time, unless there is a new input.
     Wait(Instant),
 }
 
-/// Something that people should know, with the members concerned.
+/// An occurrence that the driver logs for operators, with the members concerned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver words every note")]
 pub enum Note {
-    /// This node leads the cluster in this term.
+    /// This node is the leader of this term.
     Leads(u64),
-    /// This node does not lead any more.
+    /// This node is no longer the leader.
     LeadsNoMore,
-    /// Protected mode has begun or ended: too many nodes are down, so no data is copied.
+    /// Protected mode has begun or ended: too many nodes are down, so only partitions below `min_in_sync` get new
+    /// replicas.
     Protected(bool),
-    /// These members send no reports to this leader, but answer others. Empty when all report again.
+    /// These members send no heartbeats to this leader, but respond to other members. Empty when all have recovered.
     SeenByOthers(Vec<RaftId>),
     /// These members were marked down although others still reach them.
     DownAlthoughSeen(Vec<RaftId>),
-    /// This member runs again and stays marked down until it has reported for this long, because it went down
-    /// again and again.
+    /// This flapping member runs again, and stays marked down until it has sent heartbeats for this long.
     Returning(RaftId, Duration),
-    /// The leader hands its leadership over: because its own node hands over its roles, or to a member that
+    /// The leader transfers its leadership: because its own node hands over its roles, or to a member that
     /// reaches more nodes.
     HandsOver {
         /// Whether its own node hands over its roles.
@@ -275,23 +277,23 @@ pub enum Note {
         /// The successors.
         to: Vec<RaftId>,
     },
-    /// The cluster has refused the announcement of this process. It will be repeated.
+    /// The cluster has rejected the announcement of this process. It will be retried.
     NotAnnounced(String),
 }
 
-/// The part that a process takes in its cluster. It only moves forwards.
+/// The membership status of a process. It only moves forwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver handles every status")]
 pub enum Participation {
-    /// The log does not show this process yet.
+    /// This process is not in the replicated state yet.
     Announcing,
     /// A member.
     Member,
-    /// The node is not a member any more.
+    /// The node is no longer a member.
     Left,
     /// A newer process of the node runs.
     Superseded,
-    /// The cluster has refused this process for good.
+    /// The cluster has permanently rejected this process.
     Refused(Refusal, String),
 }
 
@@ -301,14 +303,14 @@ pub enum Participation {
 pub struct MemberView {
     /// The status of this process.
     pub status: Participation,
-    /// The last refusal of the announcement, if it may be repeated.
+    /// The last rejection of the announcement, if it can be retried.
     pub refused: Option<(Refusal, String)>,
-    /// The lease, from which ownership tokens are made.
+    /// The lease, from which ownership tokens are issued.
     pub lease: LeaseView,
     /// Whether this process has had tokens, at one moment, for all partitions of which it was primary.
     pub has_owned: bool,
-    /// Whether protected mode is on, `None` unless this node leads.
+    /// Whether protected mode is on, `None` unless this node is the leader.
     pub protected: Option<bool>,
-    /// The progress of all copies, as far as this node knows.
+    /// The progress of all transfers, as far as this node knows.
     pub copies: Arc<CopyBook>,
 }

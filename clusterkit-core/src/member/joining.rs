@@ -1,24 +1,24 @@
-//! Decides how a node finds its cluster, and which node forms a new cluster if none exists.
+//! Discovery and bootstrap: how a node finds its cluster, and which node bootstraps one if none exists.
 //!
-//! [`ClusterSearch`] works in rounds. Its driver asks every address of [`ClusterSearch::begin_round`] at the
-//! same time and passes the answers in, and [`ClusterSearch::decide`] returns the next step. Question and
-//! answer have the same type, [`Greeting`], so the node that is asked also learns about the asker,
-//! even if its own seeds do not name it. A node recognises itself, and a copy of its data
+//! [`ClusterSearch`] works in rounds. Its driver contacts every address of [`ClusterSearch::begin_round`]
+//! concurrently and passes the responses in, and [`ClusterSearch::decide`] returns the next step. Request and
+//! response have the same type, [`Greeting`], so the receiver also learns about the sender,
+//! even if its own seeds do not include it. A node recognises itself, and a clone of its data
 //! directory, by [`DiskId`] and [`Incarnation`], never by an address.
 //!
-//! Nodes that find no cluster *back* the same node: the first in the order of their ids. Only a
-//! node that others back forms a cluster. A backing binds the node that gives it for [`HOLD`], but
-//! counts for only [`ANSWER_VALID`], so two nodes cannot both form a cluster with overlapping
-//! backers. A node stops backing a node that has become silent.
+//! Nodes that find no cluster vote for (*back*) the same node: the first in the order of their ids. Only a
+//! node that others back bootstraps a cluster, as its *founder*. A vote binds the backer for [`HOLD`], but
+//! is valid for only [`ANSWER_VALID`], so two nodes cannot both bootstrap a cluster with overlapping
+//! backers. A node stops backing a node that has become unreachable.
 //!
 //! If the operator set the number of expected nodes, more than half of them have to back the
 //! founder, and the cluster is *settled* only when more than half have joined it. Before that, no
-//! program sees the cluster, no partitions are placed, and the founder abandons it for another
+//! application sees the cluster, no partitions are placed, and the founder abandons it for another
 //! cluster that is settled. A node counts for one cluster until another one is settled, so two
 //! clusters are never both settled.
 //!
 //! More nodes than expected may start later, while the members of an existing cluster are stopped.
-//! So no cluster forms while as many seeds are silent as can have formed one.
+//! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one.
 
 mod greeting;
 
@@ -40,10 +40,10 @@ pub use self::greeting::{Greeting, Peer, SearchState};
 /// How long a node backs another node after it last said so in a greeting.
 pub const HOLD: Duration = Duration::from_secs(8);
 
-/// The greatest age of a backer's answer when a cluster is formed, counted from the question.
+/// The maximum age of a backer's response when a cluster is bootstrapped, counted from the request.
 pub const ANSWER_VALID: Duration = Duration::from_secs(4);
 
-/// How long a node without a number of expected nodes waits for seeds that do not answer.
+/// How long a node without a number of expected nodes waits for unreachable seeds.
 pub const LOOK_AROUND: Duration = Duration::from_secs(3);
 
 /// How long a silent node still counts after its last message.
@@ -55,7 +55,7 @@ const MET_MAX: usize = 1_024;
 /// The most other nodes that a greeting names.
 pub const KNOWN_MAX: usize = 64;
 
-/// The operator's settings for the search.
+/// The operator's settings for discovery and bootstrap.
 #[derive(Clone, Debug, Default)]
 #[allow(
     clippy::exhaustive_structs,
@@ -64,7 +64,7 @@ pub const KNOWN_MAX: usize = 64;
 pub struct Rules {
     /// The number of nodes expected in a new cluster. 0 and 1 set no expectation.
     pub expect: usize,
-    /// Whether the node must (`true`) or must not (`false`) form the cluster. `None` leaves it
+    /// Whether the node must (`true`) or must not (`false`) bootstrap the cluster. `None` leaves it
     /// open.
     pub bootstrap: Option<bool>,
     /// The name of the cluster.
@@ -75,29 +75,31 @@ pub struct Rules {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the driver handles every case")]
 pub enum Next {
-    /// Ask again after a pause. The text says what the node waits for.
+    /// Begin another round after a delay. The text says what the node waits for.
     Wait(String),
-    /// Form a cluster. The node stays its founder, whatever greetings arrive later.
+    /// Bootstrap a cluster. The node stays its founder, whatever greetings arrive later.
+    #[doc(alias = "Bootstrap")]
     Form,
-    /// Ask the members at these addresses for admission.
+    /// Send a join request to the members at these addresses.
     Join(Vec<Arc<str>>),
-    /// Open the log and take part in the cluster again, as the member that the data directory
+    /// Open the Raft log and rejoin the cluster, as the member that the data directory
     /// belongs to.
     Return,
-    /// The cluster is settled, and the program may start.
+    /// The cluster is settled, and the application may start.
     Settled,
     /// Forget a cluster that did not settle, and search again: another cluster takes precedence.
     Abandon,
     /// Stop: this process runs on a copy of the data directory of the given process.
     Copy(Peer),
-    /// Stop: the cluster went on without this node, as this member says.
+    /// Stop: the cluster has continued without this node, according to this member.
     GivenUp(Peer),
     /// Join as a new node: the cluster has seen a later process of this node than the data
     /// directory has.
     Outdated,
 }
 
-/// The search of one process for its cluster.
+/// The discovery state machine of one process.
+#[doc(alias = "discovery", alias = "bootstrap")]
 #[derive(Clone, Debug)]
 pub struct ClusterSearch {
     me: Peer,
@@ -201,7 +203,7 @@ impl ClusterSearch {
         }
     }
 
-    /// Adds addresses of nodes that were known before this search. They are asked besides the
+    /// Adds addresses of nodes that were known before this search. They are contacted besides the
     /// seeds.
     #[must_use]
     pub fn knowing(mut self, known: Vec<Arc<str>>) -> Self {
@@ -209,26 +211,26 @@ impl ClusterSearch {
         self
     }
 
-    /// Lets a member ask at the addresses `known`, too, from the next round on.
+    /// Makes a member contact the addresses `known`, too, from the next round on.
     pub fn look_at(&mut self, known: Vec<Arc<str>>) {
         self.known = known;
     }
 
-    /// Returns whether another process of this node may answer at `address`.
+    /// Returns whether another process of this node may be listening at `address`.
     #[must_use]
     pub fn is_original(&self, address: &str) -> bool {
         let elsewhere = self.elsewhere.as_ref().filter(|_| !self.takes_part);
         elsewhere.is_some_and(|peer| *peer.address == *address)
     }
 
-    /// Returns the addresses of cluster members that were heard recently, for a new search.
+    /// Returns the addresses of cluster members that were seen recently, for a new search.
     #[must_use]
     pub fn members_met(&self, now: Instant) -> Vec<Arc<str>> {
         let members = self.members(now);
         members.map(|(_, _, address)| Arc::clone(address)).collect()
     }
 
-    /// Returns whether `node`, a member of the same cluster, was heard recently.
+    /// Returns whether `node`, a member of the same cluster, was seen recently.
     #[must_use]
     pub fn has_met(&self, node: RaftId, now: Instant) -> bool {
         let mut met = self.met.values();
@@ -240,7 +242,7 @@ impl ClusterSearch {
     }
 
     /// Sets the process that last used this data directory, with its address. If the directory is a
-    /// copy, the original process still answers there.
+    /// copy, the original process is still listening there.
     #[must_use]
     pub fn used_by(mut self, last: Option<Peer>) -> Self {
         self.elsewhere = last.filter(|last| last.address != self.me.address);
@@ -254,7 +256,7 @@ impl ClusterSearch {
         self.takes_part = true;
     }
 
-    /// Begins a round and returns the addresses to ask. `seeds` are the present addresses of the
+    /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of the
     /// seeds. `may_be_more`: whether one of them is a host name that may resolve to more nodes
     /// later.
     pub fn begin_round(
@@ -290,8 +292,8 @@ impl ClusterSearch {
         targets.into_iter().collect()
     }
 
-    /// Returns the greeting for the node at the address `to`, or with `None` the answer to a
-    /// question.
+    /// Returns the greeting for the node at the address `to`, or with `None` the response to a
+    /// request.
     pub fn greet(&mut self, to: Option<&str>, now: Instant) -> Greeting {
         self.greetings += 1;
         let standing = match (self.me.raft_id, self.cluster) {
@@ -334,7 +336,7 @@ impl ClusterSearch {
         }
     }
 
-    /// Handles a question of another node.
+    /// Handles a request from another node.
     pub fn handle_question(&mut self, greeting: &Greeting, now: Instant) {
         if greeting.from.disk != self.me.disk {
             self.is_named |= greeting.is_seed;
@@ -342,7 +344,7 @@ impl ClusterSearch {
         self.hear(greeting, None, now);
     }
 
-    /// Handles the answer from `address` to a question sent at `asked_at`.
+    /// Handles the response from `address` to a request sent at `asked_at`.
     pub fn handle_answer(
         &mut self,
         address: &str,
@@ -439,12 +441,12 @@ impl ClusterSearch {
         self.met.insert(from.disk, met);
     }
 
-    /// Records that a node has refused the question of this round, for example because it misses a token.
+    /// Records that a node has rejected the request of this round, for example because a token is missing.
     pub fn handle_refusal(&mut self, reason: String) {
         self.refusal = Some(reason);
     }
 
-    /// Returns the next step after a round. `is_alone`: whether this node founded its cluster and
+    /// Returns the next step after a round. `is_alone`: whether this node bootstrapped its cluster and
     /// is its only member.
     pub fn decide(&mut self, is_alone: bool, now: Instant) -> Next {
         planted!(RunCopies => self.copy = None);
@@ -478,18 +480,19 @@ impl ClusterSearch {
         }
         if let Some(cluster) = self.cluster {
             let refusal = self.refusal.clone();
-            let silent = || format!("no member of cluster {cluster} answers");
+            let silent = || format!("no member of cluster {cluster} is reachable");
             return Next::Wait(refusal.unwrap_or_else(silent));
         }
         if self.rules.bootstrap == Some(false) {
             return Next::Wait(
-                "no seed belongs to a cluster, and this node is configured not to form one".into(),
+                "no seed belongs to a cluster, and this node is configured not to bootstrap one"
+                    .into(),
             );
         }
         if let Some(member) = self.returning_member(now) {
             let (node, address) = (&member.node, &member.address);
             return Next::Wait(format!(
-                "node `{node}` at {address} is a member of a cluster and is about to return to it"
+                "node `{node}` at {address} is a member of a cluster and is about to rejoin it"
             ));
         }
         if let Some(reason) = &self.refusal {
@@ -498,7 +501,7 @@ impl ClusterSearch {
         }
         if let Some(node) = self.member_of_stopped() {
             return Next::Wait(format!(
-                "the cluster of node `{node}` has stopped; if it is gone for good, restart this node"
+                "the cluster of node `{node}` has stopped; if it is permanently gone, restart this node"
             ));
         }
         let is_first = self.is_first();
@@ -509,19 +512,21 @@ impl ClusterSearch {
         }
         if now.saturating_since(self.asked_at) >= ANSWER_VALID {
             // The process was paused. Its seeds may have formed a cluster since they answered.
-            return Next::Wait("the answers of the seeds are too old".into());
+            return Next::Wait("the responses of the seeds are stale".into());
         }
         let founder = self.founder(now);
         if founder != self.me.disk {
             let met = self.met.get(&founder).map(|met| &met.greeting.from);
             let name = met.map_or_else(
-                || "a node that has become silent".into(),
+                || "a node that has become unreachable".into(),
                 |it| format!("node `{}` at {}", it.node, it.address),
             );
-            return Next::Wait(format!("waiting for {name} to form the cluster"));
+            return Next::Wait(format!("waiting for {name} to bootstrap the cluster"));
         }
         if !self.may_form() {
-            return Next::Wait("no seed answers, and no known seed list contains this node".into());
+            return Next::Wait(
+                "no seed is reachable, and no known seed list contains this node".into(),
+            );
         }
         let is_recent =
             |at: Option<Instant>| at.is_some_and(|at| now.saturating_since(at) < ANSWER_VALID);
@@ -532,7 +537,7 @@ impl ClusterSearch {
         if here < needed {
             let expect = self.rules.expect;
             return Next::Wait(format!(
-                "{here} of {expect} expected nodes agree on the founder, {needed} are needed"
+                "{here} of {expect} expected nodes agree on the bootstrap node, {needed} are needed"
             ));
         }
         let silent = || {
@@ -542,7 +547,7 @@ impl ClusterSearch {
         if needed > 1 && silent().count() >= needed {
             let silent: Vec<&str> = silent().collect();
             return Next::Wait(format!(
-                "the seeds {} do not answer and may already have formed a cluster",
+                "the seeds {} are unreachable and may already have bootstrapped a cluster",
                 silent.join(", ")
             ));
         }
@@ -550,7 +555,7 @@ impl ClusterSearch {
             if let Some(other) = others.iter().find(|met| is_recent(met.answered_at)) {
                 let other = &other.greeting.from;
                 return Next::Wait(format!(
-                    "node `{}` at {} expects another node to form the cluster",
+                    "node `{}` at {} expects another node to bootstrap the cluster",
                     other.node, other.address
                 ));
             }
@@ -558,7 +563,7 @@ impl ClusterSearch {
                 silent().next().is_none() && others.is_empty() && !(self.may_be_more && here == 1);
             if !is_complete && now.saturating_since(self.begun) < LOOK_AROUND {
                 let awaited = silent().next().unwrap_or("further seeds");
-                return Next::Wait(format!("waiting for an answer from {awaited}"));
+                return Next::Wait(format!("waiting for a response from {awaited}"));
             }
         }
         self.forms = true;

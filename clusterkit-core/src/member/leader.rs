@@ -1,7 +1,7 @@
 //! The leader's decisions: it proposes them one after the other.
 //!
-//! [`crate::coordinator`] makes the decisions. They are valid only in the term in which they were taken: a new
-//! leadership begins with an empty queue. A placement may take long, so it is computed while the leader goes on.
+//! [`crate::coordinator`] makes the decisions. They are valid only in the term in which they were made: a new
+//! leadership begins with an empty queue. A placement may take long, so it is computed asynchronously.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

@@ -1,6 +1,6 @@
-//! The messages between nodes besides those of the log: joining, reports and probes.
+//! The messages between nodes besides those of Raft: join requests, heartbeats and probes.
 //!
-//! The driver encodes them as records, which may grow. The messages of nodes that look for each other are in
+//! The driver encodes them as records, which may gain fields. The discovery messages are in
 //! [`super::joining`].
 #![allow(
     clippy::exhaustive_structs,
@@ -24,25 +24,25 @@ use crate::id::{ClusterId, Incarnation, LogIndex, RaftId};
 use crate::lease::{Farewell, LeaseGrant, LeaseRequest};
 use crate::node::NodeSpec;
 
-/// Asks to become a member or, with `member`, announces that a member runs again.
+/// Requests membership or, with `member`, announces that a member has restarted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// The record of the process that asks.
+    /// The record of the requesting process.
     pub spec: NodeSpec,
-    /// The member that runs again.
+    /// The member that has restarted.
     pub member: Option<RaftId>,
     /// The farewell of an earlier process of the member.
     pub farewell: Option<Farewell>,
     /// The settings that the cluster must have.
     pub wanted: Wanted,
-    /// Whether the process was admitted, and has not applied that entry of the log yet. The leader then announces it not again:
-    /// it only says whether the node still is a member.
+    /// Whether the process was admitted, and has not applied that log entry yet. The leader then does not announce it
+    /// again: it only says whether the node is still a member.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub catches_up: bool,
 }
 
 impl JoinRequest {
-    /// Returns the request of a process that belongs to no cluster, and takes every setting.
+    /// Returns the request of a process that belongs to no cluster, and accepts any settings.
     #[must_use]
     pub fn new(spec: NodeSpec) -> Self {
         Self {
@@ -55,7 +55,7 @@ impl JoinRequest {
     }
 }
 
-/// The cluster settings that the program of the joining node has set.
+/// The cluster settings that the application of the joining node requires.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Wanted {
     /// The cluster to which the node belongs or belonged.
@@ -117,16 +117,16 @@ const fn is_none(index: &LogIndex) -> bool {
     index.0 == 0
 }
 
-/// The answer to a [`JoinRequest`].
+/// The response to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinReply {
     /// The node is a member.
     Admitted {
         /// The cluster.
         cluster: ClusterId,
-        /// The id of the node in the log.
+        /// The Raft id of the node.
         raft_id: RaftId,
-        /// The entry of the log that admitted the process; 0 if the answer made none.
+        /// The index of the log entry that admitted the process; 0 if the request appended none.
         #[serde(default, skip_serializing_if = "is_none")]
         at: LogIndex,
     },
@@ -135,12 +135,12 @@ pub enum JoinReply {
         /// The address of the leader, if it is known.
         leader: Option<String>,
     },
-    /// Not now: ask again.
+    /// Temporarily rejected: retry later.
     Later {
         /// The reason.
         reason: String,
     },
-    /// Refused for good: asking again cannot help.
+    /// Permanently rejected: a retry cannot help.
     Refused {
         /// The kind of the refusal.
         refusal: Refusal,
@@ -149,7 +149,7 @@ pub enum JoinReply {
     },
 }
 
-/// Why a node is refused for good.
+/// Why a node is permanently rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// Another live node has the same id.
@@ -160,7 +160,7 @@ pub enum Refusal {
     Mismatch,
     /// The node was removed from the cluster.
     Removed,
-    /// No node, or another one, answers at the announced address.
+    /// The announced address is unreachable, or belongs to another node.
     Unverified,
     /// The cluster removed the node before it was ever active, or the node has joined again since with another data
     /// directory. It may join as a new node.
@@ -175,7 +175,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the refusal that follows from a rejected command, `None` if asking again can help.
+    /// Returns the refusal that follows from a rejected command, `None` if a retry can help.
     #[must_use]
     pub const fn of(rejected: &Rejected) -> Option<Self> {
         match rejected {
@@ -190,7 +190,8 @@ impl Refusal {
     }
 }
 
-/// The report that a node sends to the leader at intervals.
+/// The heartbeat that a node sends to the leader periodically.
+#[doc(alias = "heartbeat")]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     /// The node.
@@ -199,83 +200,85 @@ pub struct Report {
     pub incarnation: Incarnation,
     /// The last log index that the node has applied.
     pub applied: LogIndex,
-    /// Asks for the lease of the process to be renewed.
+    /// The request to renew the lease of the process.
     pub lease: LeaseRequest,
     /// The health of the node.
     #[serde(rename = "report")]
     pub health: HealthReport,
-    /// Whether the process woke up late. The silence of other nodes may then be its own fault.
+    /// Whether the process woke up late. Timeouts of other nodes may then be its own fault.
     pub late: bool,
-    /// The progress of its copies, if there is news.
+    /// The progress of its transfers, if it has changed.
     pub copies: Vec<CopyReport>,
-    /// How much the node knows of the copies of other nodes.
+    /// How much the node knows of the transfers of other nodes.
     pub copies_seen: CopiesSeen,
-    /// The nodes that have answered its probes lately.
+    /// The nodes that have responded to its probes recently.
     pub sightings: Vec<Sighting>,
 }
 
-/// A node has answered the probe of another one.
+/// A successful probe of one node by another.
+#[doc(alias = "indirect probe")]
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Sighting {
-    /// The node that answered.
+    /// The node that responded.
     pub node: RaftId,
-    /// The process that answered.
+    /// The process that responded.
     pub incarnation: Incarnation,
     /// How long ago the probe was sent, on the clock of the node that sent it.
     pub age: Duration,
 }
 
-/// The answer to a [`Report`].
+/// The response to a [`Report`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReportReply {
-    /// The report counts.
+    /// The heartbeat was accepted.
     Counted {
         /// The renewed lease, if the leader can prove its leadership at the moment.
         grant: Option<LeaseGrant>,
-        /// The news about the copies of other nodes.
+        /// The updates about the transfers of other nodes.
         copies: CopyNews,
     },
     /// This node is not the leader.
     NotLeader,
-    /// A newer process of the same node also sends reports.
+    /// A newer process of the same node also sends heartbeats.
     Superseded,
-    /// The node is not a member any more.
+    /// The node is no longer a member.
     Removed,
-    /// The leader has not applied enough of the log to know the node.
+    /// The leader has not applied enough of the Raft log to know the node.
     Unknown,
 }
 
-/// How far a node has read the progress reports that a leader has collected.
+/// A node's cursor in the progress reports that a leader has collected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopiesSeen {
-    /// The term of the leader. Every leader collects the reports anew.
+    /// The term of the leader. Every leader collects the reports from scratch.
     pub term: u64,
     /// The number of the last report that was read.
     pub seen: u64,
 }
 
-/// The progress reports that a leader passes on to a node.
+/// The progress reports that a leader forwards to a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyNews {
-    /// How far the node has read with them.
+    /// The node's cursor after these reports.
     pub upto: CopiesSeen,
     /// The reports.
     pub reports: Vec<CopyReport>,
 }
 
-/// Asks a node whether it answers.
+/// A liveness probe.
+#[doc(alias = "ping")]
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Probe {
-    /// The node that is meant. Another one may answer at the address.
+    /// The intended node. Another one may be listening at the address.
     pub target: RaftId,
 }
 
-/// The answer to a [`Probe`], from a node that works normally.
+/// The response to a [`Probe`], from a node that works normally.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ProbeReply {
     /// The node.
     pub node: RaftId,
-    /// The process that answers.
+    /// The responding process.
     pub incarnation: Incarnation,
 }
 

@@ -1,26 +1,26 @@
-//! [`Member`]: how one process takes part in its cluster.
+//! [`Member`]: the membership protocol of one process.
 //!
-//! Sans-IO. The driver passes every [`Input`] to [`Member::handle`]. Then it calls [`Member::poll`] and carries
-//! out each [`Output`], until [`Output::Wait`] says that there is nothing left to do. The embedded node and the
-//! simulator run the same machine.
+//! Sans-IO. The driver passes every [`Input`] to [`Member::handle`]. Then it calls [`Member::poll`] and executes
+//! each [`Output`], until [`Output::Wait`] says that there is nothing left to do. The embedded node and the
+//! simulator run the same state machine.
 //!
-//! [`joining`] comes before: it finds the cluster. A `Member` begins when the log is open. It announces its
-//! process (`announce`), reports to the leader and renews its lease (`report`), and probes other members
+//! [`joining`] runs first: it discovers the cluster. A `Member` starts when the Raft log is open. It announces its
+//! process (`announce`), sends heartbeats to the leader and renews its lease (`report`), and probes other members
 //! (`probe`). As the leader it also decides what to propose (`leader`) and admits nodes (`admission`).
-//! [`departure`] has the steps of a stop.
+//! [`departure`] has the steps of a graceful shutdown.
 //!
-//! # What the driver must keep
-//! 1. [`Output::Publish`] takes effect before any later output. A report tells the leader which state this node
+//! # The driver's contract
+//! 1. [`Output::Publish`] takes effect before any later output. A heartbeat tells the leader which state this node
 //!    has applied, so no thread may still use an older one.
 //! 2. The driver sends a request at most once, when it gets the output or later: a lease counts from then.
-//! 3. The driver neither repeats nor forwards a command of [`Output::Propose`]: only the leadership that took a
+//! 3. The driver neither retries nor forwards a command of [`Output::Propose`]: only the leadership that made a
 //!    decision may commit it.
-//! 4. The answer to a request of [`Output::Send`] may be late, come twice or never. All other tickets get exactly
-//!    one answer.
-//! 5. The driver answers [`Output::EndWork`] with [`Input::WorkEnded`] when no work runs under these ownerships any
-//!    more. Until then, no other node can become their owner while this one has a lease. Work must also end with its
-//!    ownership token.
-//! 6. The driver reads the clock first and [`Input::Proof`] second, so that a proof never seems younger than it
+//! 4. The response to a request of [`Output::Send`] may be delayed, duplicated or lost. All other tickets get exactly
+//!    one response.
+//! 5. The driver acknowledges [`Output::EndWork`] with [`Input::WorkEnded`] when no work runs under these ownerships
+//!    any more. Until then, no other node can become their owner while this one has a lease. Work must also end with
+//!    its ownership token.
+//! 6. The driver reads the clock first and [`Input::Proof`] second, so that a proof never seems more recent than it
 //!    is.
 
 mod addresses;
@@ -64,7 +64,7 @@ pub use io::{
     PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket, Time,
 };
 
-/// One process that takes part in its cluster.
+/// The membership state machine of one process.
 #[derive(Debug)]
 pub struct Member {
     settings: MemberSettings,
@@ -94,8 +94,8 @@ pub struct Member {
 }
 
 impl Member {
-    /// Returns a process that has opened its log and begins to take part in its cluster. The `coordinator` decides
-    /// when this node leads.
+    /// Returns the state machine of a process that has opened its Raft log. The `coordinator` makes the decisions
+    /// while this node is the leader.
     #[must_use]
     pub fn new(settings: MemberSettings, coordinator: Coordinator) -> Self {
         let timing = settings.timing;
@@ -125,7 +125,7 @@ impl Member {
         }
     }
 
-    /// Takes a fact. Call [`Self::poll`] afterwards.
+    /// Handles an input. Call [`Self::poll`] afterwards.
     pub fn handle(&mut self, input: Input, time: Time) {
         self.wake(time.now);
         match input {
@@ -172,7 +172,7 @@ impl Member {
         }
     }
 
-    /// Returns the next piece of work.
+    /// Returns the next action.
     #[must_use]
     pub fn poll(&mut self, time: Time) -> Output {
         self.wake(time.now);
@@ -211,13 +211,13 @@ impl Member {
         }
     }
 
-    /// Returns the state on which this leader took its last decision.
+    /// Returns the state on which this leader made its last decision.
     #[must_use]
     pub const fn decided_on(&self) -> &Arc<ClusterState> {
         &self.leading.decided_on
     }
 
-    /// Returns when this leader took its last decision.
+    /// Returns when this leader made its last decision.
     #[must_use]
     pub const fn decided_at(&self) -> Instant {
         self.leading.decided_at
@@ -235,12 +235,12 @@ impl Member {
         &self.lease
     }
 
-    /// Answers a probe. A node answers only while it works normally: it is a member, its program does not report
-    /// it as down, and it keeps reporting to the leader. So if others see a node that the leader does not hear,
+    /// Handles a probe. It succeeds only while the node works normally: it is a member, its application does not report
+    /// it as down, and it keeps sending heartbeats. So if others see a node whose heartbeats the leader misses,
     /// the link has failed, not the node.
     ///
     /// # Errors
-    /// The reason why this node does not answer.
+    /// The reason why the probe fails.
     pub fn answer_probe(&self, probe: &Probe, now: Instant) -> Result<ProbeReply, String> {
         let node = self.settings.me;
         if self.status != Participation::Member {
@@ -253,10 +253,10 @@ impl Member {
             ));
         }
         if self.health.health == Health::Down {
-            return Err("the program reports this node as down".into());
+            return Err("the application reports this node as down".into());
         }
         if self.reporting.is_late(now, self.settings.timing.wait()) {
-            return Err("this node reports too late to the leader".into());
+            return Err("the heartbeats of this node are overdue".into());
         }
         let incarnation = self.incarnation();
         Ok(ProbeReply { node, incarnation })
@@ -333,7 +333,9 @@ impl Member {
                 Ok(reply) => PeerReply::Probe(reply),
                 Err(reason) => PeerReply::Unavailable(reason),
             },
-            PeerRequest::Identify => PeerReply::Unavailable("a member does not answer this".into()),
+            PeerRequest::Identify => {
+                PeerReply::Unavailable("a member does not handle this request".into())
+            }
         };
         self.outputs.push_back(Output::Answer { id, body });
     }
@@ -369,7 +371,7 @@ impl Member {
         let is_late = |(ends_at, _): &(Instant, Purpose)| *ends_at <= time.now;
         let late = self.tickets.iter().filter(|(_, open)| is_late(open));
         for ticket in late.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
-            let reply = Err(NoReply::Silent("no answer came in time".into()));
+            let reply = Err(NoReply::Silent("the request timed out".into()));
             self.take_reply(ticket, reply, time);
         }
         let ends = self.tickets.values().map(|(ends_at, _)| *ends_at);

@@ -1,4 +1,4 @@
-//! Decides when a process sends its next report.
+//! Decides when a process sends its next heartbeat.
 
 use core::time::Duration;
 

@@ -1,14 +1,14 @@
-//! Probes: each member asks a few others whether they answer, and tells the leader in its reports which nodes it
+//! Indirect probes: each member probes a few others, and tells the leader in its heartbeats which nodes it
 //! has seen.
 //!
 //! [`Mesh`] decides which node probes which. The detector evaluates the sightings: the leader does not mark a
-//! node down that it does not hear, but that other members reach.
+//! node down whose heartbeats it misses, but that other members reach.
 //!
-//! The leader itself probes the nodes that are joining. They are members from their admission on, but can report
-//! only when they have opened their log and received its content, which may take long.
+//! The leader itself probes the nodes that are joining. They are members from their admission on, but can send
+//! heartbeats only when they have opened their Raft log and caught up with it, which may take long.
 //!
-//! It also probes the nodes that it does not hear. After a cut of the network, a node may still report to an earlier
-//! leader, and the members that probe it may be on the other side.
+//! It also probes the nodes whose heartbeats it misses. After a network partition, a node may still send heartbeats to
+//! an earlier leader, and the members that probe it may be on the other side.
 
 use alloc::vec::Vec;
 

@@ -1,6 +1,6 @@
-//! Reports to the leader: when they are sent, what they contain, and what follows from the answers.
+//! Heartbeats to the leader: when they are sent, what they contain, and how the responses are handled.
 //!
-//! Each report asks for the lease to be renewed. The leader's side is in [`crate::coordinator`], in `report.rs`.
+//! Each heartbeat requests a lease renewal. The leader's side is in [`crate::coordinator`], in `report.rs`.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

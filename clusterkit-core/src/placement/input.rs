@@ -33,10 +33,10 @@ pub enum Availability {
     /// The node takes its share.
     #[default]
     Eligible,
-    /// The node is to be emptied. It receives nothing, but it serves as a source of copies and
+    /// The node is being drained. It receives nothing, but it serves as a source of transfers and
     /// stays primary of its partitions until their moves are complete.
     Draining,
-    /// The node is down and expected back. It keeps its copies, up to its share, and receives new
+    /// The node is down and expected back. It keeps its replicas, up to its share, and receives new
     /// ones only if there is no placement within the bounds without that.
     Absent,
     /// The node is gone, and its data is lost.
@@ -127,7 +127,7 @@ impl PlacementNode {
         ) && self.weight > 0
     }
 
-    /// Returns whether the node has a share but is absent, so that it receives no new copies.
+    /// Returns whether the node has a share but is absent, so that it receives no new replicas.
     #[must_use]
     pub fn is_absent(&self) -> bool {
         self.availability == Availability::Absent && self.weight > 0
@@ -153,13 +153,13 @@ pub struct PlacementPolicy {
     /// How many replicas may be copied before the next plan. Default: no limit.
     pub max_moves: Option<u32>,
     /// Changes which of several equally good placements is chosen. Must be the same wherever the
-    /// same answer is expected. Default 0.
+    /// same result is expected. Default 0.
     pub salt: u64,
     /// How many steps the solver may take before it returns the systematic layout instead. Default:
     /// enough for every cluster within the limits of this module.
     pub work_limit: Option<u64>,
-    /// Keeps every member that takes data, regardless of balance: only missing copies are made. The
-    /// caller of the strategy applies this to the answer, and drops the certificate if the rows
+    /// Keeps every member that takes data, regardless of balance: only missing replicas are added. The
+    /// caller of the strategy applies this to the result, and drops the certificate if the rows
     /// change.
     pub keep_members: bool,
 }
@@ -170,7 +170,7 @@ pub struct PlacementPolicy {
 pub struct PlacementInput {
     /// The number of partitions, 1 to [`PARTITIONS_MAX`].
     pub partition_count: u32,
-    /// The copies wanted of each partition, 1 to [`PLACEMENT_FACTOR_MAX`].
+    /// The number of replicas of each partition, 1 to [`PLACEMENT_FACTOR_MAX`].
     pub replication_factor: u32,
     /// The nodes. Rows refer to them by position.
     pub nodes: Vec<PlacementNode>,
@@ -244,8 +244,8 @@ impl PlacementInput {
         input
     }
 
-    /// Returns the same input without outages and pauses, to see what each node should hold in the long run. `held` are the
-    /// partitions that are frozen only because of a pause.
+    /// Returns the same input without outages and pauses, to see what each node should hold in the long run. `held` are
+    /// the partitions that are frozen only because of a pause.
     #[must_use]
     pub fn undisturbed(&self, held: impl IntoIterator<Item = usize>) -> Self {
         let mut input = self.awaiting();
@@ -321,7 +321,7 @@ fn within(field: &str, value: usize, least: usize, most: usize) -> Result<(), Pl
     })
 }
 
-/// Reason why a placement was refused. Nothing has changed; a retry with the same input fails
+/// Reason why a placement input was rejected. Nothing has changed; a retry with the same input fails
 /// again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

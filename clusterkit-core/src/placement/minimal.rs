@@ -30,15 +30,15 @@ const WORK_PER_UNIT: u64 = 1 << 12;
 const SMALL: usize = 1_024;
 const ATTEMPTS: u32 = 12;
 
-/// Finds the placement that is exactly balanced and reached with the fewest copies.
+/// Finds the placement that is exactly balanced and reached with the fewest moves.
 ///
-/// - Every partition has as many replicas as asked for, on different nodes, spread over zones as
+/// - Every partition has as many replicas as requested, on different nodes, spread over zones as
 ///   evenly as the zones allow.
 /// - The load of every node is the floor or the ceiling of its share by weight.
-/// - No placement with these properties needs fewer copies; the certificate proves it.
-/// - An absent node holds at most the copies that it has, and at most its share by weight. The
+/// - No placement with these properties needs fewer moves; the certificate proves it.
+/// - An absent node holds at most the replicas that it has, and at most its share by weight. The
 ///   present nodes take the rest and determine the spread over zones. If that leaves no placement
-///   (mostly because fewer nodes are present than copies are wanted), absent nodes count as
+///   (mostly because fewer nodes are present than the replication factor), absent nodes count as
 ///   present, and [`Certificate::awaits`] is set.
 /// - Primaries are balanced by weight; with the rows found, no fewer of them could change.
 ///
@@ -48,7 +48,7 @@ const ATTEMPTS: u32 = 12;
 /// `place` does not check its own result.
 /// [`PlanRequest::compute`](crate::coordinator::PlanRequest::compute) checks the certificate once
 /// before a plan is proposed, for this strategy as for any other, and replaces a result that fails
-/// with the systematic layout. Code that calls `place` directly and relies on the promises above
+/// with the systematic layout. Code that calls `place` directly and relies on the guarantees above
 /// must call [`verify`](super::verify()) itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -1,6 +1,6 @@
 //! The only source of "randomness" in placement: integer mixing, the same on every machine.
 //!
-//! No security property is claimed. Keys of programs are hashed in [`crate::hash`].
+//! No security property is claimed. Application keys are hashed in [`crate::hash`].
 
 /// Mixes two words into one whose bits all depend on both (splitmix-style finaliser).
 pub(super) const fn mix(a: u64, b: u64) -> u64 {

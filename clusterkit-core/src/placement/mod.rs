@@ -1,16 +1,18 @@
 //! Placement: computes which nodes hold each partition and which one is its primary.
 //!
+//! A *row* is the replica set of one partition, the primary first. A *move* copies one replica to a node.
+//!
 //! [`MinimalMove`] finds, for any current rows, a placement that is valid, exactly balanced within
-//! the zones and weights, and reached with the fewest copies possible. Its [`Certificate`] proves
+//! the zones and weights, and reached with the fewest moves possible. Its [`Certificate`] proves
 //! this and is checked by [`verify`](verify()). The modules, in the order of the work: `problem`
 //! cleans the input, `targets` computes fair shares, `flow` places replicas, `primary` chooses
 //! primaries, `certificate` collects the prices.
 //!
-//! [`Rendezvous`] and [`Ring`] are stateless and promise less; they exist because many engineers
+//! [`Rendezvous`] and [`Ring`] are stateless and guarantee less; they exist because many engineers
 //! know them.
 //!
-//! This module moves no data: its result is a target. The cluster state and the coordinator carry a
-//! plan out, step by step.
+//! This module moves no data: its result is a target. The cluster state and the coordinator execute a
+//! plan step by step.
 
 mod answer;
 mod budget;
@@ -66,7 +68,7 @@ pub use verify::{Verified, VerifyError, verify};
 ///
 /// Implementations are pure: equal inputs give equal placements on every machine, and the order of
 /// [`PlacementInput::nodes`] does not matter. They run on the leader of the control plane only; the
-/// leader proposes the result to the log as explicit rows.
+/// leader proposes the result to Raft as explicit rows.
 pub trait PlacementStrategy: Send + Sync + core::fmt::Debug {
     /// Returns the name for configuration, logs and documents.
     fn name(&self) -> &'static str;
@@ -74,7 +76,7 @@ pub trait PlacementStrategy: Send + Sync + core::fmt::Debug {
     /// Computes a placement for `input`.
     ///
     /// # Errors
-    /// [`PlacementError`] when the input is beyond a limit. A wish that cannot be satisfied is no
+    /// [`PlacementError`] when the input is beyond a limit. A goal that cannot be met is not an
     /// error: it is reported in [`Placement::flags`].
     fn place(&self, input: &PlacementInput) -> Result<Placement, PlacementError>;
 

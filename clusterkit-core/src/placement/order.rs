@@ -4,7 +4,7 @@
 //! executes the steps decides when a step is complete. Several steps may run at the same time, as
 //! long as the steps of one partition stay in order.
 //!
-//! Invariants of every prefix: a row never has fewer live copies than before, or than the target
+//! Invariants of every prefix: a row never has fewer live replicas than before, or than the target
 //! has, if that is less; the primary is always a member that holds data; a zone never holds more
 //! replicas of a row than before or after. A step counts as a unit: while it runs, the row has both
 //! the joining and the leaving node.
@@ -26,7 +26,7 @@ use super::rows::Rows;
 pub enum StepKind {
     /// A live member replaces a primary that is down. Moves no data.
     Promote,
-    /// A row with fewer live copies than it should have gets one more.
+    /// An under-replicated row gets one more live replica.
     Repair,
     /// A zone holds more replicas of the row than it should: one moves to another zone.
     Respread,
@@ -36,13 +36,13 @@ pub enum StepKind {
     Join,
     /// A replica moves for balance between nodes that were there before.
     Balance,
-    /// A member in sync replaces the primary.
+    /// An in-sync replica replaces the primary.
     Handover,
     /// A member leaves without a replacement.
     Remove,
 }
 
-/// One change of one row: `add` receives a copy; when the copy is complete, `primary` becomes primary;
+/// One change of one row: `add` receives a replica; when the transfer is complete, `primary` becomes primary;
 /// then `drop` leaves. Parts that are `None` are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -51,9 +51,9 @@ pub struct PlanStep {
     pub partition: u32,
     /// The reason for the step.
     pub kind: StepKind,
-    /// The node that receives a copy.
+    /// The node that receives a replica.
     pub add: Option<u16>,
-    /// The best node to read the copy from: it holds the data and is least busy at that time.
+    /// The best source of the transfer: it holds the data and is least busy at that time.
     /// `None` when no node holds the data.
     pub from: Option<u16>,
     /// The node that becomes primary.
@@ -68,7 +68,7 @@ pub struct PlanStep {
 /// Lists the steps from `input.current` to `target` in the order they should be started.
 ///
 /// `live[node]` says whether a node is reachable; positions beyond it are not. In one wave a node
-/// receives at most `per_node` copies and serves at most as many (at least 1).
+/// receives at most `per_node` replicas and sends at most as many (at least 1).
 #[must_use]
 pub fn plan_steps(
     input: &PlacementInput,

@@ -1,4 +1,4 @@
-//! The result of a placement: rows, flags, certificate and figures.
+//! The result of a placement: rows, flags, certificate and statistics.
 //!
 //! [`verify`](super) checks the certificate without trusting the strategy.
 
@@ -16,25 +16,25 @@ pub const PRIMARY_CHANGE_COST: i64 = 1 << 20;
 /// changes.
 pub const PRIMARY_VIOLATION_COST: i64 = 1 << 42;
 
-/// The answer of a strategy.
+/// The result of a strategy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Placement {
     /// The target: one row per partition, primary first.
     pub rows: Rows,
     /// The rows to move to now, if `max_moves` does not allow all moves to the target; otherwise
-    /// `None`. Moving there and planning again needs no more copies in total.
+    /// `None`. Moving there and planning again needs no more moves in total.
     pub stage: Option<Rows>,
-    /// Wishes that could not be satisfied.
+    /// Goals that could not be met.
     pub flags: PlacementFlags,
     /// The number of replicas to copy to reach `rows`.
     pub moves: u32,
     /// The number of partitions whose primary in `rows` is not the current one.
     pub primary_changes: u32,
     /// The proof that no better placement exists; it can be checked without the solver. `None` from
-    /// strategies that do not promise it, and from the systematic layout.
+    /// strategies that do not guarantee it, and from the systematic layout.
     pub certificate: Option<Certificate>,
-    /// Figures about the search.
+    /// Statistics of the search.
     pub stats: PlacementStats,
 }
 
@@ -54,7 +54,7 @@ impl Placement {
 
 /// Counts the replicas to be copied and the primaries that change from `input.current` to `rows`.
 ///
-/// A member that `input.current` already has needs no copy, regardless of the node's standing.
+/// A member that `input.current` already has needs no move, regardless of the node's availability.
 #[must_use]
 pub fn changes(input: &PlacementInput, rows: &Rows) -> (u32, u32) {
     let (mut moves, mut changed) = (0, 0);
@@ -68,7 +68,7 @@ pub fn changes(input: &PlacementInput, rows: &Rows) -> (u32, u32) {
     (moves, changed)
 }
 
-/// Wishes that a placement could not satisfy, and the limits that prevented it.
+/// Goals that a placement could not meet, and the limits that prevented it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlacementFlags {
@@ -98,7 +98,7 @@ pub struct PlacementFlags {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Certificate {
-    /// The price of one replica per node, in copies: what the solver would pay to raise the load of
+    /// The price of one replica per node, in moves: what the solver would pay to raise the load of
     /// the node by one.
     pub replica_prices: Vec<i32>,
     /// The price per node of being primary of one partition, in the units of [`PRIMARY_CHANGE_COST`].
@@ -107,15 +107,15 @@ pub struct Certificate {
     pub per_zone: u32,
     /// The water level of the fair shares: load per unit of weight as numerator and denominator.
     pub level: (u128, u128),
-    /// Whether absent nodes count as present, so that copies may wait for their return. The
-    /// certificate does not prove that the present nodes could not have taken these copies.
+    /// Whether absent nodes count as present, so that new replicas may wait for their return. The
+    /// certificate does not prove that the present nodes could not have taken these replicas.
     pub awaits: bool,
     /// Zones at one of their bounds, whose shares have their own level: a node of the zone and the
     /// level.
     pub zone_levels: Vec<(u16, (u128, u128))>,
 }
 
-/// Figures about one search. All zero for strategies that do not search.
+/// Statistics of one search. All zero for strategies that do not search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlacementStats {
@@ -132,7 +132,7 @@ pub struct PlacementStats {
     pub rounds: u32,
     /// Augmenting paths found in those rounds.
     pub paths: u32,
-    /// The longest distance of a path, in copies.
+    /// The longest distance of a path, in moves.
     pub longest: u32,
     /// How often the search was repeated with other tie-breaks for fewer primary changes.
     pub attempts: u32,

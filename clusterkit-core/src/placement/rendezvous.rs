@@ -24,10 +24,10 @@ const LOG2: [u64; (1 << TABLE_BITS) + 1] = log2_table();
 /// Places by weighted rendezvous hashing.
 ///
 /// Rows depend on the nodes alone, not on the current rows, and a change of one node moves on
-/// average only what it must. An absent node gets no new copies unless no other node is left.
+/// average only what it must. An absent node gets no new replicas unless no other node is left.
 /// Replicas are on different nodes and spread over zones as evenly as the zones allow; frozen rows
-/// stay. It does *not* promise balance (loads vary like random numbers), minimal movement in a
-/// given case, or balanced primaries. Use it where an answer must be found without knowing the
+/// stay. It does *not* guarantee balance (loads vary like random numbers), minimal movement in a
+/// given case, or balanced primaries. Use it where a placement must be computed without knowing the
 /// current rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -22,10 +22,10 @@ const POINTS_PER_DIGEST: u64 = 4;
 
 /// Places by consistent hashing on a ring.
 ///
-/// Rows depend on the nodes alone, not on the current rows. An absent node gets no new copies
+/// Rows depend on the nodes alone, not on the current rows. An absent node gets no new replicas
 /// unless no other node is left. Replicas are on different nodes and spread over zones as evenly as
-/// the zones allow; frozen rows stay. It does *not* promise balance: with 128 virtual nodes loads
-/// differ from the average by about a tenth, with fewer by more. Nor does it promise minimal
+/// the zones allow; frozen rows stay. It does *not* guarantee balance: with 128 virtual nodes loads
+/// differ from the average by about a tenth, with fewer by more. Nor does it guarantee minimal
 /// movement in a given case, or balanced primaries. It exists for users of ring-based systems who
 /// want to compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,9 +20,9 @@ pub enum ShareBound {
     /// No reason: the share follows from the weight.
     #[default]
     Weight,
-    /// A node holds a partition at most once: the share ends at one replica of each partition.
+    /// A node holds a partition at most once: the share is capped at one replica of each partition.
     OnePerPartition,
-    /// The node is absent: the share ends at the replicas it has.
+    /// The node is absent: the share is capped at the replicas it has.
     AsHeld,
     /// The zone must hold a number of replicas of every partition, so its nodes hold more.
     ZoneLeast,

@@ -1,4 +1,4 @@
-//! The messages with which nodes find each other.
+//! The discovery messages with which nodes find each other.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -27,14 +27,14 @@ pub struct Peer {
     pub address: Arc<str>,
 }
 
-/// The message that a node sends to another node, and the answer to it.
+/// A discovery message, used as both request and response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::exhaustive_structs, reason = "a message: every field is sent")]
 pub struct Greeting {
     /// The process that sends the greeting.
     pub from: Peer,
-    /// The number of the greeting, counted by the process. Old greetings that arrive late are
-    /// recognised by it.
+    /// The sequence number of the greeting within the process. It identifies stale greetings that
+    /// arrive late.
     pub number: u64,
     /// The cluster that the node belongs to, or belonged to before it left.
     pub cluster: Option<ClusterId>,
@@ -46,7 +46,8 @@ pub struct Greeting {
     pub is_seed: bool,
     /// Whether the process is about to stop.
     pub is_stopping: bool,
-    /// Other nodes that it knows, at most [`KNOWN_MAX`](super::KNOWN_MAX). The answer of a member to another member names the asker.
+    /// Other nodes that it knows, at most [`KNOWN_MAX`](super::KNOWN_MAX). A member's response to another member
+    /// includes the requester.
     pub knows: Vec<Peer>,
     /// The log index at which the generation of the cluster began: see [`crate::state::ClusterState::generation`].
     #[serde(default, skip_serializing_if = "is_first")]
@@ -72,9 +73,9 @@ pub enum SearchState {
     Looking {
         /// The node that this node backs as founder of a new cluster.
         backs: DiskId,
-        /// Whether the node may form a cluster itself. Usually a seed list must contain it.
+        /// Whether the node may bootstrap a cluster itself. Usually a seed list must contain it.
         may_form: bool,
-        /// Whether the node's operator requires it to form the cluster.
+        /// Whether the node's operator requires it to bootstrap the cluster.
         insists: bool,
     },
     /// The node belongs to a cluster and looks for its members.

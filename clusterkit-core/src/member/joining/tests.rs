@@ -661,7 +661,6 @@ fn a_new_node_that_starts_together_with_returning_members_forms_no_second_cluste
     assert!(matches!(next, Next::Wait(_)), "{next:?}");
 }
 
-/// Found by the simulator (core level, seed 2089738).
 #[test]
 fn a_process_that_was_paused_after_its_seeds_answered_asks_again_before_it_forms_a_cluster() {
     let peer = |number: u8| Peer {
@@ -708,7 +707,6 @@ const QUIET_THREE: Plan = Plan {
     faults: 0,
 };
 
-/// Found by the simulator (core level, seed 10153937).
 #[test]
 fn a_node_that_has_met_a_member_of_a_cluster_neither_forms_another_one_nor_lets_others_do_it() {
     let mut lab = Lab::new(QUIET_THREE, &[Duration::ZERO; 3], 1);
@@ -723,7 +721,7 @@ fn a_node_that_has_met_a_member_of_a_cluster_neither_forms_another_one_nor_lets_
     assert_eq!(lab.settled.len(), 1, "{:?}", lab.notes);
 }
 
-/// Found by the simulator (core level, seed 10153937), when the member named no others.
+/// The member that the node meets names no other members.
 #[test]
 fn a_node_that_has_met_one_member_remembers_that_the_cluster_has_more() {
     let late = Duration::from_secs(5);

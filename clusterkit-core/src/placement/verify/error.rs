@@ -7,7 +7,7 @@ use crate::placement::input::PlacementError;
 #[non_exhaustive]
 pub enum VerifyError {
     /// The input exceeds a limit.
-    #[error("the input is refused: {0}")]
+    #[error("invalid input: {0}")]
     Input(PlacementError),
     /// The placement carries no certificate, or one for another number of nodes.
     #[error("the placement has no certificate for {nodes} nodes")]

@@ -11,12 +11,12 @@
 //!    it has.
 //! 3. Movement: for *any* prices `v` per node, every valid placement needs at least
 //!    `sum over rows of (cheapest valid row at costs c - v)
-//!    + sum over nodes of (v * floor if v >= 0, else v * ceil)` copies, where `c` is 0 for a member
+//!    + sum over nodes of (v * floor if v >= 0, else v * ceil)` moves, where `c` is 0 for a member
 //!    that is there already and 1 otherwise. The placement must reach that bound (`bounds`).
 //! 4. Primaries: the same bound for the given rows, with the costs of
 //!    [`PRIMARY_CHANGE_COST`](super::PRIMARY_CHANGE_COST) and the price of leaving the bounds.
 //!
-//! A row in which an absent node would get a new copy is not valid: it may not be chosen, and it
+//! A row in which an absent node would get a new replica is not valid: it may not be chosen, and it
 //! has no price. If the certificate counts absent nodes as present, so does the checker. It does
 //! not check whether that was necessary.
 //!
@@ -36,7 +36,7 @@ pub use error::VerifyError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verified {
-    /// The copies that the placement needs; no placement within the bounds needs fewer.
+    /// The moves that the placement needs; no placement within the bounds needs fewer.
     pub moves: u32,
     /// The primaries that change; with fewer changes the balance would be worse on these rows.
     pub primary_changes: u32,

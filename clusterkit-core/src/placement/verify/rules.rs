@@ -169,7 +169,7 @@ impl<'a> Rules<'a> {
             for node in rows.members(index) {
                 let record = &self.input.nodes[usize::from(node)];
                 if record.is_absent() && !self.input.current.contains(index, node) {
-                    return broken(partition, "a member is absent and has no copy");
+                    return broken(partition, "a member is absent and has no replica");
                 }
                 match self.zone[usize::from(node)] {
                     None => return broken(partition, "a member is not eligible"),
