@@ -1,5 +1,5 @@
-//! Measures new connections between two members, plain and secured: both ends run in one thread, without sockets. Sockets that
-//! were just closed would slow down the next ones.
+//! Measures connection setup between two members, with and without TLS. Both sides run on one thread, without sockets:
+//! recently closed sockets would slow down later iterations.
 //!
 //! `cargo bench -p clusterkit-tls`
 #![allow(
@@ -27,7 +27,7 @@ use tokio::runtime::Builder;
 
 const NOW: UnixMillis = UnixMillis(1_800_000_000_000);
 
-/// Connects callers in memory, one after the other.
+/// An in-memory network, for one connection at a time.
 #[derive(Debug, Default)]
 struct Memory(Arc<Mutex<Option<DuplexStream>>>);
 
@@ -59,7 +59,7 @@ impl Listener for Memory {
     }
 
     async fn accept(&self) -> io::Result<Arrival> {
-        // The caller has connected before.
+        // The client has already connected.
         let stream = self.0.lock().unwrap().take().unwrap();
         let stream: BoxStream = Box::new(stream);
         Ok(Arrival {
@@ -69,11 +69,11 @@ impl Listener for Memory {
     }
 }
 
-/// Trusts one authority.
+/// Trusts one CA.
 #[derive(Debug)]
-struct Trusts(Authority);
+struct FixedAnchors(Authority);
 
-impl Authenticator for Trusts {
+impl Authenticator for FixedAnchors {
     fn anchors(&self) -> Anchors {
         Anchors {
             authorities: vec![self.0.clone()],
@@ -89,7 +89,7 @@ impl Authenticator for Trusts {
 
     fn accept(&self, proof: &KeyProof, _: Expect) -> Result<(), String> {
         let signer = proof.signer.map(drop);
-        signer.ok_or_else(|| String::from("a stranger"))
+        signer.ok_or_else(|| String::from("untrusted issuer"))
     }
 }
 
@@ -120,12 +120,12 @@ fn secured() -> Secured {
     Secured::over(
         Arc::new(Memory::default()),
         keyring,
-        Arc::new(Trusts(record)),
+        Arc::new(FixedAnchors(record)),
     )
 }
 
 /// Opens a connection over `network`, and sends one byte.
-async fn meet(network: &dyn Network) -> io::Result<()> {
+async fn connect_once(network: &dyn Network) -> io::Result<()> {
     let listener = network.bind("127.0.0.1", 0).await?;
     let to = Destination {
         host: "127.0.0.1",
@@ -136,13 +136,13 @@ async fn meet(network: &dyn Network) -> io::Result<()> {
         let (mut stream, _) = listener.accept().await?.greet.await?;
         stream.read_u8().await
     };
-    let asking = async {
+    let connecting = async {
         let (mut stream, _) = network.connect(&to).await?;
         stream.write_u8(7).await?;
         stream.flush().await?;
         io::Result::Ok(stream)
     };
-    let (asked, served) = tokio::join!(biased; asking, serving);
+    let (asked, served) = tokio::join!(biased; connecting, serving);
     asked?;
     served.map(drop)
 }
@@ -156,7 +156,7 @@ fn connections(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("new connection");
     for (name, network) in &networks {
         group.bench_function(*name, |bencher| {
-            bencher.iter(|| runtime.block_on(meet(&**network)).unwrap());
+            bencher.iter(|| runtime.block_on(connect_once(&**network)).unwrap());
         });
     }
     group.finish();

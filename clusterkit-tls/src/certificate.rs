@@ -1,4 +1,4 @@
-//! Keys of nodes and of the authority, and the certificates that they make.
+//! Key pairs of nodes and of the CA, and the X.509 certificates that they issue. `chain` verifies them.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,49 +14,49 @@ use rcgen::{
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use time::OffsetDateTime;
 
-use crate::chain::{POINT_BYTES, name_of, public_of};
+use crate::chain::{P256_KEY_BYTES, common_name, public_key};
 use crate::digest::digest;
 use crate::error::KeyError;
-use crate::token::{ED25519_HEAD, Token, ed25519, join_name};
+use crate::token::{ED25519_PKCS8_PREFIX, Token, ed25519, join_name};
 
-/// How long the certificate of a member is valid.
+/// Validity period of a member's certificate.
 pub const MEMBER_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// How long the certificate of an authority is valid.
-const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
+/// Validity period of a CA certificate, and of certificates signed by a token.
+const CA_LIFETIME: Duration = Duration::from_secs(3_650 * 86_400);
 
-/// By how much the clock of a reader may be behind.
-const SLACK: Duration = Duration::from_secs(3_600);
+/// How far a member's certificate is backdated, for verifiers whose clocks are behind.
+const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
-/// The key of a node, or the authority's. The private half is only in its data directory.
+/// The key pair of a node or of the CA. The private key is stored only in the data directory.
 #[derive(Debug)]
 pub struct NodeKey(KeyPair);
 
 impl NodeKey {
-    /// Makes a key.
+    /// Generates an ECDSA P-256 key pair.
     ///
     /// # Errors
-    /// The operating system has no random numbers.
+    /// [`KeyError::Random`].
     pub fn generate() -> Result<Self, KeyError> {
-        // The default of rcgen is a curve that `ring` computes slowly.
+        // rcgen's default is a curve that is slow in `ring`.
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256);
         key.map(Self).map_err(|_| KeyError::Random)
     }
 
-    /// Returns the key that belongs to `seed`, for simulations: signatures with it always have the same bytes. Browsers do
-    /// not accept it.
+    /// Derives an Ed25519 key pair from `seed`, for simulations: its signatures are deterministic. Browsers do not
+    /// accept it.
     #[must_use]
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(ed25519(seed))
     }
 
-    /// Reads a key that [`Self::secret`] has returned.
+    /// Parses a private key that [`Self::secret`] returned.
     ///
     /// # Errors
     /// [`KeyError::Damaged`].
     pub fn read(secret: &[u8]) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from(secret);
-        let kind = match secret.starts_with(ED25519_HEAD) {
+        let kind = match secret.starts_with(ED25519_PKCS8_PREFIX) {
             true => &PKCS_ED25519,
             false => &PKCS_ECDSA_P256_SHA256,
         };
@@ -65,80 +65,84 @@ impl NodeKey {
             .map_err(|error| KeyError::Damaged(error.to_string()))
     }
 
-    /// Returns the private half, in PKCS #8.
+    /// Returns the private key, in PKCS #8 DER.
+    #[doc(alias = "private_key")]
     #[must_use]
     pub fn secret(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
 
-    /// Returns the public half.
+    /// Returns the raw public key.
     #[must_use]
     pub fn public(&self) -> Vec<u8> {
         self.0.der_bytes().to_vec()
     }
 
-    /// Returns the digest of the public half.
+    /// Returns the fingerprint of the public key.
+    #[doc(alias = "fingerprint")]
     #[must_use]
     pub fn id(&self) -> KeyId {
         key_id(&self.public())
     }
 
-    /// Returns a certificate for this key that `token` has signed.
+    /// Issues a certificate for this key, signed by `token`.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
     pub fn certificate_by(&self, token: &Token, now: UnixMillis) -> Result<Vec<u8>, KeyError> {
-        let mut params = named("joining");
+        let mut params = with_common_name("joining");
         params.subject_alt_names = vec![SanType::DnsName(dns(&join_name(&token.id()))?)];
-        params.extended_key_usages = BOTH_ENDS.to_vec();
+        params.extended_key_usages = CLIENT_AND_SERVER_AUTH.to_vec();
         params.use_authority_key_identifier_extension = true;
-        valid_until(&mut params, now + AUTHORITY_LIFETIME);
+        valid_until(&mut params, now + CA_LIFETIME);
         let key = token.key();
         let signed = params.signed_by(&self.0, &Issuer::new(token_params(), key));
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
     }
 }
 
-/// Returns the digest of a public key that [`NodeKey::public`] has returned.
+/// Returns the fingerprint (SHA-256 of the `SubjectPublicKeyInfo`) of a key that [`NodeKey::public`] returned.
+#[doc(alias = "fingerprint")]
 #[must_use]
 pub fn key_id(public: &[u8]) -> KeyId {
-    KeyId::from_bytes(digest(&Public(public).subject_public_key_info()))
+    KeyId::from_bytes(digest(&SubjectKey(public).subject_public_key_info()))
 }
 
-const BOTH_ENDS: &[ExtendedKeyUsagePurpose] = &[
+const CLIENT_AND_SERVER_AUTH: &[ExtendedKeyUsagePurpose] = &[
     ExtendedKeyUsagePurpose::ClientAuth,
     ExtendedKeyUsagePurpose::ServerAuth,
 ];
 
-/// A public key for which a certificate is made.
-struct Public<'a>(&'a [u8]);
+/// The raw public key of a certificate's subject.
+struct SubjectKey<'a>(&'a [u8]);
 
-impl PublicKeyData for Public<'_> {
+impl PublicKeyData for SubjectKey<'_> {
     fn der_bytes(&self) -> &[u8] {
         self.0
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
         match self.0.len() {
-            POINT_BYTES => &PKCS_ECDSA_P256_SHA256,
+            P256_KEY_BYTES => &PKCS_ECDSA_P256_SHA256,
             _ => &PKCS_ED25519,
         }
     }
 }
 
-/// What the authority signs for a member.
+/// The subject of a member's certificate, for the CA to sign.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "the signer sets every field")]
 pub struct MemberCertificate<'a> {
-    /// The public half of the member's key.
+    /// The member's public key.
     pub public: &'a [u8],
-    /// The member.
+    /// The member's identity, encoded as a URI subject alternative name.
     pub claim: Claim,
-    /// The names and addresses of its machine, for clients that check them.
+    /// Its DNS names and IP addresses, for clients that verify host names.
     pub hosts: &'a [&'a str],
 }
 
-/// The key of the cluster's certificate authority.
+/// The signing key of the cluster's certificate authority (CA).
+#[doc(alias("CA", "CaKey"))]
 #[derive(Debug)]
 pub struct AuthorityKey {
     key: NodeKey,
@@ -146,61 +150,62 @@ pub struct AuthorityKey {
 }
 
 impl AuthorityKey {
-    /// Returns a new authority of `cluster` with this key.
+    /// Creates a CA for `cluster` with this key.
     #[must_use]
     pub fn new(key: NodeKey, cluster: ClusterId) -> Self {
-        // Programs like curl find the signer of a certificate by its name: two authorities must not share one.
+        // Clients such as curl look up an issuer by its subject name, so each CA needs a unique one.
         let id = key.id().to_string();
         let name = format!("ClusterKit {cluster} {}", &id[..8]);
         Self { key, name }
     }
 
-    /// Reads the key of the authority with this certificate.
+    /// Loads a CA from its private key and its certificate.
     ///
     /// # Errors
     /// [`KeyError::Damaged`].
     pub fn read(secret: &[u8], certificate: &[u8]) -> Result<Self, KeyError> {
-        let (key, name) = (NodeKey::read(secret)?, name_of(certificate));
-        let name = name.ok_or_else(no_certificate)?;
+        let (key, name) = (NodeKey::read(secret)?, common_name(certificate));
+        let name = name.ok_or_else(invalid_ca_certificate)?;
         Ok(Self { key, name })
     }
 
-    /// Returns its key.
+    /// Returns the key pair.
     #[must_use]
     pub const fn key(&self) -> &NodeKey {
         &self.key
     }
 
-    /// Returns the certificate of the authority, which clients trust.
+    /// Issues the self-signed root certificate, which clients use as their trust anchor.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
     pub fn certificate(&self, now: UnixMillis) -> Result<Vec<u8>, KeyError> {
-        let mut params = authority_params(&self.name);
-        valid_until(&mut params, now + AUTHORITY_LIFETIME);
+        let mut params = ca_params(&self.name);
+        valid_until(&mut params, now + CA_LIFETIME);
         let signed = params.self_signed(&self.key.0);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
     }
 
-    /// Returns the certificate of this authority, signed by `other`: for `lifetime`, clients that trust `other` trust this
-    /// one, too.
+    /// Issues a certificate for this CA, cross-signed by `other`: for `lifetime`, clients that trust `other` also trust
+    /// this CA.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
+    #[doc(alias = "cross_sign")]
     pub fn signed_by(
         &self,
         other: &Self,
         now: UnixMillis,
         lifetime: Duration,
     ) -> Result<Vec<u8>, KeyError> {
-        let mut params = authority_params(&self.name);
-        valid_until(&mut params, now + lifetime.min(AUTHORITY_LIFETIME));
-        let issuer = Issuer::new(authority_params(&other.name), &other.key.0);
+        let mut params = ca_params(&self.name);
+        valid_until(&mut params, now + lifetime.min(CA_LIFETIME));
+        let issuer = Issuer::new(ca_params(&other.name), &other.key.0);
         let signed = params.signed_by(&self.key.0, &issuer);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
     }
 
-    /// Signs the certificate of a member.
+    /// Issues a member's certificate.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
@@ -212,8 +217,8 @@ impl AuthorityKey {
         self.issue_at(member, (now, now))
     }
 
-    /// Signs the certificate of a member at a time that is not sure, but between these two. It is valid for clients whose clocks
-    /// show any of these times.
+    /// Issues a member's certificate when the current time is only known to lie between `earliest` and `latest`. The
+    /// validity period covers that whole interval.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
@@ -227,7 +232,7 @@ impl AuthorityKey {
             member: id,
             since,
         } = member.claim;
-        let mut params = named(&format!("member {id}"));
+        let mut params = with_common_name(&format!("member {id}"));
         let uri = format!("clusterkit://{cluster}/{id}/{since}");
         let uri = uri.try_into().map_err(KeyError::from)?;
         params.subject_alt_names = vec![SanType::URI(uri)];
@@ -238,42 +243,44 @@ impl AuthorityKey {
             };
             params.subject_alt_names.push(name);
         }
-        params.extended_key_usages = BOTH_ENDS.to_vec();
+        params.extended_key_usages = CLIENT_AND_SERVER_AUTH.to_vec();
         params.use_authority_key_identifier_extension = true;
         valid_until(&mut params, earliest.max(latest) + MEMBER_LIFETIME);
-        // Some clients refuse a server certificate that is valid for years.
-        params.not_before = date(Duration::from_millis(earliest.0).saturating_sub(SLACK));
-        let issuer = Issuer::new(authority_params(&self.name), &self.key.0);
-        let signed = params.signed_by(&Public(member.public), &issuer);
+        // Some clients reject a server certificate that is valid for years.
+        params.not_before = date(Duration::from_millis(earliest.0).saturating_sub(CLOCK_SKEW));
+        let issuer = Issuer::new(ca_params(&self.name), &self.key.0);
+        let signed = params.signed_by(&SubjectKey(member.public), &issuer);
         signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
     }
 }
 
-/// Returns a certificate for the key of `authority`, signed with `token`: the holder of the token trusts it.
+/// Issues an introduction: a certificate for the CA's key, cross-signed by `token`, so that the token's holder trusts
+/// the CA.
 ///
 /// # Errors
-/// [`KeyError::Certificate`], or [`KeyError::Damaged`] if the certificate of the authority is not one.
+/// [`KeyError::Certificate`], or [`KeyError::Damaged`] if the CA certificate cannot be parsed.
+#[doc(alias = "cross_sign")]
 pub fn introduce(
     authority: &Authority,
     token: &Token,
     now: UnixMillis,
 ) -> Result<Vec<u8>, KeyError> {
     let certificate = &authority.certificate;
-    let known = public_of(certificate).zip(name_of(certificate));
-    let (public, name) = known.ok_or_else(no_certificate)?;
-    let mut params = authority_params(&name);
-    valid_until(&mut params, now + AUTHORITY_LIFETIME);
+    let known = public_key(certificate).zip(common_name(certificate));
+    let (public, name) = known.ok_or_else(invalid_ca_certificate)?;
+    let mut params = ca_params(&name);
+    valid_until(&mut params, now + CA_LIFETIME);
     let issuer = Issuer::new(token_params(), token.key());
-    let signed = params.signed_by(&Public(&public), &issuer);
+    let signed = params.signed_by(&SubjectKey(&public), &issuer);
     signed.map(|it| it.der().to_vec()).map_err(KeyError::from)
 }
 
-fn no_certificate() -> KeyError {
-    KeyError::Damaged(String::from("the authority has no certificate"))
+fn invalid_ca_certificate() -> KeyError {
+    KeyError::Damaged(String::from("the CA certificate cannot be parsed"))
 }
 
-fn authority_params(name: &str) -> CertificateParams {
-    let mut params = named(name);
+fn ca_params(name: &str) -> CertificateParams {
+    let mut params = with_common_name(name);
     params.use_authority_key_identifier_extension = true;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     params.key_usages = vec![
@@ -283,7 +290,7 @@ fn authority_params(name: &str) -> CertificateParams {
     params
 }
 
-/// Returns `certificate` in the text form that curl and other programs read.
+/// Encodes a DER certificate as PEM.
 #[must_use]
 pub fn pem(certificate: &[u8]) -> String {
     let text = data_encoding::BASE64.encode(certificate);
@@ -299,22 +306,22 @@ fn dns(name: &str) -> Result<rcgen::string::Ia5String, KeyError> {
     name.try_into().map_err(KeyError::from)
 }
 
-/// Returns the name that a token signs with. `chain.rs` has it in its encoded form.
+/// Returns the issuer parameters of every token. `chain::token_anchor` has the same name in DER.
 fn token_params() -> CertificateParams {
-    let mut params = named("t");
+    let mut params = with_common_name("t");
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
 }
 
-fn named(name: &str) -> CertificateParams {
+fn with_common_name(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params
 }
 
-/// Makes a certificate valid from 1970 until `end`. Those in the Raft log are never renewed, so they must stay valid when the
-/// clock that made them turns out to have been ahead.
+/// Sets the validity period to 1970 through `end`. Certificates in the Raft log are never renewed, so they must stay
+/// valid if the issuer's clock turns out to have been ahead.
 fn valid_until(params: &mut CertificateParams, end: UnixMillis) {
     params.not_before = OffsetDateTime::UNIX_EPOCH;
     params.not_after = date(Duration::from_millis(end.0));

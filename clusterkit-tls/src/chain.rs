@@ -1,4 +1,4 @@
-//! Reads the certificates that the other end has shown, and checks who has signed them.
+//! Verification of a peer's certificate chain, and parsing of single certificates. `certificate` issues them.
 
 use std::time::Duration;
 
@@ -16,60 +16,62 @@ use crate::token::join_name;
 const ALGORITHMS: &[&dyn SignatureVerificationAlgorithm] =
     &[webpki::ring::ECDSA_P256_SHA256, webpki::ring::ED25519];
 
-/// The most certificates that the other end may show.
+/// Maximum length of a peer's chain, including the leaf.
 pub(crate) const CHAIN_MAX: usize = 4;
 
-/// The length of a public key: a point of the curve P-256.
-pub(crate) const POINT_BYTES: usize = 65;
+/// Length of a P-256 public key (an uncompressed point).
+pub(crate) const P256_KEY_BYTES: usize = 65;
 
-/// The length of a public key that was made from a seed.
-const SEEDED_BYTES: usize = 32;
+/// Length of an Ed25519 public key.
+const ED25519_KEY_BYTES: usize = 32;
 
-/// The keys whose signatures count.
+/// The trust anchors against which a certificate chain is verified.
+#[doc(alias("TrustAnchors", "TrustStore"))]
 #[derive(Clone, Debug, Default)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "nodes build it for each connection"
 )]
 pub struct Anchors {
-    /// The authorities of the cluster.
+    /// The trusted CAs of the cluster.
     pub authorities: Vec<Authority>,
-    /// Tokens.
+    /// The public keys of the trusted tokens.
     pub tokens: Vec<TokenId>,
 }
 
-/// Returns what `chain` proves about the holder of its first certificate. Returns `None` if that is not a certificate.
-pub(crate) fn read(
+/// Verifies `chain`, and returns what it proves about the holder of the leaf certificate. An untrusted chain has no
+/// signer. Returns `None` if the leaf cannot be parsed.
+pub(crate) fn verify(
     chain: &[CertificateDer<'_>],
     anchors: &Anchors,
     now: UnixMillis,
 ) -> Option<KeyProof> {
-    let (first, more) = chain.split_first()?;
+    let (first, intermediates) = chain.split_first()?;
     let leaf = EndEntityCert::try_from(first).ok()?;
     let key = KeyId::from_bytes(digest(&leaf.subject_public_key_info()));
     let claim = leaf.valid_uri_names().find_map(claim);
     let time = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
-    let leads_to = |anchor: TrustAnchor<'_>, more: &[CertificateDer<'_>]| {
+    let chains_to = |anchor: TrustAnchor<'_>, intermediates: &[CertificateDer<'_>]| {
         let (anchors, usage) = ([anchor], KeyUsage::client_auth());
-        leaf.verify_for_usage(ALGORITHMS, &anchors, more, time, usage, None, None)
+        leaf.verify_for_usage(ALGORITHMS, &anchors, intermediates, time, usage, None, None)
             .is_ok()
     };
     let authority = anchors.authorities.iter().find(|authority| {
         let certificate = CertificateDer::from(&*authority.certificate);
-        webpki::anchor_from_trusted_cert(&certificate).is_ok_and(|it| leads_to(it, more))
+        webpki::anchor_from_trusted_cert(&certificate).is_ok_and(|it| chains_to(it, intermediates))
     });
-    // The certificate of a new node or a client names its token, so that one signature is checked and not hundreds. That of a
-    // member names none: its reader has one token.
+    // The certificate of a joining node or a client names its token, so one signature is checked instead of hundreds.
+    // A member's certificate names none, but its verifier has only one token.
     let is_named = |token: &&TokenId| {
         let name = join_name(token);
         anchors.tokens.len() == 1 || leaf.valid_dns_names().any(|it| it == name)
     };
     let token = || {
-        // Only members need the introduction of their authority. Tokens sign the certificates of their holders themselves:
-        // otherwise, a stolen key of a former authority would count as much as every token that has introduced it.
-        let more = if claim.is_some() { more } else { &[] };
+        // Only a member's chain may reach a token through intermediates. A token signs its holders' certificates
+        // directly: otherwise the stolen key of a previous CA could impersonate every token that cross-signed it.
+        let intermediates = if claim.is_some() { intermediates } else { &[] };
         let mut tokens = anchors.tokens.iter().filter(is_named);
-        tokens.find(|token| leads_to(anchor(token), more))
+        tokens.find(|token| chains_to(token_anchor(token), intermediates))
     };
     let signer = match authority {
         Some(authority) => Some(Signer::Authority(authority.key)),
@@ -78,7 +80,7 @@ pub(crate) fn read(
     Some(KeyProof { key, claim, signer })
 }
 
-/// Returns the authority with this certificate.
+/// Returns the CA record for `certificate`.
 pub(crate) fn authority(certificate: &CertificateDer<'_>) -> Option<Authority> {
     let read = EndEntityCert::try_from(certificate).ok()?;
     Some(Authority {
@@ -87,35 +89,35 @@ pub(crate) fn authority(certificate: &CertificateDer<'_>) -> Option<Authority> {
     })
 }
 
-/// Returns the public half of the key in `certificate`, like [`NodeKey::public`](crate::NodeKey::public).
-pub(crate) fn public_of(certificate: &[u8]) -> Option<Vec<u8>> {
+/// Returns the raw public key in `certificate`, in the format of [`NodeKey::public`](crate::NodeKey::public).
+pub(crate) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;
     let info = read.subject_public_key_info();
-    // The key stands at the end.
-    let length = match info.len() > POINT_BYTES {
-        true => POINT_BYTES,
-        false => SEEDED_BYTES,
+    // The raw key is the tail of the `SubjectPublicKeyInfo`.
+    let length = match info.len() > P256_KEY_BYTES {
+        true => P256_KEY_BYTES,
+        false => ED25519_KEY_BYTES,
     };
     let start = info.len().checked_sub(length)?;
     Some(info.get(start..)?.to_vec())
 }
 
-/// Returns the digest of the key in `certificate`.
+/// Returns the fingerprint of the public key in `certificate`.
 #[must_use]
 pub fn certified_key(certificate: &[u8]) -> Option<KeyId> {
     authority(&CertificateDer::from(certificate)).map(|it| it.key)
 }
 
-/// Returns whether clients reject the `certificate` of a member although it has not expired: it is not valid yet at `now`, or
-/// it lacks the authority key identifier that RFC 5280 requires.
+/// Returns whether clients would reject a member's unexpired `certificate`: it is not yet valid at `now`, or it lacks
+/// the authority key identifier that RFC 5280 requires.
 #[must_use]
 pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
     const AUTHORITY_KEY_IDENTIFIER: &[u8] = b"\x06\x03\x55\x1d\x23";
     let mut parts = certificate.windows(AUTHORITY_KEY_IDENTIFIER.len());
     let has_identifier = parts.any(|it| it == AUTHORITY_KEY_IDENTIFIER);
     let time = UnixTime::since_unix_epoch(Duration::from_millis(now.0));
-    // The dates are checked before the issuer is looked for.
+    // webpki checks the validity period before it looks for an issuer.
     let is_early = EndEntityCert::try_from(&CertificateDer::from(certificate)).is_ok_and(|leaf| {
         let usage = KeyUsage::client_auth();
         let checked = leaf.verify_for_usage(ALGORITHMS, &[], &[], time, usage, None, None);
@@ -124,14 +126,14 @@ pub fn needs_reissue(certificate: &[u8], now: UnixMillis) -> bool {
     is_early || !has_identifier
 }
 
-/// Returns the common name in `certificate`, which is the only part of the names in this crate.
-pub(crate) fn name_of(certificate: &[u8]) -> Option<String> {
+/// Returns the subject's common name, the only attribute of the distinguished names that this crate issues.
+pub(crate) fn common_name(certificate: &[u8]) -> Option<String> {
     let certificate = CertificateDer::from(certificate);
     let read = EndEntityCert::try_from(&certificate).ok()?;
     let (subject, head) = (read.subject(), b"\x06\x03\x55\x04\x03\x0c");
     let at = subject.windows(head.len()).position(|it| it == head)?;
     let (length, text) = subject.get(at + head.len()..)?.split_first()?;
-    // A longer name has its length in several bytes.
+    // DER encodes lengths from 128 on in several bytes.
     let text = text
         .get(..usize::from(*length))
         .filter(|it| it.len() < 128)?;
@@ -148,8 +150,8 @@ fn claim(uri: &str) -> Option<Claim> {
     })
 }
 
-/// Returns the trust anchor of a token, made from its public half alone. The name is that of every token.
-fn anchor(token: &TokenId) -> TrustAnchor<'static> {
+/// Builds a token's trust anchor from its public key alone. All tokens share one subject name.
+fn token_anchor(token: &TokenId) -> TrustAnchor<'static> {
     let mut public = b"\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00".to_vec();
     public.extend_from_slice(token.as_bytes());
     TrustAnchor {
@@ -182,7 +184,7 @@ mod tests {
         (authority, record)
     }
 
-    /// Returns a certificate of a member, and the key that signed it.
+    /// Returns a member's certificate, and anchors that include its CA.
     fn signed() -> (Vec<u8>, Anchors) {
         let (authority, record) = authority();
         let claim = Claim {
@@ -203,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_counts_at_all_times_that_clocks_have_shown() {
+    fn a_certificate_is_valid_over_the_whole_interval_of_possible_times() {
         let (authority, record) = authority();
         let member = MemberCertificate {
             public: &NodeKey::generate().unwrap().public(),
@@ -220,12 +222,12 @@ mod tests {
             authorities: vec![record],
             tokens: Vec::new(),
         };
-        let counts = |now| {
-            let proof = read(&[certificate.clone().into()], &anchors, now);
+        let is_valid = |now| {
+            let proof = verify(&[certificate.clone().into()], &anchors, now);
             proof.unwrap().signer.is_some()
         };
         assert_eq!(
-            [0, 100, 129, 131].map(|it| counts(days(it))),
+            [0, 100, 129, 131].map(|it| is_valid(days(it))),
             [true, true, true, false]
         );
     }
@@ -241,15 +243,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stolen_authority_gives_no_token() {
+    fn a_stolen_ca_key_cannot_impersonate_a_token() {
         let (authority, record) = authority();
         let operator = Token::generate(Grant::Use(Permission::Operate)).unwrap();
         let introduction = introduce(&record, &operator, NOW).unwrap();
-        // The log on a stolen disk has the introduction, and the disk has the key.
+        // A stolen disk has both the CA key and, in the Raft log, the introduction.
         let signer = rcgen::KeyPair::try_from(authority.key().secret()).unwrap();
         let mut issuer = rcgen::CertificateParams::default();
         issuer.distinguished_name = rcgen::DistinguishedName::new();
-        let name = name_of(&record.certificate).unwrap();
+        let name = common_name(&record.certificate).unwrap();
         issuer
             .distinguished_name
             .push(rcgen::DnType::CommonName, name);
@@ -263,23 +265,23 @@ mod tests {
             authorities: Vec::new(),
             tokens: vec![operator.id()],
         };
-        assert_eq!(read(&chain, &anchors, NOW).unwrap().signer, None);
-        // It is the key of the authority: a cluster that still trusts it accepts the chain.
+        assert_eq!(verify(&chain, &anchors, NOW).unwrap().signer, None);
+        // The chain is well-formed: a cluster that still trusts the CA accepts it.
         let anchors = Anchors {
             authorities: vec![record.clone()],
             tokens: Vec::new(),
         };
-        let found = read(&chain, &anchors, NOW).unwrap().signer;
+        let found = verify(&chain, &anchors, NOW).unwrap().signer;
         assert_eq!(found, Some(Signer::Authority(record.key)));
     }
 
     proptest! {
-        // `PROPTEST_CASES` can ask for more.
+        // `PROPTEST_CASES` can raise the count.
         #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases.max(4_096)))]
 
-        /// Strangers send certificates before anything is known about them.
+        /// Certificates are unauthenticated input.
         #[test]
-        fn no_certificate_breaks_the_reader_and_a_changed_one_has_no_signer(
+        fn arbitrary_bytes_never_panic_and_a_modified_certificate_has_no_signer(
             noise in proptest::collection::vec(any::<u8>(), 0..512),
             at in any::<prop::sample::Index>(),
             bit in 0..8_u8,
@@ -287,12 +289,12 @@ mod tests {
         ) {
             static SIGNED: std::sync::LazyLock<(Vec<u8>, Anchors)> = std::sync::LazyLock::new(signed);
             let (certificate, anchors) = &*SIGNED;
-            let shown = |bytes: &[u8]| read(&[CertificateDer::from(bytes)], anchors, NOW);
-            prop_assert!(shown(certificate).unwrap().signer.is_some());
-            let _ = shown(&noise);
+            let check = |bytes: &[u8]| verify(&[CertificateDer::from(bytes)], anchors, NOW);
+            prop_assert!(check(certificate).unwrap().signer.is_some());
+            let _ = check(&noise);
             let mut changed = certificate.clone();
             changed[at.index(certificate.len())] ^= 1 << bit;
-            let signer = shown(&changed).and_then(|proof| proof.signer);
+            let signer = check(&changed).and_then(|proof| proof.signer);
             prop_assert_eq!(signer, None);
             let _ = claim(&uri);
         }

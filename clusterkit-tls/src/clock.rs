@@ -1,4 +1,4 @@
-//! The only clocks of this crate: certificates of clients need the present time, and handshakes have a pace.
+//! The only clock reads of this crate: wall time for the certificates of clients, monotonic time for the rate limit.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,7 +1,7 @@
-//! The settings of rustls: TLS 1.3 alone, and every well-formed certificate is let in.
+//! The rustls configuration: TLS 1.3 only, and the handshake accepts every well-formed certificate.
 //!
-//! The handshake proves that the other end has the key of its certificate. Who that is gets decided afterwards, so that a
-//! refused node gets an answer that people can read.
+//! The handshake only proves that the peer holds the key of its certificate. The chain is verified afterwards, so that
+//! a rejected node gets a readable error instead of a TLS alert.
 
 use std::sync::{Arc, LazyLock};
 
@@ -24,7 +24,7 @@ use crate::chain::CHAIN_MAX;
 )]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let mut provider = ring::default_provider();
-    // The default prefers a curve that `ring` computes slowly.
+    // The default prefers a curve that is slow in `ring`.
     provider.kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     provider.cipher_suites = vec![
         ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -42,16 +42,16 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
     PROVIDER.signature_verification_algorithms
 }
 
-/// Lets every certificate in.
+/// A verifier that checks the handshake signature and the chain length, but not the issuer.
 #[derive(Debug, Default)]
-struct AnyKey {
-    /// Whose signatures this end recognises, as a hint for the other end.
-    signers: Vec<DistinguishedName>,
+struct AnyIssuer {
+    /// The acceptable issuers, sent to the client as a hint for choosing its certificate.
+    issuer_hints: Vec<DistinguishedName>,
 }
 
-impl AnyKey {
-    fn check(more: &[CertificateDer<'_>]) -> Result<(), Error> {
-        match more.len() < CHAIN_MAX {
+impl AnyIssuer {
+    fn check(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
+        match intermediates.len() < CHAIN_MAX {
             true => Ok(()),
             false => Err(Error::General(String::from("too many certificates"))),
         }
@@ -62,22 +62,22 @@ fn only_tls13() -> Error {
     Error::General(String::from("only TLS 1.3 is supported"))
 }
 
-impl ClientCertVerifier for AnyKey {
+impl ClientCertVerifier for AnyIssuer {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.signers
+        &self.issuer_hints
     }
 
     fn verify_client_cert(
         &self,
         _: &CertificateDer<'_>,
-        more: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        Self::check(more).map(|()| ClientCertVerified::assertion())
+        Self::check(intermediates).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -93,9 +93,9 @@ impl ClientCertVerifier for AnyKey {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &algorithms())
+        verify_tls13_signature(message, certificate, signature, &algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -103,16 +103,16 @@ impl ClientCertVerifier for AnyKey {
     }
 }
 
-impl ServerCertVerifier for AnyKey {
+impl ServerCertVerifier for AnyIssuer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
-        more: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        Self::check(more).map(|()| ServerCertVerified::assertion())
+        Self::check(intermediates).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -128,9 +128,9 @@ impl ServerCertVerifier for AnyKey {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &algorithms())
+        verify_tls13_signature(message, certificate, signature, &algorithms())
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -140,8 +140,8 @@ impl ServerCertVerifier for AnyKey {
 
 const TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// Returns `name` as the name of a signer: a common name in DER.
-fn signer(name: &str) -> DistinguishedName {
+/// Encodes `name` as a distinguished name with only a common name.
+fn distinguished_name(name: &str) -> DistinguishedName {
     let value = |tag: u8, value: &[u8]| {
         let length = u8::try_from(value.len()).expect("invariant: the names of tokens are short");
         [&[tag, length], value].concat()
@@ -150,42 +150,42 @@ fn signer(name: &str) -> DistinguishedName {
     DistinguishedName::in_sequence(&value(0x31, &value(0x30, &pair.concat())))
 }
 
-/// Returns the settings of a server that shows what `shown` chooses. `recognises`: the name of a token, for a node that knows no
-/// authority yet.
+/// Returns a server configuration that presents the chain which `resolver` selects. A node that knows no CA yet passes
+/// its token's join name as `issuer_hint`.
 pub(crate) fn server(
-    shown: Arc<dyn ResolvesServerCert>,
-    recognises: Option<&str>,
+    resolver: Arc<dyn ResolvesServerCert>,
+    issuer_hint: Option<&str>,
 ) -> Arc<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER));
     let builder = builder.with_protocol_versions(TLS13);
     let builder = builder.expect("invariant: the provider has suites for TLS 1.3");
     let mut config = builder
-        .with_client_cert_verifier(Arc::new(AnyKey {
-            signers: recognises.map(signer).into_iter().collect(),
+        .with_client_cert_verifier(Arc::new(AnyIssuer {
+            issuer_hints: issuer_hint.map(distinguished_name).into_iter().collect(),
         }))
-        .with_cert_resolver(shown);
+        .with_cert_resolver(resolver);
     config.alpn_protocols = PROTOCOLS.iter().map(|it| it.as_bytes().to_vec()).collect();
-    // A resumed session would skip the certificate, and saves little on connections that live for hours.
+    // Session resumption would skip the certificate, and saves little on connections that live for hours.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Arc::new(config)
 }
 
-/// Returns the settings of a client that shows what `shown` chooses.
-pub(crate) fn client(shown: Arc<dyn ResolvesClientCert>) -> Arc<ClientConfig> {
+/// Returns a client configuration that presents the chain which `resolver` selects.
+pub(crate) fn client(resolver: Arc<dyn ResolvesClientCert>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER));
     let builder = builder.with_protocol_versions(TLS13);
     let builder = builder.expect("invariant: the provider has suites for TLS 1.3");
     let mut config = builder
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyKey::default()))
-        .with_client_cert_resolver(shown);
+        .with_custom_certificate_verifier(Arc::new(AnyIssuer::default()))
+        .with_client_cert_resolver(resolver);
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
-/// Returns the private half of a key in the form of rustls.
+/// Converts a PKCS #8 private key into a rustls signing key.
 pub(crate) fn signing_key(secret: Vec<u8>) -> Option<Arc<dyn rustls::sign::SigningKey>> {
     let secret = rustls_pki_types::PrivatePkcs8KeyDer::from(secret).into();
     ring::sign::any_supported_type(&secret).ok()

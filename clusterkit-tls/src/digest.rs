@@ -1,4 +1,4 @@
-//! SHA-256, with which keys are identified.
+//! SHA-256, for key fingerprints and token checksums.
 
 /// Returns the SHA-256 digest of `bytes`.
 pub(crate) fn digest(bytes: &[u8]) -> [u8; 32] {

@@ -1,19 +1,19 @@
 //! [`KeyError`].
 
-/// Why there is no key.
+/// The reason why a key or certificate could not be generated or loaded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The operating system has no random numbers.
-    #[error("the operating system has no random numbers")]
+    /// The operating system's random number generator failed.
+    #[error("the operating system's random number generator failed")]
     Random,
-    /// The stored key cannot be read.
-    #[error("the stored key is damaged: {0}")]
+    /// The stored key or CA certificate cannot be parsed.
+    #[error("the stored key is corrupt: {0}")]
     Damaged(String),
-    /// A certificate cannot be made, for example because of an unusual host name.
-    #[error("the certificate cannot be made: {0}")]
+    /// A certificate cannot be issued, for example because a host name is not ASCII.
+    #[error("cannot issue the certificate: {0}")]
     Certificate(String),
-    /// The certificate of the operator cannot be used.
+    /// The operator-supplied certificate or key cannot be used.
     #[error("{0}")]
     Unusable(String),
 }

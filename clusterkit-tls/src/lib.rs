@@ -1,8 +1,12 @@
-//! Encrypted connections between nodes, and the keys with which nodes, clients and operators prove who they are.
+//! Mutual TLS between nodes, and the keys with which nodes, clients and operators authenticate.
 //!
-//! [`Secured`] puts TLS 1.3 over any [`Network`](clusterkit_http::net::Network). It proves which key the other end has;
-//! `clusterkit_core::security` decides who that is. [`NodeKey`] and [`AuthorityKey`] make certificates, and a [`Token`] is the
-//! string that an operator gives to a new node or to a client.
+//! [`Secured`] runs TLS 1.3 over any [`Network`](clusterkit_http::net::Network). The handshake proves which key the
+//! peer holds; `clusterkit_core::security` maps that key to a principal. [`NodeKey`] and [`AuthorityKey`] (the key of
+//! the cluster's CA) issue X.509 certificates. A [`Token`] is the secret that an operator gives to a new node or a
+//! client.
+//!
+//! A token is an Ed25519 key, and authenticates both sides without being sent. Its holder presents a certificate signed
+//! by the token. A member presents a chain that contains an *introduction*: the CA's key, cross-signed by the token.
 //!
 //! Public signatures contain no types of rustls, rcgen or ring.
 
@@ -12,17 +16,17 @@ mod clock;
 mod config;
 mod digest;
 mod error;
-mod handshakes;
-mod holder;
-mod own;
+mod external_cert;
+mod rate_limit;
 mod secured;
 mod token;
+mod token_client;
 
 pub use certificate::{
     AuthorityKey, MEMBER_LIFETIME, MemberCertificate, NodeKey, introduce, key_id, pem,
 };
 pub use chain::{Anchors, certified_key, needs_reissue};
 pub use error::KeyError;
-pub use own::OwnCertificate;
+pub use external_cert::OwnCertificate;
 pub use secured::{Authenticator, Keyring, Secured, Shown};
 pub use token::{Token, TokenError};

@@ -1,4 +1,4 @@
-//! [`Secured`]: TLS over any network.
+//! [`Secured`]: mutual TLS over any network, and the [`Keyring`] that selects the chain to present to each peer.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
@@ -25,68 +25,72 @@ use crate::certificate::NodeKey;
 use crate::chain::{self, Anchors};
 use crate::config;
 use crate::error::KeyError;
-use crate::handshakes::Handshakes;
-use crate::own::OwnCertificate;
-use crate::token::{JOIN_NAMES, join_name};
+use crate::external_cert::OwnCertificate;
+use crate::rate_limit::HandshakeLimiter;
+use crate::token::{JOIN_NAME_SUFFIX, join_name};
 
-/// The first byte of every TLS connection. No request of HTTP begins with it.
-const TLS: &[u8] = &[0x16];
+/// The first byte of every TLS connection (the handshake record type). No HTTP request begins with it.
+const TLS_HANDSHAKE_RECORD: &[u8] = &[0x16];
 
-/// How long a connection waits to learn the addresses of a member.
-const LOOKUP_LIMIT: Duration = Duration::from_millis(20);
+/// Timeout for resolving a member's addresses, to exempt them from the handshake rate limit.
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The name that members ask for.
+/// The server name (SNI) that members send.
 const MEMBER_NAME: &str = "member.clusterkit";
 
-/// Decides whose keys count.
+/// Supplies the trust anchors, and decides which peers are acceptable.
 pub trait Authenticator: Debug + Send + Sync + 'static {
-    /// Returns the keys whose signatures count now.
+    /// Returns the current trust anchors.
     fn anchors(&self) -> Anchors;
 
-    /// Returns the present time.
+    /// Returns the current time, for checking validity periods.
     fn now(&self) -> UnixMillis;
 
-    /// Updates what the node shows, before it greets a caller. Does nothing by default.
+    /// Called before each inbound handshake, so that the node can update its certificates. Does nothing by default.
     fn refresh(&self) {}
 
-    /// Takes note of an authority that a token has introduced to this node.
+    /// Records a CA that this node has learned from a token's cross-signature.
     fn introduced(&self, authority: Authority);
 
     /// Decides whether a request may be sent to the holder of this key.
     ///
     /// # Errors
-    /// The reason why not.
+    /// The reason for the rejection.
     fn accept(&self, proof: &KeyProof, expect: Expect) -> Result<(), String>;
 }
 
-/// The key of a node, with the certificates that it shows at the moment.
+/// A node's private key, and the certificate chains that it currently presents.
 pub struct Keyring {
     key: Arc<dyn SigningKey>,
-    shown: ArcSwap<Chains>,
-    /// What callers see that ask for neither a member nor a token.
-    to_clients: ArcSwapOption<CertifiedKey>,
+    chains: ArcSwap<Chains>,
+    /// The operator-supplied chain, for clients whose SNI is neither the member name nor a join name.
+    external: ArcSwapOption<CertifiedKey>,
 }
 
-/// What a node shows to the other end of its connections.
+/// The certificates that a node presents to its peers.
+#[doc(alias = "CertificateChain")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it")]
 pub struct Shown {
-    /// Its certificate.
+    /// The leaf certificate.
     pub certificate: Vec<u8>,
-    /// Certificates of its signers, for readers that do not have them.
+    /// Intermediate certificates, for verifiers that do not have them.
+    #[doc(alias = "intermediates")]
     pub more: Vec<Vec<u8>>,
-    /// For the holders of tokens: the certificate of the authority, signed with the token.
+    /// For each token, the CA certificate cross-signed by it. Presented to that token's holders.
     pub introductions: Vec<(TokenId, Vec<u8>)>,
-    /// The token with which the node looks for its cluster, until it has a certificate of the authority.
+    /// The token with which the node joins, until the CA has issued it a certificate.
     pub token: Option<TokenId>,
 }
 
 #[derive(Debug)]
 struct Chains {
+    /// The default chain.
     own: Arc<CertifiedKey>,
+    /// The cross-signed chain for each token, by join name.
     introduced: BTreeMap<String, Arc<CertifiedKey>>,
-    /// The name that the node asks for when it connects.
-    asks_for: ServerName<'static>,
+    /// The SNI that this node sends when it connects.
+    server_name: ServerName<'static>,
 }
 
 impl Debug for Keyring {
@@ -96,30 +100,30 @@ impl Debug for Keyring {
 }
 
 impl Keyring {
-    /// Returns the keyring of `key`.
+    /// Returns a keyring for `key` that presents `shown`.
     ///
     /// # Errors
     /// [`KeyError::Damaged`].
     pub fn new(key: &NodeKey, shown: &Shown) -> Result<Self, KeyError> {
         let key = config::signing_key(key.secret());
-        let key = key.ok_or_else(|| KeyError::Damaged(String::from("rustls refuses it")))?;
-        let shown = ArcSwap::from_pointee(Chains::new(&key, shown));
+        let key = key.ok_or_else(|| KeyError::Damaged(String::from("rustls rejects it")))?;
+        let chains = ArcSwap::from_pointee(Chains::new(&key, shown));
         Ok(Self {
             key,
-            shown,
-            to_clients: ArcSwapOption::empty(),
+            chains,
+            external: ArcSwapOption::empty(),
         })
     }
 
-    /// Shows `certificate` from now on to browsers and other programs that ask for neither a member nor a token. Open
-    /// connections stay.
+    /// Presents `certificate` from now on to browsers and other clients that connect neither as a member nor with a
+    /// token. Open connections are unaffected.
     pub fn show_to_clients(&self, certificate: OwnCertificate) {
-        self.to_clients.store(Some(certificate.0));
+        self.external.store(Some(certificate.0));
     }
 
-    /// Sets what the node shows from now on. Open connections stay.
+    /// Replaces the certificates that the node presents. Open connections are unaffected.
     pub fn show(&self, shown: &Shown) {
-        self.shown.store(Arc::new(Chains::new(&self.key, shown)));
+        self.chains.store(Arc::new(Chains::new(&self.key, shown)));
     }
 }
 
@@ -143,7 +147,7 @@ impl Chains {
         Self {
             introduced: introduced.collect(),
             own,
-            asks_for: name
+            server_name: name
                 .try_into()
                 .expect("invariant: the names of this module are valid"),
         }
@@ -152,27 +156,27 @@ impl Chains {
 
 impl ResolvesServerCert for Keyring {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let shown = self.shown.load();
-        let asked = hello.server_name();
-        if let Some(introduced) = asked.and_then(|name| shown.introduced.get(name)) {
+        let chains = self.chains.load();
+        let sni = hello.server_name();
+        if let Some(introduced) = sni.and_then(|name| chains.introduced.get(name)) {
             return Some(Arc::clone(introduced));
         }
-        let of_cluster = |name: &str| name == MEMBER_NAME || name.ends_with(JOIN_NAMES);
-        let to_clients = self.to_clients.load_full();
-        let to_clients = to_clients.filter(|_| !asked.is_some_and(of_cluster));
-        Some(to_clients.unwrap_or_else(|| Arc::clone(&shown.own)))
+        let of_cluster = |name: &str| name == MEMBER_NAME || name.ends_with(JOIN_NAME_SUFFIX);
+        let external = self.external.load_full();
+        let external = external.filter(|_| !sni.is_some_and(of_cluster));
+        Some(external.unwrap_or_else(|| Arc::clone(&chains.own)))
     }
 }
 
 impl ResolvesClientCert for Keyring {
-    fn resolve(&self, signers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        let shown = self.shown.load();
-        // A node that has just started knows no authority. It names its token.
-        let knows = |name: &str| signers.iter().any(|it| it.ends_with(name.as_bytes()));
-        let mut introduced = shown.introduced.iter();
+    fn resolve(&self, issuer_hints: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let chains = self.chains.load();
+        // A joining node knows no CA yet, and sends its token's join name as the issuer hint.
+        let knows = |name: &str| issuer_hints.iter().any(|it| it.ends_with(name.as_bytes()));
+        let mut introduced = chains.introduced.iter();
         let introduced = introduced.find(|(name, _)| knows(name));
         Some(Arc::clone(
-            introduced.map_or(&shown.own, |(_, chain)| chain),
+            introduced.map_or(&chains.own, |(_, chain)| chain),
         ))
     }
 
@@ -181,9 +185,10 @@ impl ResolvesClientCert for Keyring {
     }
 }
 
-/// TLS over another network. Both ends show certificates; [`Authenticator`] decides whose count.
+/// Mutual TLS over another network. Both sides present certificates; the [`Authenticator`] decides which are trusted.
 ///
-/// Callers without TLS are let in, with [`Proof::Plain`]: the server decides what they may do.
+/// Plaintext connections are accepted with [`Proof::Plain`]: the server decides what they may do.
+#[doc(alias("TlsNetwork", "mTLS"))]
 #[derive(Clone)]
 pub struct Secured {
     network: Arc<dyn Network>,
@@ -191,7 +196,7 @@ pub struct Secured {
     authenticator: Arc<dyn Authenticator>,
     acceptor: TlsAcceptor,
     connector: TlsConnector,
-    handshakes: Arc<Handshakes>,
+    limiter: Arc<HandshakeLimiter>,
 }
 
 impl Debug for Secured {
@@ -208,58 +213,60 @@ impl Secured {
         keyring: Arc<Keyring>,
         authenticator: Arc<dyn Authenticator>,
     ) -> Self {
-        let asks_for = keyring.shown.load().asks_for.clone();
-        let asks_for = asks_for.to_str();
-        let token = (asks_for != MEMBER_NAME).then_some(&*asks_for);
+        let server_name = keyring.chains.load().server_name.clone();
+        let server_name = server_name.to_str();
+        let token = (server_name != MEMBER_NAME).then_some(&*server_name);
         Self {
             network,
             acceptor: config::server(Arc::<Keyring>::clone(&keyring), token).into(),
             connector: config::client(Arc::<Keyring>::clone(&keyring)).into(),
             keyring,
             authenticator,
-            handshakes: Arc::default(),
+            limiter: Arc::default(),
         }
     }
 
-    /// Reads what the other end has shown. If it `learns`, this end knows the authority from then on that a token introduces
-    /// there.
-    fn read(&self, chain: Option<&[CertificateDer<'_>]>, learns: bool) -> io::Result<Proof> {
+    /// Verifies the peer's chain. With `learn_ca`, a CA in it that a token has cross-signed is passed to the
+    /// authenticator.
+    fn verify(&self, chain: Option<&[CertificateDer<'_>]>, learn_ca: bool) -> io::Result<Proof> {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else {
             return Ok(Proof::Anonymous);
         };
         let authenticator = &self.authenticator;
-        let read = || {
-            let proof = chain::read(chain, &authenticator.anchors(), authenticator.now());
-            proof.ok_or_else(|| io::Error::other("the other end shows no certificate"))
+        let verify = || {
+            let proof = chain::verify(chain, &authenticator.anchors(), authenticator.now());
+            proof.ok_or_else(|| io::Error::other("the peer's certificate cannot be parsed"))
         };
-        let proof = read()?;
+        let proof = verify()?;
         if let (Some(Signer::Token(_)), Some(introduction)) = (proof.signer, chain.get(1))
-            && let Some(authority) = chain::authority(introduction).filter(|_| learns)
+            && let Some(authority) = chain::authority(introduction).filter(|_| learn_ca)
         {
             authenticator.introduced(authority);
-            // The token does not count any more once this node is a member, but the connection may live on.
-            return read().map(Proof::Key);
+            // Verify again against the CA: the token is no longer trusted once this node is a member, and the
+            // connection may outlive that.
+            return verify().map(Proof::Key);
         }
         Ok(Proof::Key(proof))
     }
 
-    async fn greet(self, arrival: Arrival) -> io::Result<(BoxStream, Proof)> {
+    /// Runs the server side of the handshake, unless the caller speaks plaintext.
+    async fn handshake(self, arrival: Arrival) -> io::Result<(BoxStream, Proof)> {
         let address = arrival.address.ip();
         let (stream, _) = arrival.greet.await?;
         let mut stream = Peeked::new(stream);
-        if !stream.begins_with(TLS).await? {
+        if !stream.begins_with(TLS_HANDSHAKE_RECORD).await? {
             return Ok((Box::new(stream), Proof::Plain));
         }
-        self.handshakes.begin(address).await?;
+        self.limiter.acquire(address).await?;
         self.authenticator.refresh();
         let stream = self.acceptor.accept(stream).await?;
-        // Only the first caller can introduce an authority: others might have an old token.
-        let learns = self.authenticator.anchors().authorities.is_empty();
-        let proof = self.read(stream.get_ref().1.peer_certificates(), learns)?;
+        // Only the first caller may introduce a CA: later ones might hold an old token.
+        let learn_ca = self.authenticator.anchors().authorities.is_empty();
+        let proof = self.verify(stream.get_ref().1.peer_certificates(), learn_ca)?;
         if let Proof::Key(proof) = &proof
             && self.authenticator.accept(proof, Expect::Any).is_ok()
         {
-            self.handshakes.remember(address);
+            self.limiter.exempt(address);
         }
         Ok((Box::new(stream), proof))
     }
@@ -269,24 +276,24 @@ impl Secured {
 impl Network for Secured {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
         let (stream, _) = self.network.connect(to).await?;
-        let name = self.keyring.shown.load().asks_for.clone();
+        let name = self.keyring.chains.load().server_name.clone();
         let stream = self.connector.connect(name, stream).await;
         let stream = stream.map_err(|error| {
             let text = format!(
-                "the other end does not speak TLS as nodes of a secured cluster do: {error}"
+                "TLS handshake failed; the peer may not be a node of a secured cluster: {error}"
             );
             io::Error::new(error.kind(), text)
         })?;
-        let proof = self.read(stream.get_ref().1.peer_certificates(), true)?;
+        let proof = self.verify(stream.get_ref().1.peer_certificates(), true)?;
         if let Proof::Key(proof) = &proof {
             let accepted = self.authenticator.accept(proof, to.expect);
             accepted.map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
         }
         if matches!(to.expect, Expect::Member(_)) {
-            // After a restart, members are known before they connect to this node.
-            let found = timeout(LOOKUP_LIMIT, self.network.resolve(to.host)).await;
+            // After a restart, this exempts members from the rate limit before they connect to this node.
+            let found = timeout(RESOLVE_TIMEOUT, self.network.resolve(to.host)).await;
             for address in found.ok().and_then(Result::ok).unwrap_or_default() {
-                self.handshakes.remember(address);
+                self.limiter.exempt(address);
             }
         }
         Ok((Box::new(stream), proof))
@@ -331,7 +338,7 @@ impl Listener for SecuredListener {
         let arrival = self.listener.accept().await?;
         Ok(Arrival {
             address: arrival.address,
-            greet: Box::pin(self.network.clone().greet(arrival)),
+            greet: Box::pin(self.network.clone().handshake(arrival)),
         })
     }
 }
@@ -353,11 +360,11 @@ mod tests {
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
     const CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 
-    /// Trusts a list of keys, and expects a signature.
+    /// Has fixed trust anchors, and accepts any chain that leads to one.
     #[derive(Debug)]
-    struct Trusts(Anchors, Mutex<Vec<KeyProof>>, Mutex<Vec<KeyId>>);
+    struct FixedAnchors(Anchors, Mutex<Vec<KeyProof>>, Mutex<Vec<KeyId>>);
 
-    impl Authenticator for Trusts {
+    impl Authenticator for FixedAnchors {
         fn anchors(&self) -> Anchors {
             self.0.clone()
         }
@@ -375,7 +382,7 @@ mod tests {
             proof
                 .signer
                 .map(|_| ())
-                .ok_or_else(|| String::from("a stranger"))
+                .ok_or_else(|| String::from("untrusted issuer"))
         }
     }
 
@@ -384,12 +391,12 @@ mod tests {
         Secured::over(
             TcpNetwork::shared(),
             keyring,
-            Arc::new(Trusts(anchors, Mutex::default(), Mutex::default())),
+            Arc::new(FixedAnchors(anchors, Mutex::default(), Mutex::default())),
         )
     }
 
-    /// Connects `client` to `server`. Returns what both know of each other.
-    async fn meet(client: &Secured, server: &Secured) -> io::Result<(Proof, Proof)> {
+    /// Connects `client` to `server`. Returns the proofs of the client and of the server.
+    async fn connect_once(client: &Secured, server: &Secured) -> io::Result<(Proof, Proof)> {
         let listener = server.bind("127.0.0.1", 0).await?;
         let to = Destination {
             host: "127.0.0.1",
@@ -402,13 +409,13 @@ mod tests {
             stream.read_to_string(&mut received).await?;
             io::Result::Ok((received, proof))
         };
-        let asking = async {
+        let connecting = async {
             let (mut stream, proof) = client.connect(&to).await?;
             stream.write_all(b"hello").await?;
             stream.shutdown().await?;
             io::Result::Ok(proof)
         };
-        let (served, asked) = tokio::join!(serving, asking);
+        let (served, asked) = tokio::join!(serving, connecting);
         let server = asked?;
         let (received, client) = served?;
         assert_eq!(received, "hello");
@@ -464,7 +471,7 @@ mod tests {
             (key.id(), network(&key, &shown, anchors))
         };
         let (key, joining) = joins_with(&token);
-        let (client, server) = meet(&joining, &inside).await.unwrap();
+        let (client, server) = connect_once(&joining, &inside).await.unwrap();
         let signer = Some(Signer::Token(token.id()));
         assert_eq!(
             client,
@@ -480,19 +487,19 @@ mod tests {
             signer,
         };
         assert_eq!(server, Proof::Key(known));
-        // The new node recognises a member that calls it, too.
-        let (client, _) = meet(&inside, &joining).await.unwrap();
+        // The joining node also authenticates a member that connects to it.
+        let (client, _) = connect_once(&inside, &joining).await.unwrap();
         assert_eq!(client, Proof::Key(known));
 
-        // Members know each other by the authority.
+        // Members authenticate each other through the CA.
         let signer = Some(Signer::Authority(authority.key().id()));
         let known = Proof::Key(KeyProof { signer, ..known });
         assert_eq!(
-            meet(&inside, &inside).await.unwrap(),
+            connect_once(&inside, &inside).await.unwrap(),
             (known.clone(), known.clone())
         );
 
-        // After the authority was replaced, its holders still recognise the cluster by the old introduction.
+        // After a CA rotation, token holders still authenticate the cluster through the old introduction.
         let successor = AuthorityKey::new(NodeKey::generate().unwrap(), CLUSTER);
         let claimed = MemberCertificate {
             public: &member.public(),
@@ -505,20 +512,20 @@ mod tests {
             ..shown.clone()
         };
         let linked = network(&member, &renewed, anchors.clone());
-        let (_, server) = meet(&joining, &linked).await.unwrap();
+        let (_, server) = connect_once(&joining, &linked).await.unwrap();
         let introduced = Signer::Token(token.id());
         assert!(matches!(server, Proof::Key(proof) if proof.signer == Some(introduced)));
-        // So do members that know only the former authority.
-        let (_, server) = meet(&inside, &linked).await.unwrap();
+        // So do members that trust only the previous CA.
+        let (_, server) = connect_once(&inside, &linked).await.unwrap();
         assert_eq!(server, known);
         renewed.more.clear();
-        let refused = meet(&inside, &network(&member, &renewed, anchors)).await;
-        assert_eq!(refused.unwrap_err().to_string(), "a stranger");
+        let refused = connect_once(&inside, &network(&member, &renewed, anchors)).await;
+        assert_eq!(refused.unwrap_err().to_string(), "untrusted issuer");
 
-        // A node that does not know the token cannot pose as the cluster.
+        // A node that does not know the token cannot impersonate the cluster.
         let (_, deceived) = joins_with(&other);
-        let refused = meet(&deceived, &inside).await.unwrap_err();
-        assert_eq!(refused.to_string(), "a stranger");
+        let refused = connect_once(&deceived, &inside).await.unwrap_err();
+        assert_eq!(refused.to_string(), "untrusted issuer");
         let plain = TcpNetwork::default().bind("127.0.0.1", 0).await.unwrap();
         drop(plain);
     }

@@ -1,4 +1,4 @@
-//! [`Token`]: one string that an operator copies from a node to another one, or to a client.
+//! [`Token`]: the secret that an operator gives to a new node or a client, and its text format.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,20 +14,20 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use crate::digest::digest;
 use crate::error::KeyError;
 
-/// The beginning of every token. Programs that look for leaked secrets find it.
+/// Prefix of every token, so that secret scanners can recognise one.
 const PREFIX: &str = "ck1_";
 
-/// The end of the names under which nodes show themselves to the holders of tokens.
-pub(crate) const JOIN_NAMES: &str = ".join.clusterkit";
+/// Suffix of every join name: see [`join_name`].
+pub(crate) const JOIN_NAME_SUFFIX: &str = ".join.clusterkit";
 
-/// What stands before the seed in the standard encoding (PKCS #8) of an Ed25519 key.
-pub(crate) const ED25519_HEAD: &[u8] =
+/// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 key.
+pub(crate) const ED25519_PKCS8_PREFIX: &[u8] =
     b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// A secret that lets a node join, or a client use the cluster.
 ///
-/// It is the seed of a key. The cluster admits what the key has signed, and the holder of the token trusts what the key
-/// has signed. So the seed never crosses the network when a node joins. A token can be made before the cluster exists.
+/// It is the seed of an Ed25519 key. The cluster and the token's holder both trust certificates signed by that key, so
+/// the seed never crosses the network when a node joins. A token can be generated before the cluster exists.
 ///
 /// The text is `ck1_join_` and 56 letters and digits. `Debug` does not show the secret.
 ///
@@ -46,32 +46,32 @@ pub struct Token {
     seed: [u8; 32],
 }
 
-/// Why a text is not a token.
+/// The reason why a string is not a valid token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// It begins differently.
+    /// The prefix is missing or unknown.
     #[error("a token begins with `ck1_join_`, `ck1_read_`, `ck1_data_` or `ck1_operate_`")]
     Beginning,
-    /// A character is missing, or one too many.
+    /// The secret has the wrong length.
     #[error("the token has {found} characters after its last `_`, must be 56")]
     Length {
         /// The number of characters.
         found: usize,
     },
-    /// A character is wrong.
+    /// The secret is not base32, or its checksum does not match.
     #[error("the token has a wrong character: copy it again")]
     Typo,
-    /// The token file has no text.
+    /// The token file is empty.
     #[error("the file is empty")]
     EmptyFile,
 }
 
 impl Token {
-    /// Makes a token.
+    /// Generates a random token.
     ///
     /// # Errors
-    /// The operating system has no random numbers.
+    /// [`KeyError::Random`].
     pub fn generate(grant: Grant) -> Result<Self, KeyError> {
         let mut seed = [0; 32];
         let filled = SystemRandom::new().fill(&mut seed);
@@ -79,7 +79,7 @@ impl Token {
         Ok(Self { grant, seed })
     }
 
-    /// Returns the token with this seed, which only the holder of the token may know.
+    /// Returns the token with this seed, which must be kept secret.
     #[must_use]
     pub const fn from_seed(grant: Grant, seed: [u8; 32]) -> Self {
         Self { grant, seed }
@@ -88,7 +88,7 @@ impl Token {
     /// Parses the content of a token file, which may have a byte order mark.
     ///
     /// # Errors
-    /// The file is empty, or has something other than one token.
+    /// The file is empty, or contains anything other than one token.
     pub fn from_file_content(content: &[u8]) -> Result<Self, TokenError> {
         let content = input::text_file(content);
         match input::clean(&String::from_utf8_lossy(&content)) {
@@ -97,13 +97,13 @@ impl Token {
         }
     }
 
-    /// Returns what the token is for.
+    /// Returns what the token authorises.
     #[must_use]
     pub const fn grant(&self) -> Grant {
         self.grant
     }
 
-    /// Returns its public half, which the cluster knows.
+    /// Returns the token's public key, by which the cluster knows it.
     #[must_use]
     pub fn id(&self) -> TokenId {
         let public = self.key();
@@ -115,7 +115,7 @@ impl Token {
         ed25519(&self.seed)
     }
 
-    /// Returns the bytes of the text: the seed, and a part of a digest that reveals typing errors.
+    /// Returns the bytes that the text encodes: the seed, and a 3-byte checksum that detects typing errors.
     fn bytes(grant: Grant, seed: &[u8; 32]) -> [u8; 35] {
         let mut bytes = [0; 35];
         bytes[..32].copy_from_slice(seed);
@@ -125,9 +125,9 @@ impl Token {
     }
 }
 
-/// Returns the key with this seed.
+/// Returns the Ed25519 key pair with this seed.
 pub(crate) fn ed25519(seed: &[u8; 32]) -> KeyPair {
-    let der = PrivatePkcs8KeyDer::from([ED25519_HEAD, seed].concat());
+    let der = PrivatePkcs8KeyDer::from([ED25519_PKCS8_PREFIX, seed].concat());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519);
     key.expect("invariant: every 32 bytes are the seed of a key")
 }
@@ -176,10 +176,11 @@ impl FromStr for Token {
     }
 }
 
-/// Returns the name under which a node shows the certificates that the holder of `token` trusts.
+/// Returns the token's join name. A holder sends it as SNI or as an issuer hint to request the chain that the token
+/// has cross-signed, and carries it as a DNS name in its own certificate.
 pub(crate) fn join_name(token: &TokenId) -> String {
     let id = token.to_string();
-    format!("{}{JOIN_NAMES}", &id[..32])
+    format!("{}{JOIN_NAME_SUFFIX}", &id[..32])
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Clients of a secured cluster: they have a token and nothing else.
+//! TLS for clients of a secured cluster, whose only credential is a token.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use crate::error::KeyError;
 use crate::secured::{Authenticator, Keyring, Secured, Shown};
 use crate::token::Token;
 
-/// Trusts every node that the cluster has introduced to a token.
+/// Trusts every node whose certificate chain leads to one token.
 #[derive(Debug)]
-struct Holder {
+struct TokenAuthenticator {
     token: TokenId,
-    /// The present time in a simulation.
+    /// The current time, in a simulation.
     simulated: Option<UnixMillis>,
 }
 
-impl Authenticator for Holder {
+impl Authenticator for TokenAuthenticator {
     fn anchors(&self) -> Anchors {
         Anchors {
             authorities: Vec::new(),
@@ -40,25 +40,25 @@ impl Authenticator for Holder {
         match proof.signer == Some(Signer::Token(self.token)) {
             true => Ok(()),
             false => Err(String::from(
-                "the node at this address does not know the token, or the clock of this machine is wrong. The file `operator` of a node \
-                 counts only there",
+                "the node at this address does not know the token, or this machine's clock is wrong. The token in a \
+                 node's `operator` file is valid only on that node",
             )),
         }
     }
 }
 
 impl Secured {
-    /// Returns TLS over `network` for the holder of `token`: connections lead only to the cluster that has made the token,
-    /// and the secret does not cross them.
+    /// Returns TLS over `network` for a client that holds `token`. It connects only to a cluster that knows the token,
+    /// and never sends the secret.
     ///
     /// # Errors
-    /// The operating system has no random numbers.
+    /// [`KeyError::Random`].
     pub fn with_token(network: Arc<dyn Network>, token: &Token) -> Result<Self, KeyError> {
-        Self::held(network, token, &NodeKey::generate()?, None)
+        Self::for_token(network, token, &NodeKey::generate()?, None)
     }
 
-    /// Does the same as [`with_token`](Self::with_token) in a simulation, which makes the key of the client, and whose present
-    /// time is `now`.
+    /// Like [`with_token`](Self::with_token), for simulations: the caller supplies the client's key and the current
+    /// time.
     ///
     /// # Errors
     /// [`KeyError::Certificate`].
@@ -68,10 +68,10 @@ impl Secured {
         key: &NodeKey,
         now: UnixMillis,
     ) -> Result<Self, KeyError> {
-        Self::held(network, token, key, Some(now))
+        Self::for_token(network, token, key, Some(now))
     }
 
-    fn held(
+    fn for_token(
         network: Arc<dyn Network>,
         token: &Token,
         key: &NodeKey,
@@ -84,7 +84,7 @@ impl Secured {
             ..Shown::default()
         };
         let keyring = Arc::new(Keyring::new(key, &shown)?);
-        let holder = Holder {
+        let holder = TokenAuthenticator {
             token: id,
             simulated,
         };

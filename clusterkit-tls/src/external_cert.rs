@@ -1,4 +1,4 @@
-//! [`OwnCertificate`]: a certificate that the operator has made.
+//! [`OwnCertificate`]: an operator-supplied certificate, loaded from PEM.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use crate::config;
 use crate::error::KeyError;
 
-/// A certificate that browsers and other programs trust, with its key. A node can show it to them: see
-/// [`Keyring::show_to_clients`](crate::Keyring::show_to_clients).
+/// An operator-supplied certificate chain and private key, which browsers and other external clients trust. A node
+/// presents it to them after [`Keyring::show_to_clients`](crate::Keyring::show_to_clients).
+#[doc(alias = "ExternalCertificate")]
 #[derive(Clone)]
 pub struct OwnCertificate(pub(crate) Arc<CertifiedKey>);
 
@@ -23,10 +24,10 @@ impl fmt::Debug for OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Reads a certificate with its chain, and its key. Both are in PEM.
+    /// Parses a certificate chain and its private key, both in PEM.
     ///
     /// # Errors
-    /// [`KeyError::Unusable`] if one of them cannot be read, or if they do not belong together.
+    /// [`KeyError::Unusable`] if either cannot be parsed, or if the key does not match the certificate.
     pub fn read(certificate: &[u8], key: &[u8]) -> Result<Self, KeyError> {
         let unusable = |what: &str, error: &dyn fmt::Display| {
             KeyError::Unusable(format!("{what} cannot be used: {error}"))
@@ -55,7 +56,7 @@ impl OwnCertificate {
     }
 }
 
-/// Returns PEM with each section on lines of its own. Files that were concatenated may lack a line break between them, or
+/// Returns the PEM text with each section on its own lines. Concatenated files may lack a line break between them, or
 /// have a byte order mark there.
 fn normalised(pem: &[u8]) -> String {
     let text =
