@@ -1,4 +1,4 @@
-//! [`RetryBudget`]: limits what the retries of a client add to the load of a cluster that is in trouble.
+//! [`RetryBudget`]: limits the load that a client's retries add to a struggling cluster.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,23 +9,23 @@ use tokio::time::Instant;
 
 use crate::clock;
 
-/// The time over which calls earn attempts. Attempts that were not used in this time are lost.
+/// The window over which calls earn retries. Retries that are not used within it expire.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// How many attempts a client may repeat without success, over all its calls.
+/// Limits the unsuccessful retries of a client, across all its calls.
 ///
-/// A call that finds the budget used up does not fail. It waits for the budget, for another route, or for its deadline.
-/// Only attempts on a node that the call has already tried count, until the route changes or a node answers that the key has
-/// moved.
+/// A call that finds the budget exhausted does not fail. It waits for the budget to refill, for a new route, or for its
+/// deadline. An attempt is a retry only if the call has already tried that node since the route last changed or a node
+/// responded that the key has moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "built with struct update syntax from the default by applications that tune it"
 )]
 pub struct RetryBudget {
-    /// Repeated attempts for each 100 calls. Default 20.
+    /// Retries per 100 calls. Default 20.
     pub percent: u32,
-    /// Repeated attempts per second that are allowed however few calls there are. Default 10.
+    /// Retries per second that are allowed regardless of the number of calls. Default 10.
     pub per_second: u32,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Budget {
 #[derive(Clone, Copy)]
 struct Account {
     attempts: f64,
-    /// The number of calls and the time of the last statement.
+    /// The call count and the time at the last refill.
     calls: u64,
     at: Instant,
 }
@@ -59,7 +59,7 @@ impl fmt::Debug for Budget {
 }
 
 impl Budget {
-    /// Returns a full budget. `calls` is the present count of calls.
+    /// Returns a full budget. `calls` is the current call count.
     pub(crate) fn new(limits: RetryBudget, calls: u64) -> Self {
         let account = Account {
             attempts: f64::from(limits.per_second) * WINDOW.as_secs_f64(),
@@ -72,7 +72,7 @@ impl Budget {
         }
     }
 
-    /// Takes one attempt from the budget. `calls` counts the calls. Returns whether there was one.
+    /// Withdraws one retry, and returns whether one was available. `calls` is the client's call counter.
     pub(crate) fn take(&self, calls: &AtomicU64) -> bool {
         let mut account = self.account.lock().unwrap_or_else(PoisonError::into_inner);
         // Under the lock, no thread sees an earlier count than the last one did.
@@ -93,7 +93,7 @@ impl Budget {
         is_enough
     }
 
-    /// Puts an attempt back that was not made, or that had success.
+    /// Refunds a retry that was not made or that succeeded.
     pub(crate) fn put_back(&self) {
         let mut account = self.account.lock().unwrap_or_else(PoisonError::into_inner);
         account.attempts += 1.0;

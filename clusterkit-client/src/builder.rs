@@ -54,8 +54,8 @@ impl ClientBuilder {
         }
     }
 
-    /// Sets how long [`connect`](Self::connect) keeps asking seeds that do not answer. Default 0:
-    /// it asks every seed once.
+    /// Sets how long [`connect`](Self::connect) keeps retrying unavailable seeds. Default 0: it tries
+    /// every seed once.
     pub const fn wait_for_seeds(mut self, within: Duration) -> Self {
         self.seeds_within = within;
         self
@@ -67,8 +67,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long one attempt of an idempotent call may take. Default 1 s. If it is too short,
-    /// slow answers are discarded; if it is too long, a hung node uses up the whole deadline.
+    /// Sets the timeout of one attempt of an idempotent call. Default 1 s. If it is too short, slow
+    /// responses are discarded; if it is too long, a hung node uses up the whole deadline.
     pub const fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.defaults.attempt_timeout = timeout;
         self
@@ -80,25 +80,25 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how often the client asks a second node besides the watched one, and how long it polls
-    /// a node before it tries again to watch it. Default 30 s; at least 10 ms.
+    /// Sets how often the client cross-checks the watched node against a second one, and how long it
+    /// polls a node before it retries the watch. Default 30 s; at least 10 ms.
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
         self.rhythm.verify = interval;
         self
     }
 
-    /// Sets the source of the topology. Default: HTTP with the limits of
+    /// Sets the source of the topology. Default: HTTP with the timeouts of
     /// [`HttpSourceLimits`](crate::HttpSourceLimits).
     pub fn source(mut self, source: impl TopologySource) -> Self {
         self.source = Arc::new(source);
         self
     }
 
-    /// Sets the token with which the client proves to a secured cluster that it may read the topology. It begins with
+    /// Sets the token with which the client authenticates to a secured cluster to read the topology. It begins with
     /// `ck1_read_`, `ck1_data_` or `ck1_operate_`. For the calls themselves, see [`secured_http`](crate::secured_http).
     ///
     /// # Errors
-    /// [`ConfigError`] if `token` is not a token.
+    /// [`ConfigError`] if `token` is malformed.
     pub fn token(self, token: &str) -> Result<Self, ConfigError> {
         let source = HttpSource::with_token(token, HttpSourceLimits::default())?;
         Ok(self.source(source))
@@ -110,7 +110,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the zone of this client. Reads that any replica may answer then go to one in the same zone, if it answers.
+    /// Sets the zone of this client. Reads that any replica may serve then prefer an available one in that zone.
     pub fn zone(self, zone: impl Into<String>) -> Self {
         self.routing(ZoneRouting::new(zone))
     }
@@ -121,15 +121,15 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how many attempts all calls of this client together may repeat without success.
+    /// Sets the limit on unsuccessful retries, shared by all calls of this client.
     pub const fn retry_budget(mut self, budget: RetryBudget) -> Self {
         self.budget = budget;
         self
     }
 
-    /// Fetches the topology from the first seed that answers and starts to follow it.
+    /// Fetches the topology from the first seed that responds, and starts to watch for changes.
     ///
-    /// Asks the seeds in order. The next seed is asked as soon as the previous one has failed or
+    /// Tries the seeds in order. The next request starts as soon as the previous one has failed or
     /// has taken 100 ms, so that a dead seed does not delay the others.
     ///
     /// # Errors
@@ -149,8 +149,7 @@ impl ClientBuilder {
         let topology = loop {
             let mut failures = match ask(&*self.source, &self.seeds, None, |_| true).await {
                 Ok(Some((_, topology))) => break topology,
-                // Without a known topology a source must not answer "unchanged"; this counts as no
-                // answer.
+                // Without a known topology a source must not respond "unchanged"; treat it as no response.
                 Ok(None) => Vec::new(),
                 Err(failures) => failures,
             };
@@ -241,8 +240,8 @@ impl Client {
     /// [`ClientBuilder`].
     ///
     /// # Errors
-    /// [`ConnectError`] when a seed is malformed, no seed answers (each is named with its cause),
-    /// or the cluster uses something that this version does not know, for example a hash algorithm.
+    /// [`ConnectError`] when a seed is malformed, no seed responds (each is listed with its cause),
+    /// or the cluster uses something that this version does not support, for example a hash algorithm.
     ///
     /// # Cancel safety
     /// Nothing is left behind when the future is dropped.

@@ -1,8 +1,8 @@
-//! One call: chooses a node, tries it, and decides what a failure means, until the deadline.
+//! One call: routes it, sends attempts, and retries until the deadline.
 //!
 //! Policies decide ([`RoutingPolicy`](crate::RoutingPolicy), [`RetryPolicy`](crate::RetryPolicy));
-//! this file acts. No policy can change these rules: a call never exceeds its deadline, an answer
-//! is final, and a call that is not idempotent is not repeated once it may have taken effect.
+//! this file acts. No policy can change these rules: a call never exceeds its deadline, a result or
+//! fatal error is final, and a non-idempotent call is not retried once it may have taken effect.
 
 use std::future::Future;
 use std::pin::pin;
@@ -21,10 +21,10 @@ use crate::{
     CallError, CallFailure, CallOutcome, Decision, FailedAttempt, ReadFrom, Target, clock,
 };
 
-/// Errors that come sooner are no sign that a node has vanished.
+/// An attempt that fails faster than this does not mark its node as unreachable.
 const SILENCE_MIN: Duration = Duration::from_millis(100);
 
-/// A call about one key, to be sent to the node that serves it.
+/// A call for one key, to be sent to the node that serves it.
 ///
 /// Created by [`Client::call`]; nothing happens before [`send`](Self::send).
 #[derive(Clone, Debug)]
@@ -56,16 +56,16 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sets whether the call can be carried out twice without harm. Default: it cannot.
+    /// Sets whether the call is safe to execute twice. Default: it is not.
     ///
-    /// A call that is not idempotent ends with [`CallError::Unknown`] as soon as an attempt may
-    /// have been carried out.
+    /// A non-idempotent call fails with [`CallError::Unknown`] as soon as an attempt may have been
+    /// executed.
     pub const fn idempotent(mut self, idempotent: bool) -> Self {
         self.idempotent = idempotent;
         self
     }
 
-    /// Sets how long the call may take, retries and pauses included. Default: the client's, 5 s.
+    /// Sets how long the call may take, including retries and backoff. Default: the client's, 5 s.
     ///
     /// Calls with a deadline shorter than a failover (about 1.5 s with default detection) fail
     /// while a failover is under way.
@@ -81,16 +81,16 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// Sets which nodes may answer. Default: the primary only.
+    /// Sets which nodes may serve the call. Default: the primary only.
     pub const fn read_from(mut self, read_from: ReadFrom) -> Self {
         self.read_from = read_from;
         self
     }
 
-    /// Sends an idempotent call to the next candidate, too, if the first one has not answered after this time. The first
-    /// success counts. Default: one node at a time.
+    /// Hedges an idempotent call: also sends it to the next candidate if the first has not responded after this time.
+    /// The first success wins. Default: one node at a time.
     ///
-    /// Use it for reads from replicas ([`Self::read_from`]), with a time that only a few answers in a hundred exceed.
+    /// Use it for reads from replicas ([`Self::read_from`]), with a delay near the 95th to 99th latency percentile.
     pub const fn hedge_after(mut self, after: Duration) -> Self {
         self.hedge_after = Some(after);
         self
@@ -179,7 +179,7 @@ struct Run<'a> {
     call: &'a Call<'a>,
     started: Instant,
     deadline: Instant,
-    /// Created when the first pause is needed: most calls need none.
+    /// The backoff delays. Created on first use: most calls need none.
     pauses: Option<Box<dyn Iterator<Item = Duration> + Send>>,
     turn: u64,
     topology: Arc<Topology>,
@@ -189,13 +189,13 @@ struct Run<'a> {
     attempts: u32,
     moved_in_a_row: u32,
     maybe_applied: bool,
-    /// Whether a candidate was not tried because it does not answer other calls.
+    /// Whether a candidate was skipped, because it is unreachable or the retry budget is exhausted.
     has_skipped: bool,
-    /// The route of the present candidates.
+    /// The route of the current candidates.
     route: Option<Route>,
     /// The nodes that were tried on this route. The retry budget limits further attempts on them.
     tried: Vec<RaftId>,
-    /// Whether the last attempt was taken from the retry budget. Its success puts it back.
+    /// Whether the last attempt was charged to the retry budget. Success refunds it.
     is_paid: bool,
 }
 
@@ -253,7 +253,7 @@ impl<'a> Run<'a> {
             .collect();
     }
 
-    /// Returns the next node to ask. `is_second`: while another one is being asked, which always costs budget.
+    /// Returns the next node to try. `is_second` marks a hedged attempt, which is always charged to the budget.
     fn next_target(&mut self, is_second: bool) -> Option<Target> {
         let client = self.call.client;
         if self.is_over() {
@@ -280,8 +280,8 @@ impl<'a> Run<'a> {
         None
     }
 
-    /// Tries `target`, and the next candidate too if the call says so. Returns the result with its node. The failure
-    /// `None` stands for no answer in time.
+    /// Tries `target`, and the next candidate too if the call is hedged. Returns the result with its node. The failure
+    /// `None` is a timeout.
     async fn attempt<F, Fut, T, E>(
         &mut self,
         target: Target,
@@ -317,7 +317,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Waits for one attempt, and remembers whether the node has answered.
+    /// Waits for one attempt, and records whether the node responded.
     fn try_one<T, E, A>(
         &self,
         target: &Target,
@@ -409,7 +409,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Pauses, refreshes and routes again. Returns false when no pause or no time is left.
+    /// Backs off, refreshes and routes again. Returns false when the delays or the time are used up.
     async fn pause(&mut self, avoid: Option<&str>) -> bool {
         let retry = self.call.client.retry();
         let Some(pause) = self.pauses.get_or_insert_with(|| retry.pauses()).next() else {

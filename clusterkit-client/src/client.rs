@@ -75,7 +75,7 @@ impl Client {
 
     /// Returns the current topology: an atomic load, no lock.
     ///
-    /// Take answers that must agree with each other from one snapshot.
+    /// Lookups that must agree with each other should use one snapshot.
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
         self.inner.shared.topology()
@@ -125,22 +125,22 @@ impl Client {
             .collect()
     }
 
-    /// Starts a call about `key`.
+    /// Starts a call for `key`.
     pub fn call(&self, key: &[u8]) -> Call<'_> {
         self.call_partition(self.topology().partition(key))
     }
 
-    /// Starts a call about a whole partition.
+    /// Starts a call for a whole partition.
     pub fn call_partition(&self, partition: PartitionId) -> Call<'_> {
         Call::new(self, partition, self.inner.defaults)
     }
 
-    /// Fetches the topology now from the node that answers first, and returns the current one.
+    /// Fetches the topology now from the first node that responds, and returns the current one.
     ///
     /// Rarely needed: changes are pushed, and calls refresh by themselves.
     ///
     /// # Errors
-    /// [`RefreshError`] when no node answers; the client keeps its topology.
+    /// [`RefreshError`] when no node responds; the client keeps its topology.
     ///
     /// # Cancel safety
     /// Dropping the future abandons the requests.
@@ -150,7 +150,7 @@ impl Client {
             .map_err(|failures| RefreshError::NoNodeAnswered { failures })
     }
 
-    /// Waits, without a time limit, until the client knows `epoch` or a later one.
+    /// Waits, without a timeout, until the client knows `epoch` or a later one.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -158,7 +158,7 @@ impl Client {
         self.wait_until(|topology| topology.epoch() >= epoch).await
     }
 
-    /// Waits, without a time limit, for a topology that satisfies `condition`.
+    /// Waits, without a timeout, for a topology that satisfies `condition`.
     ///
     /// Topologies in between may be skipped: `condition` gets the current one after each change.
     ///
@@ -205,12 +205,12 @@ impl Client {
         &self.inner.silent
     }
 
-    /// Takes an attempt from the retry budget. Returns whether there was one.
+    /// Withdraws a retry from the budget. Returns whether one was available.
     pub(crate) fn may_repeat(&self) -> bool {
         self.inner.budget.take(&self.inner.turn)
     }
 
-    /// Puts an attempt back into the retry budget.
+    /// Refunds a retry to the budget.
     pub(crate) fn put_back(&self) {
         self.inner.budget.put_back();
     }

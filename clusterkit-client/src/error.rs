@@ -8,11 +8,11 @@ use clusterkit_core::id::{Epoch, NodeId, PartitionId};
 
 use crate::{CallFailure, SourceError};
 
-/// Failure of one node that was asked for the topology.
+/// A failed topology request to one node.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct NodeFailure {
-    /// The address asked.
+    /// The address of the node.
     pub address: String,
     /// The reason why it returned no topology.
     pub error: SourceError,
@@ -42,11 +42,11 @@ impl fmt::Display for Failures<'_> {
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// A setting is invalid. No node was asked.
+    /// A setting is invalid. No request was sent.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// No seed returned a topology in time. A retry helps once one of them is up.
-    #[error("no seed answered: {}", Failures(.failures))]
+    #[error("no seed responded: {}", Failures(.failures))]
     NoSeedAnswered {
         /// The last failure of each seed, in the order of the seeds.
         failures: Vec<NodeFailure>,
@@ -72,34 +72,34 @@ impl fmt::Debug for ConnectError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RefreshError {
-    /// No node answered.
-    #[error("no node answered: {}", Failures(.failures))]
+    /// No node returned a topology.
+    #[error("no node responded: {}", Failures(.failures))]
     NoNodeAnswered {
         /// The failure of each node, in the order in which they failed.
         failures: Vec<NodeFailure>,
     },
 }
 
-/// Reason why a call has no result.
+/// Reason why a call failed.
 ///
 /// `E` is the error of an attempt, a type of the application.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError<E: CallFailure> {
-    /// The service answered with an error that a retry cannot fix. Only the service knows whether
+    /// The service responded with an error that a retry cannot fix. Only the service knows whether
     /// the call had an effect.
     #[error("{node} refused the call on partition {partition}")]
     Refused {
-        /// The node that answered.
+        /// The node that responded.
         node: NodeId,
         /// The partition of the key.
         partition: PartitionId,
-        /// The error it answered with.
+        /// The error that it returned.
         source: E,
     },
-    /// An attempt may have been carried out, and no later attempt succeeded. The call may have
-    /// taken effect, or may still do so. The client repeats the call after that attempt only if it
-    /// is idempotent.
+    /// An attempt may have been executed, and no later attempt succeeded. The call may have taken
+    /// effect, or may still do so. The client retries after such an attempt only if the call is
+    /// idempotent.
     #[error(
         "the outcome of the call on partition {partition} is unknown, attempt {attempts} was on {node}"
     )]
@@ -110,11 +110,11 @@ pub enum CallError<E: CallFailure> {
         partition: PartitionId,
         /// How many attempts were made.
         attempts: u32,
-        /// The error of the last attempt, `None` when the deadline cut it off.
+        /// The error of the last attempt, `None` if it timed out.
         source: Option<E>,
     },
-    /// The deadline passed or the retries were used up, and no attempt had an effect: each was
-    /// refused or never sent. Repeating the call is safe and may help.
+    /// The deadline expired or the retries were exhausted, and no attempt had an effect: each was
+    /// rejected or never sent. Retrying the call is safe and may help.
     #[error(
         "partition {partition} was not served within {after:?}, {attempts} attempts without effect"
     )]
@@ -150,7 +150,7 @@ pub enum CallError<E: CallFailure> {
 }
 
 impl<E: CallFailure> CallError<E> {
-    /// Tells whether the call certainly had no effect, so that it is safe to repeat.
+    /// Returns whether the call certainly had no effect, so that it is safe to retry.
     #[must_use]
     pub const fn is_without_effect(&self) -> bool {
         matches!(

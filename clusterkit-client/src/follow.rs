@@ -1,8 +1,8 @@
-//! The follower: keeps the topology of a client current, also when nodes fail.
+//! The background task that keeps a client's topology current, also when nodes fail.
 //!
-//! It watches one node, and moves to another one when that node fails. It polls a node that cannot
-//! be watched. From time to time it asks a second node, because a removed node may not notice its
-//! removal and keep serving an old topology.
+//! It watches one node, and fails over to another when that node fails. It polls a node that cannot
+//! be watched. It periodically cross-checks with a second node, because a removed node may not notice
+//! its removal and keep serving a stale topology.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,8 +65,7 @@ async fn follow_one(shared: &Shared, address: &str, rhythm: Rhythm) -> bool {
             let began = clock::now();
             let error = watch(shared, address, feed, rhythm).await;
             tracing::debug!(address, %error, "the watch ended, moving to another node");
-            // A watch that breaks at once counts as failed, so that the follower pauses if all
-            // nodes do that.
+            // A watch that breaks at once is a failure, so that the follower backs off if every node does that.
             began.elapsed() >= WORTH
         }
         Err(SourceError::Unsupported { message, .. }) => {
@@ -102,7 +101,7 @@ async fn watch(
                 if fell_behind(shared, address).await {
                     return SourceError::Unavailable {
                         address: address.to_owned(),
-                        message: "it did not report a change that another node knows".to_owned(),
+                        message: "its watch missed a change that another node has".to_owned(),
                     };
                 }
             }
@@ -110,8 +109,7 @@ async fn watch(
     }
 }
 
-/// Asks a second node, and tells whether that node knew a change which the watched one did not
-/// report.
+/// Returns whether a second node has a change that the watched one did not send.
 async fn fell_behind(shared: &Shared, address: &str) -> bool {
     let before = shared.topology().epoch();
     let wanted = Wanted {
@@ -124,7 +122,7 @@ async fn fell_behind(shared: &Shared, address: &str) -> bool {
     }
 }
 
-/// Polls the node for one `verify` interval. Returns whether it answered at least once.
+/// Polls the node for one `verify` interval. Returns whether it responded at least once.
 async fn poll(shared: &Shared, address: &str, rhythm: Rhythm) -> bool {
     let until = clock::deadline(rhythm.verify);
     let mut answered = false;

@@ -1,10 +1,10 @@
-//! [`CallFailure`] for the errors of other libraries, so that programs need no types of their own around them.
+//! [`CallFailure`] for the errors of reqwest and tonic, so that applications need no wrapper types.
 
 #[cfg(feature = "reqwest")]
 mod of_reqwest {
     use crate::{CallFailure, CallOutcome};
 
-    /// Use [`reqwest::Response::error_for_status`]: otherwise an answer with an error status is a success.
+    /// Use [`reqwest::Response::error_for_status`]: otherwise a response with an error status is a success.
     impl CallFailure for reqwest::Error {
         fn outcome(&self) -> CallOutcome {
             match self.status() {
@@ -49,7 +49,7 @@ mod of_tonic {
                     CallOutcome::Unknown
                 }
                 Code::Unavailable => CallOutcome::Unavailable,
-                // `ResourceExhausted` also stands for an answer that is too long for the client.
+                // `ResourceExhausted` can also mean that the response was too large for the client.
                 Code::ResourceExhausted
                 | Code::Cancelled
                 | Code::Unknown

@@ -15,18 +15,20 @@ use clusterkit_tls::{Secured, Token};
 
 use crate::{SourceError, TopologyFeed, TopologySource};
 
-/// The time limits of [`HttpSource`].
+/// The timeouts of [`HttpSource`].
+#[doc(alias = "HttpSourceTimeouts")]
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "built with struct update syntax from the default"
 )]
 pub struct HttpSourceLimits {
-    /// How long one request may take, connecting included. Default 2 s.
+    /// Timeout of one request, including connecting. Default 2 s.
     pub request: Duration,
-    /// How long a watched node may send nothing, not even the server's keep-alive, before the watch
-    /// counts as broken. Default 30 s. It must be longer than the server's keep-alive interval,
-    /// otherwise clients of a quiet cluster keep moving from node to node.
+    /// Idle timeout of a watch: how long the node may send nothing, not even a keep-alive. Default 30 s.
+    /// It must be longer than the server's keep-alive interval, otherwise clients of an idle cluster
+    /// keep moving from node to node.
+    #[doc(alias = "idle_timeout")]
     pub silence: Duration,
 }
 
@@ -39,10 +41,10 @@ impl Default for HttpSourceLimits {
     }
 }
 
-/// Returns an HTTP client for the nodes of a secured cluster, and for the services of its program on the same port.
+/// Returns an HTTP client for the nodes of a secured cluster, and for application services on the same port.
 ///
 /// # Errors
-/// [`ConfigError`] if `token` is not a token.
+/// [`ConfigError`] if `token` is malformed.
 ///
 /// # Examples
 /// ```no_run
@@ -51,7 +53,7 @@ impl Default for HttpSourceLimits {
 ///
 /// # async fn run(token: &str) -> Result<(), Box<dyn std::error::Error>> {
 /// let http = secured_http(token)?;
-/// let answer = http.send("10.0.0.1:8080", HttpRequest::get("/notes/today")).await?;
+/// let response = http.send("10.0.0.1:8080", HttpRequest::get("/notes/today")).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -84,11 +86,10 @@ impl HttpSource {
         }
     }
 
-    /// Returns a source that asks the nodes of a secured cluster. `token` begins with `ck1_read_`, `ck1_data_` or
-    /// `ck1_operate_`.
+    /// Returns a source for a secured cluster. `token` begins with `ck1_read_`, `ck1_data_` or `ck1_operate_`.
     ///
     /// # Errors
-    /// [`ConfigError`] if `token` is not a token.
+    /// [`ConfigError`] if `token` is malformed.
     pub fn with_token(token: &str, limits: HttpSourceLimits) -> Result<Self, ConfigError> {
         let http = secured_http(token)?;
         Ok(Self { http, limits })
@@ -141,8 +142,7 @@ impl TopologySource for HttpSource {
                 address: address.to_owned(),
                 events,
             })),
-            // The node answers, but not with a stream: it runs an older release, or a proxy is in
-            // between.
+            // The node responds, but not with a stream: it runs an older release, or a proxy is in between.
             Err(error @ (HttpError::Protocol { .. } | HttpError::Status { .. }))
                 if is_refusal(&error) =>
             {
@@ -177,14 +177,14 @@ impl TopologyFeed for HttpFeed {
                 let document = serde_json::from_str(&event.data).map_err(|error| {
                     SourceError::Unavailable {
                         address: self.address.clone(),
-                        message: format!("an event is no topology: {error}"),
+                        message: format!("an event is not a valid topology: {error}"),
                     }
                 })?;
                 read(&self.address, &document)
             }
             Ok(None) => Err(SourceError::Unavailable {
                 address: self.address.clone(),
-                message: "it has ended the stream".to_owned(),
+                message: "it closed the stream".to_owned(),
             }),
             Err(error) => Err(unavailable(&self.address, &error)),
         }

@@ -1,10 +1,10 @@
 //! Topology-aware client of a ClusterKit cluster: finds the node that serves a key, and finds it
 //! again when the cluster changes.
 //!
-//! [`Client`] keeps one immutable [`Topology`], which a
-//! watched node pushes. [`Client::call`] routes by it. It tries the next replica when a node does
-//! not answer, fetches a newer topology when a key has moved, and otherwise pauses with jitter. It
-//! never exceeds the deadline.
+//! [`Client`] holds an immutable [`Topology`] snapshot, and watches one node for updates.
+//! [`Client::call`] routes by that snapshot. It tries the next replica when a node does not respond,
+//! refreshes the topology when a key has moved, and otherwise retries with jittered exponential
+//! backoff. It never exceeds the deadline.
 //!
 //! ```no_run
 //! use clusterkit_client::Client;
@@ -27,7 +27,7 @@
 //! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
 //!
 //! The client does not speak the application's protocol (the closure does that), stores no data,
-//! and is no member of the cluster. The embedded node is in the crate `clusterkit`.
+//! and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
 
 mod budget;
 mod builder;

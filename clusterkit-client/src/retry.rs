@@ -1,4 +1,4 @@
-//! Outcomes of failed attempts, and the decision whether to try again.
+//! Outcomes of failed attempts, and the retry policy.
 
 use std::fmt;
 use std::time::Duration;
@@ -19,31 +19,31 @@ pub enum CallOutcome {
         /// The epoch of the topology that the node knows, if it reported one.
         epoch: Option<Epoch>,
     },
-    /// The request was not sent, or was refused temporarily without any effect.
+    /// The request was not sent, or was temporarily rejected without any effect.
     Unavailable,
-    /// The request may have been carried out: a time-out, or a connection that broke.
+    /// The request may have been executed: a timeout, or a broken connection.
     Unknown,
-    /// The service answered with an error that a retry cannot fix.
+    /// The service responded with an error that a retry cannot fix.
     Fatal,
 }
 
 impl CallOutcome {
-    /// Returns the outcome of an attempt that was answered with the error `status` of HTTP.
+    /// Returns the outcome of an attempt that got the HTTP error `status`.
     pub(crate) const fn of_status(status: u16) -> Self {
         match status {
             421 => Self::Moved { epoch: None },
             429 | 503 => Self::Unavailable,
-            // Other errors of the server, for example a crash of its handler, can come after the request was carried out.
+            // Other server errors, such as a crashed handler, can occur after the request was executed.
             500.. => Self::Unknown,
             _ => Self::Fatal,
         }
     }
 }
 
-/// An error that tells the outcome of its attempt.
+/// An error that can classify the outcome of its attempt.
 ///
-/// [`HttpError`] does, and with the features `reqwest` and `tonic`, also `reqwest::Error` and `tonic::Status`. For any other
-/// error, write a type:
+/// Implemented for [`HttpError`], and with the features `reqwest` and `tonic` for `reqwest::Error` and `tonic::Status`.
+/// For any other error, write a type:
 /// ```
 /// use clusterkit_client::{CallFailure, CallOutcome};
 ///
@@ -53,7 +53,7 @@ impl CallOutcome {
 ///     NotMine,
 ///     #[error("no connection")]
 ///     Refused,
-///     #[error("no answer in time")]
+///     #[error("timed out")]
 ///     TimedOut,
 ///     #[error("the value has {0} bytes, too many")]
 ///     TooLarge(usize),
@@ -74,8 +74,9 @@ pub trait CallFailure: std::error::Error + Send + Sync + 'static {
     /// Returns the outcome of the attempt. When in doubt: [`CallOutcome::Unknown`].
     fn outcome(&self) -> CallOutcome;
 
-    /// Returns whether the node gave no answer at all. If that took long, other calls avoid the node for a while.
-    /// Default false.
+    /// Returns whether the node did not respond at all. If such an attempt was also slow, other calls avoid the node
+    /// for a while. Default false.
+    #[doc(alias = "is_unreachable")]
     fn is_silence(&self) -> bool {
         false
     }
@@ -112,7 +113,7 @@ pub struct FailedAttempt {
     /// The number of the attempt within the call, from 1.
     pub number: u32,
     /// The outcome. Never [`CallOutcome::Fatal`], and [`CallOutcome::Unknown`] only for idempotent
-    /// calls: in the other cases the call ends without asking the policy.
+    /// calls: in the other cases the call ends without consulting the policy.
     pub outcome: CallOutcome,
     /// How many attempts in a row had the outcome [`CallOutcome::Moved`].
     pub moved_in_a_row: u32,
@@ -130,7 +131,8 @@ pub enum Decision {
     Next,
     /// Fetch a newer topology and route again at once.
     Refresh,
-    /// Pause, fetch a newer topology, route again. A newly published route ends the pause early.
+    /// Back off, fetch a newer topology, route again. A newly published route ends the backoff early.
+    #[doc(alias = "Backoff")]
     Pause,
     /// End the call.
     GiveUp,
@@ -143,24 +145,26 @@ pub trait RetryPolicy: fmt::Debug + Send + Sync + 'static {
     /// Decides about `failed`.
     fn decide(&self, failed: &FailedAttempt) -> Decision;
 
-    /// Returns the pauses of one call, one for each [`Decision::Pause`]. The call ends when no
-    /// pause is left.
+    /// Returns the backoff delays of one call, one for each [`Decision::Pause`]. The call fails when
+    /// they run out.
+    #[doc(alias = "backoff")]
     fn pauses(&self) -> Box<dyn Iterator<Item = Duration> + Send>;
 }
 
-/// The default retries: tries the next replica at once, refreshes at once when the key has moved,
-/// and otherwise makes exponential pauses with jitter until the deadline.
+/// The default retry policy: tries the next replica at once, refreshes at once when the key has moved,
+/// and otherwise uses exponential backoff with jitter until the deadline.
+#[doc(alias = "ExponentialBackoff")]
 #[derive(Clone, Copy, Debug)]
 #[allow(
     clippy::exhaustive_structs,
     reason = "built with struct update syntax from the default by applications that tune it"
 )]
 pub struct ExponentialRetry {
-    /// The most attempts of one call. Default 64; 1 means no retry.
+    /// Maximum attempts per call. Default 64; 1 means no retry.
     pub attempts_max: u32,
-    /// The first pause. Default 10 ms; a random part of the same length is added.
+    /// The initial backoff. Default 10 ms; jitter adds up to the same amount.
     pub pause_min: Duration,
-    /// The longest pause. Default 500 ms.
+    /// The maximum backoff, before jitter. Default 500 ms.
     pub pause_max: Duration,
 }
 

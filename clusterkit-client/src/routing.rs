@@ -1,4 +1,4 @@
-//! Chooses which nodes may answer a call, and in which order, from one snapshot.
+//! Chooses which nodes may serve a call, and in which order, from one snapshot.
 //!
 //! A [`RoutingPolicy`] only decides. [`crate::Call`] tries, waits and refreshes, and the
 //! [`crate::RetryPolicy`] decides whether to try again.
@@ -11,16 +11,17 @@ use clusterkit_core::topology::Topology;
 
 use crate::TargetRole;
 
-/// Nodes that may answer a call.
+/// The nodes that may serve a call.
+#[doc(alias = "ReadPreference")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReadFrom {
     /// The primary only. Needed for writes and for reads that must see the last write. The default.
     #[default]
     Primary,
-    /// The primary first; if it does not answer, in-sync replicas in order of preference.
+    /// The primary first; if it is unavailable, in-sync replicas in order of preference.
     PrimaryFirst,
-    /// All in-sync members equally: calls are spread over them.
+    /// Any member of the ISR, round-robin.
     AnyInSync,
 }
 
@@ -32,9 +33,9 @@ pub struct RouteRequest<'a> {
     pub topology: &'a Topology,
     /// The partition of the key.
     pub partition: PartitionId,
-    /// Which nodes may answer.
+    /// Which nodes may serve the call.
     pub read_from: ReadFrom,
-    /// The number of the call within this client, for policies that take turns.
+    /// A per-client call counter, for round-robin policies.
     pub turn: u64,
 }
 
@@ -56,7 +57,7 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// A node that may answer.
+/// A node that may serve a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -73,7 +74,7 @@ pub struct Candidate {
 ///
 /// Must be pure and quick: it runs on every call, and again after every refresh.
 pub trait RoutingPolicy: fmt::Debug + Send + Sync + 'static {
-    /// Appends the nodes that may answer to `candidates`, best first. Without any candidate the
+    /// Appends the nodes that may serve the call to `candidates`, best first. Without any candidate the
     /// call waits for a newer topology.
     fn route(&self, request: &RouteRequest<'_>, candidates: &mut Vec<Candidate>);
 }
@@ -111,12 +112,12 @@ impl RoutingPolicy for DefaultRouting {
             let first = usize::try_from(request.turn % count).unwrap_or_default();
             candidates.rotate_left(first);
         }
-        // A node marked down may be up again, and asking it is better than no answer.
+        // A node marked down may be up again, and trying it is better than failing.
         candidates.extend(down.into_iter().map(replica));
     }
 }
 
-/// Prefers replicas in one zone, for reads that they may answer. Otherwise the same as [`DefaultRouting`].
+/// Prefers replicas in one zone, for reads that they may serve. Otherwise the same as [`DefaultRouting`].
 #[derive(Clone, Debug)]
 pub struct ZoneRouting(String);
 

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use crate::error::NodeFailure;
 use crate::{SourceError, TopologySource};
 
-/// How long to wait for a node before the next one is asked as well.
+/// How long to wait for a node before the next one is tried in parallel.
 const STAGGER: Duration = Duration::from_millis(100);
 
 pub(crate) struct Shared {
@@ -40,14 +40,14 @@ impl fmt::Debug for Shared {
     }
 }
 
-/// Which nodes to ask for a newer topology, and which epoch is new enough.
+/// Which nodes to query for a newer topology, and which epoch is new enough.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wanted<'a> {
-    /// Asked first, because it reported a newer epoch.
+    /// Tried first, because it reported a newer epoch.
     pub(crate) prefer: Option<&'a str>,
-    /// Asked last, because it has just failed.
+    /// Tried last, because it has just failed.
     pub(crate) avoid: Option<&'a str>,
-    /// The lowest epoch that is new enough; older answers are passed over.
+    /// The lowest epoch that is new enough; older responses are skipped.
     pub(crate) epoch: Option<Epoch>,
 }
 
@@ -104,7 +104,7 @@ impl Shared {
         outcome
     }
 
-    /// Fetches a newer topology from the node that answers first, and publishes it.
+    /// Fetches a newer topology from the first node that responds, and publishes it.
     ///
     /// Returns the current topology, which is unchanged if no node knew a newer one. Concurrent
     /// callers share one round of requests.
@@ -132,7 +132,7 @@ impl Shared {
         Ok(self.topology())
     }
 
-    /// Returns every address to ask, each once: live members from a random one on, then members
+    /// Returns every address to try, each once: live members from a random one on, then members
     /// marked down, then seeds.
     pub(crate) fn addresses(&self, wanted: Wanted<'_>) -> Vec<String> {
         let topology = self.topology();
@@ -164,10 +164,10 @@ impl Shared {
     }
 }
 
-/// Asks `addresses` in order and returns the first topology that is `enough`. The next address is
-/// asked as soon as the previous one has failed or is slow.
+/// Queries `addresses` in order and returns the first topology that is `enough`. The next request
+/// starts as soon as the previous one has failed or is slow.
 ///
-/// Returns `Ok(None)` if a node answered, but no node knew more than `known`. An incompatible
+/// Returns `Ok(None)` if a node responded, but none had anything newer than `known`. An incompatible
 /// cluster ends the search, because every node publishes the same.
 pub(crate) async fn ask(
     source: &dyn TopologySource,
@@ -227,7 +227,7 @@ pub(crate) async fn ask(
     }
 }
 
-/// Returns a random number, which spreads clients over nodes. Like the pauses between attempts, it
+/// Returns a random number, which spreads clients over nodes. Like the backoff jitter, it
 /// comes from the thread's `fastrand` generator, which a simulation seeds.
 pub(crate) fn random() -> u64 {
     fastrand::u64(..)

@@ -1,8 +1,7 @@
-//! [`SilentNodes`]: nodes that did not answer. So a node that has vanished costs one time limit, and not one for each
-//! call.
+//! A per-node circuit breaker, so that an unreachable node costs one timeout instead of one per call.
 //!
-//! One call at a time tries such a node again, after a pause that grows. The other calls take their next candidate, or
-//! wait for a newer topology.
+//! One call at a time probes such a node, with exponential backoff. The other calls take their next candidate, or wait
+//! for a newer topology.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,18 +12,18 @@ use tokio::time::Instant;
 
 use crate::clock;
 
-/// The first pause before a silent node is tried again.
+/// The initial backoff before an unreachable node is probed.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// What is known about one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Contact {
-    /// The last answer to any call.
+    /// When it last responded to any call.
     answered: Option<Instant>,
-    /// The next time at which a call may try the node, and the pause before it. `None`: the node answers.
+    /// When a call may next probe the node, and the current backoff. `None` while the node is reachable.
     next: Option<(Instant, Duration)>,
 }
 
@@ -51,7 +50,7 @@ impl SilentNodes {
         true
     }
 
-    /// Takes the news that `node` has answered.
+    /// Records that `node` has responded.
     pub(crate) fn answered(&self, node: RaftId) {
         let contact = Contact {
             answered: Some(clock::now()),
@@ -60,8 +59,8 @@ impl SilentNodes {
         self.lock().insert(node, contact);
     }
 
-    /// Takes the news that `node` has not answered a request that was sent at `sent`. If it has answered another one
-    /// since, only that request was slow.
+    /// Records that `node` did not respond to a request sent at `sent`. If it has responded to another one since, only
+    /// that request was slow.
     pub(crate) fn gave_no_answer(&self, node: RaftId, sent: Instant) {
         let mut nodes = self.lock();
         let contact = nodes.entry(node).or_default();

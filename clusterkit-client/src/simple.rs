@@ -1,4 +1,4 @@
-//! [`SimpleClient`]: sends requests to a fixed list of nodes in turn.
+//! [`SimpleClient`]: round-robin over a fixed list of nodes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,11 +7,12 @@ use clusterkit_core::config::ConfigError;
 use crate::builder::{check_addresses, normalised};
 use crate::{CallFailure, CallOutcome};
 
-/// Sends requests to a fixed list of nodes in turn. It knows nothing of the cluster, so every node must answer every
-/// request, or pass it on.
+/// Sends requests round-robin to a fixed list of nodes. It is not topology-aware, so every node must serve or forward
+/// every request.
 ///
-/// It stands beside [`Client`](crate::Client) for comparison: that one sends each request directly to the node that serves
-/// the key, and follows the cluster when nodes join, leave or fail.
+/// It is the baseline for comparison with [`Client`](crate::Client), which sends each request directly to the node that
+/// serves the key, and follows the cluster when nodes join, leave or fail.
+#[doc(alias = "RoundRobinClient")]
 #[derive(Debug)]
 pub struct SimpleClient {
     addresses: Vec<String>,
@@ -34,7 +35,7 @@ impl SimpleClient {
         })
     }
 
-    /// Runs `attempt` for the address whose turn it is. If the attempt had no effect, it runs once for each other address.
+    /// Runs `attempt` for the next address. While attempts fail without effect, it tries each other address once.
     ///
     /// # Errors
     /// The error of the last attempt.

@@ -1,8 +1,8 @@
-//! [`TopologySource`]: the trait for asking nodes for the topology. The default is in
+//! [`TopologySource`]: the trait for fetching the topology from a node. The default is in
 //! `http_source.rs`.
 //!
-//! A source asks one node, once. The follower (`follow.rs`) decides which node to ask, and what to
-//! do when it does not answer.
+//! A source sends one request to one node. The follower (`follow.rs`) chooses the node, and handles
+//! failures.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::ClusterId;
 use clusterkit_core::topology::Topology;
 
-/// Asks single nodes for the topology.
+/// Fetches or watches the topology of a single node.
 #[async_trait]
 pub trait TopologySource: fmt::Debug + Send + Sync + 'static {
     /// Returns the topology that the node at `address` knows, `None` when it knows exactly `known`.
     ///
     /// # Errors
-    /// [`SourceError`], whose variants say whether asking another node can help.
+    /// [`SourceError`], whose variants say whether trying another node can help.
     ///
     /// # Cancel safety
     /// Dropping the future abandons the request and changes nothing.
@@ -28,10 +28,10 @@ pub trait TopologySource: fmt::Debug + Send + Sync + 'static {
         known: Option<&Arc<Topology>>,
     ) -> Result<Option<Arc<Topology>>, SourceError>;
 
-    /// Follows the node at `address` from the snapshot `base` on.
+    /// Watches the node at `address` for changes after the snapshot `base`.
     ///
     /// # Errors
-    /// [`SourceError::Unsupported`] when the node cannot be followed; the client then polls it.
+    /// [`SourceError::Unsupported`] when the node cannot be watched; the client then polls it.
     ///
     /// # Cancel safety
     /// Dropping the future abandons the request.
@@ -59,27 +59,27 @@ pub trait TopologyFeed: Send {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The node did not answer, or not with a topology. Another node may, or this one later.
-    #[error("{address} gave no topology: {message}")]
+    /// The node did not respond, or not with a topology. Another node, or a later retry, may succeed.
+    #[error("no topology from {address}: {message}")]
     Unavailable {
-        /// The node asked.
+        /// The address of the node.
         address: String,
         /// What happened, in one line.
         message: String,
     },
-    /// The node cannot be followed, but it can be polled.
-    #[error("{address} cannot be followed: {message}")]
+    /// The node cannot be watched, but it can be polled.
+    #[error("{address} cannot be watched: {message}")]
     Unsupported {
-        /// The node asked.
+        /// The address of the node.
         address: String,
-        /// What it answered.
+        /// Its response.
         message: String,
     },
     /// The cluster uses something that this version does not know, for example a hash algorithm.
     /// Every node publishes the same, and a guess would send keys to the wrong nodes.
     #[error("the topology of {address} cannot be used by this client")]
     Incompatible {
-        /// The node asked.
+        /// The address of the node.
         address: String,
         /// The setting that this version does not know.
         source: ConfigError,
@@ -87,7 +87,7 @@ pub enum SourceError {
     /// The node belongs to another cluster than the client: its address was reused.
     #[error("{address} belongs to cluster {found}, not to {expected}")]
     ForeignCluster {
-        /// The node asked.
+        /// The address of the node.
         address: String,
         /// The cluster connected to.
         expected: ClusterId,

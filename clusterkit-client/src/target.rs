@@ -13,9 +13,9 @@ use clusterkit_core::topology::Topology;
 pub enum TargetRole {
     /// Serves writes.
     Primary,
-    /// Holds a copy, which may lag behind the primary as far as the application allows.
+    /// Holds a replica, which may lag behind the primary as far as the application allows.
     Replica,
-    /// Copies the partition: takes writes, serves nothing.
+    /// Is receiving the partition's data: takes writes, serves nothing.
     Joining,
 }
 
@@ -40,7 +40,7 @@ impl fmt::Display for TargetRole {
 /// Destination of one attempt: a node, its role for the partition, and the epoch of both.
 ///
 /// Send [`partition`](Self::partition) and [`epoch`](Self::epoch) along with the request: a node
-/// that knows another epoch can then answer with 421, and one retry is enough. Cloning is cheap.
+/// that knows another epoch can then respond with 421, and one retry is enough. Cloning is cheap.
 #[derive(Clone)]
 pub struct Target {
     topology: Arc<Topology>,
