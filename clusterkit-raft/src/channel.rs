@@ -1,4 +1,4 @@
-//! A [`Transport`] within one process, for tests, with faults that a test can switch on.
+//! An in-process [`Transport`] for tests, with fault injection.
 //!
 //! Members register their handler under an address. A test can cut the links between addresses, or make
 //! them lose requests or replies. This module uses no clock and no random numbers. The transport over real
@@ -54,7 +54,7 @@ impl ChannelNetwork {
         }
     }
 
-    /// Makes `handler` answer at `address`. Replaces an earlier handler.
+    /// Registers `handler` at `address`. Replaces an earlier handler.
     pub fn listen(&self, address: impl Into<String>, handler: Arc<dyn PeerHandler>) {
         self.lock().handlers.insert(address.into(), handler);
     }
@@ -135,7 +135,7 @@ impl Transport for ChannelTransport {
         }
         let handler = handler.ok_or_else(unreachable)?;
         let answer = handler.handle(&Proof::Plain, kind, body).await;
-        // A request for news may have waited since before the cut. It changes nothing.
+        // A long poll may have been waiting since before the cut. It is read-only.
         let is_cut = self.network.lock().faults.get(&link) == Some(&LinkFault::Cut);
         if is_cut && kind == RpcKind::Follow {
             return Err(unreachable());

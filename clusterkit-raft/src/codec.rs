@@ -3,7 +3,7 @@
 //! *Records* can get new fields: they are MessagePack with field names ([`encode`], [`decode`]). A new field
 //! needs `#[serde(default)]`: older builds then skip it, and this build uses the default when it reads
 //! older bytes. *Frames* never change: they are bincode, which has no field names. Only this crate uses
-//! frames, for the log and for the messages of Raft. docs/formats.md has the rules for both. The JSON
+//! frames, for the Raft log and Raft RPCs. docs/formats.md has the rules for both. The JSON
 //! documents are in `clusterkit-http`.
 
 use std::error::Error;
@@ -17,14 +17,14 @@ const FRAME: u8 = 1;
 /// The version byte in front of every record.
 pub const RECORD: u8 = 2;
 
-/// The room with which a record begins, in bytes. Most records need no more.
+/// The initial capacity of a record's buffer, in bytes. Most records need no more.
 const RECORD_BYTES: usize = 256;
 
 /// The largest size that a decoded frame may have, in bytes (1 GiB). Without this limit, a damaged length
 /// could make the process allocate too much memory.
 const DECODE_MAX_BYTES: usize = 1 << 30;
 
-/// The limit for input that is itself about that large (4 GiB). Earlier releases stored such snapshots.
+/// The limit for input that is itself about that large (4 GiB): snapshots stored by older releases can be.
 const DECODE_LARGE_MAX_BYTES: usize = DECODE_MAX_BYTES.saturating_mul(4);
 
 /// Why a value could not be decoded or encoded.

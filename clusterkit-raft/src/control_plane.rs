@@ -1,7 +1,7 @@
 //! The embedded control plane: [`RaftControlPlane`], core's `ControlPlane` on Raft.
 //!
-//! This file opens and stops a member, forms a cluster and answers peers. `propose.rs` proposes and
-//! reads; `membership.rs` adapts the members of the log to the nodes of the cluster.
+//! This file opens and stops a member, bootstraps a cluster and handles peer requests. `member/propose.rs` has
+//! proposals and linearizable reads; `membership` reconciles the Raft membership with the nodes of the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,7 +39,7 @@ use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
 use crate::observer::serve::Relay;
-use crate::options::{REQUEST_LIMIT, RaftOptions};
+use crate::options::{REQUEST_TIMEOUT, RaftOptions};
 use crate::recovery::divergence;
 use crate::recovery::quorum_loss::ORDER_KEY;
 use crate::recovery::reversion::REVERTED_KEY;
@@ -55,8 +55,8 @@ use crate::types::{CommandBytes, LogId, TypeConfig};
 /// The storage key of the [`MemberRecord`].
 const MEMBER_KEY: &str = "member";
 
-/// The reason in errors of calls that were running when the runtime ended.
-const RUNTIME_GONE: &str = "the async runtime of this node has ended";
+/// The reason given to calls that were in flight when the runtime shut down.
+const RUNTIME_GONE: &str = "this node's async runtime has shut down";
 
 /// The control plane of one node, embedded in its process. Clones share it.
 ///
@@ -87,29 +87,29 @@ pub enum OpenError {
     /// The storage cannot be used.
     #[error(transparent)]
     Storage(StorageError),
-    /// The Raft library cannot start on the stored log.
-    #[error("the log cannot be recovered: {detail}")]
+    /// openraft cannot start on the stored Raft log.
+    #[error("the Raft log cannot be recovered: {detail}")]
     Recovery {
-        /// The error of the Raft library.
+        /// The error from openraft.
         detail: String,
     },
 }
 
-/// Why a cluster cannot be formed.
+/// Why a cluster cannot be bootstrapped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InitializeError {
-    /// Only the member [`RaftId::BOOTSTRAP`] forms a cluster. Nothing was changed.
+    /// Only the member [`RaftId::BOOTSTRAP`] bootstraps a cluster. Nothing was changed.
     #[error(
-        "member {raft_id} cannot form a cluster, only member {} can",
+        "member {raft_id} cannot bootstrap a cluster, only member {} can",
         RaftId::BOOTSTRAP
     )]
     NotFirst {
-        /// The member that was asked to form one.
+        /// The member that was asked to bootstrap.
         raft_id: RaftId,
     },
-    /// The log is prepared, but the first command brought no result. Initializing again is safe.
-    #[error("forming the cluster: {0}")]
+    /// Raft is initialized, but the bootstrap command failed or its outcome is unknown. Initializing again is safe.
+    #[error("bootstrapping the cluster: {0}")]
     Propose(ProposeError),
 }
 
@@ -122,7 +122,7 @@ struct MemberRecord {
 }
 
 impl RaftControlPlane {
-    /// Deletes the log, the vote and the snapshot in `storage`, so that it can be opened as another member,
+    /// Deletes the Raft log, vote and snapshot in `storage`, so that it can be opened as another member,
     /// in the same cluster or in another one. The [`Identity`](crate::storage::Identity) stays. Use this
     /// for a member that left or that the cluster removed.
     ///
@@ -172,7 +172,7 @@ impl RaftControlPlane {
         Self::open_boxed(storage, transport, options).await
     }
 
-    /// Without the box, each crate that awaits [`Self::open`] would compile the Raft library again.
+    /// Without the box, each crate that awaits [`Self::open`] would compile openraft's generic code again.
     #[inline(never)]
     fn open_boxed(
         storage: Arc<dyn Storage>,
@@ -267,7 +267,7 @@ impl RaftControlPlane {
         })
     }
 
-    /// Forms the cluster with this node as its first member.
+    /// Bootstraps the cluster with this node as its first member.
     ///
     /// It is safe to call this again after an error, a crash or a success.
     ///
@@ -276,6 +276,7 @@ impl RaftControlPlane {
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown; initialize again.
+    #[doc(alias = "bootstrap")]
     pub async fn initialize(
         &self,
         config: ClusterConfig,
@@ -324,7 +325,7 @@ impl RaftControlPlane {
         self.inner.node.options.raft_id
     }
 
-    /// Lets `read` see the newest view. Unlike [`ControlPlane::view`], this changes no counter that all threads share.
+    /// Calls `read` with the latest view. Unlike [`ControlPlane::view`], this touches no shared reference count.
     pub fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
         self.inner.node.view.read(read)
     }
@@ -355,13 +356,14 @@ impl RaftControlPlane {
         self.inner.node.failure()
     }
 
-    /// Reports that the storage of this member went back to an earlier state. The member [marks](crate::is_reverted)
+    /// Reports that this member's storage has reverted to an earlier state. The member [marks](crate::is_reverted)
     /// its storage and [fails](Self::failed) with `reason`.
     pub fn report_reversion(&self, reason: String) {
         self.inner.node.report_reversion(reason);
     }
 
-    /// Lets `observe` see the duration of each durable write of the log. It must not block. Only the first call counts.
+    /// Calls `observe` with the duration of each durable write to the Raft log. It must not block. Only the first
+    /// registration takes effect.
     pub fn observe_fsyncs(&self, observe: impl Fn(Duration) + Send + Sync + 'static) {
         let _ = self.inner.writer.monitor().observer.set(Box::new(observe));
     }
@@ -376,7 +378,7 @@ impl RaftControlPlane {
         let _ = stalled.wait_for(|now| *now == is_stalled).await;
     }
 
-    /// Answers a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
+    /// Handles a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
     ///
     /// # Errors
     /// - [`PeerError::Refused`] if the sender belongs to another cluster, has left or has lost its disk,
@@ -395,7 +397,7 @@ impl RaftControlPlane {
         let message = (proof, &body[..]);
         let local = &self.inner.node;
         let (raft, peers) = (&local.raft, &local.peers);
-        // A node that was removed from the cluster state remains a member of the log until the leader
+        // A node that was removed from the cluster state remains a Raft member until the leader
         // removes it there. Until then this member accepts its requests: the removed node may be that
         // leader, or its vote may be needed to commit the change.
         let takes_part = |id: RaftId| {
@@ -415,29 +417,29 @@ impl RaftControlPlane {
                     leader_commit: request.entries.last().map(|it| it.log_id).or(request.leader_commit),
                     ..request
                 });
-                Peers::answer(kind, &local.append(request).await?)
+                Peers::respond(kind, &local.append(request).await?)
             }
             RpcKind::Reverted => {
                 let (_, acked): (_, LogId) = peers.receive(kind, message, takes_part)?;
                 local.report_reversion(format!(
-                    "the Raft log of this node went back: it has lost entry {}, which it had acknowledged",
+                    "this node's Raft log has reverted: it lost entry {}, which it had acknowledged",
                     acked.index()
                 ));
-                Peers::answer(kind, &())
+                Peers::respond(kind, &())
             }
             RpcKind::Vote => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
                 let answer = raft.vote(request).await.map_err(unavailable)?;
-                Peers::answer(kind, &answer)
+                Peers::respond(kind, &answer)
             }
             RpcKind::PreVote => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
                 if !local.log.backoff().may_grant() {
-                    let detail = String::from("an election is running");
+                    let detail = String::from("an election is in progress");
                     return Err(PeerError::Unavailable { detail });
                 }
                 let answer = raft.pre_vote(request).await.map_err(unavailable)?;
-                Peers::answer(kind, &answer)
+                Peers::respond(kind, &answer)
             }
             RpcKind::Snapshot => {
                 let (_, message): (_, SnapshotMessage) =
@@ -448,7 +450,7 @@ impl RaftControlPlane {
                     .await
                     .map_err(unavailable)?;
                 local.hear();
-                Peers::answer(kind, &answer)
+                Peers::respond(kind, &answer)
             }
             RpcKind::TransferLeader => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
@@ -456,26 +458,26 @@ impl RaftControlPlane {
                     .handle_transfer_leader(request)
                     .await
                     .map_err(unavailable)?;
-                Peers::answer(kind, &answer)
+                Peers::respond(kind, &answer)
             }
             RpcKind::Propose => {
                 let (_, command): (_, CommandBytes) = peers.receive(kind, message, |_| false)?;
                 let limit = local.options.propose_timeout;
-                Peers::answer(kind, &local.propose_here(command, None, limit).await)
+                Peers::respond(kind, &local.propose_here(command, None, limit).await)
             }
             RpcKind::ReadBarrier => {
                 let (_, ()) = peers.receive(kind, message, |_| false)?;
-                Peers::answer(kind, &local.read_index_within(REQUEST_LIMIT).await)
+                Peers::respond(kind, &local.read_index_within(REQUEST_TIMEOUT).await)
             }
-            // Without keys, a removed node may ask too, and so learns that it was removed. A secured cluster refuses it
-            // before, and tells it in the answers to its reports.
+            // In an unsecured cluster a removed node may follow too, and so learns that it was removed. A secured
+            // cluster rejects it earlier, and tells it in the responses to its heartbeats.
             RpcKind::Follow => {
                 let (from, request): (_, FollowRequest) = peers.receive(kind, message, |_| true)?;
-                Peers::answer(kind, &local.relay(from, request).await?)
+                Peers::respond(kind, &local.relay(from, request).await?)
             }
             RpcKind::FollowSnapshot => {
                 let (_, ()) = peers.receive(kind, message, |_| true)?;
-                Peers::answer(kind, &local.relay_snapshot().await?)
+                Peers::respond(kind, &local.relay_snapshot().await?)
             }
             RpcKind::Heartbeat
             | RpcKind::Probe
@@ -485,7 +487,7 @@ impl RaftControlPlane {
             | RpcKind::Certificate
             | RpcKind::Authority => Err(PeerError::Malformed {
                 kind,
-                detail: String::from("the control plane does not answer this kind"),
+                detail: String::from("the control plane does not handle this kind of request"),
             }),
         }
     }
@@ -561,7 +563,7 @@ impl ControlPlane for RaftControlPlane {
         let membership = metrics.membership_config.membership();
         let alone = membership.voter_ids().all(|id| id == this);
         let acked = metrics.last_quorum_acked.as_ref();
-        // A single voter is a majority by itself, at any time.
+        // A single voter is a quorum by itself, at any time.
         let begun_ago = match alone {
             true => Some(Duration::ZERO),
             false => acked.map(|at| clock::since(at.into_inner())),
@@ -576,7 +578,7 @@ impl ControlPlane for RaftControlPlane {
         let metrics = self.inner.node.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.committed_membership_config.membership();
-        // During a change of voters, only members that vote before and after it count as voters.
+        // During joint consensus, only members of both configurations count as voters.
         let configs = membership.get_joint_config();
         let votes = |id: &u64| configs.iter().all(|config| config.contains(id));
         let members = membership.nodes().map(|(id, _)| *id);
@@ -629,7 +631,7 @@ impl ControlPlane for RaftControlPlane {
 
     async fn vote_removed(&self) {
         let this = self.raft_id().0;
-        // A change of voters has two steps. Until the second one is committed, the old voters count too.
+        // Until the second step of a joint-consensus change is committed, the old voters count too.
         let has_a_vote = |metrics: &RaftMetrics<TypeConfig>| {
             let membership = metrics.committed_membership_config.membership();
             membership.voter_ids().any(|id| id == this)
@@ -686,7 +688,7 @@ async fn stop(inner: Arc<Inner>) {
     inner.node.relay.close();
     inner.tasks.stop().await;
     if let Err(error) = inner.node.raft.shutdown().await {
-        tracing::warn!(%error, "raft did not stop cleanly");
+        tracing::warn!(%error, "Raft did not shut down cleanly");
     }
     inner.writer.stop().await;
     inner.node.view.publish_role(Role::default());

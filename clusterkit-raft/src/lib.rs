@@ -1,9 +1,9 @@
 //! The embedded control plane of ClusterKit: Raft with its own storage, behind core's traits.
 //!
-//! [`RaftControlPlane`] is the primary type. The members use it to agree on an ordered, durable log
+//! [`RaftControlPlane`] is the main type, built on openraft. The members use it to agree on a durable log
 //! of commands, on the state that these commands produce, and on a leader. Storage and transport are
-//! traits ([`storage::Storage`], [`transport::Transport`]). This crate has a storage on disk, a storage
-//! in memory and a transport within one process; the HTTP transport is in `clusterkit-http`.
+//! traits ([`storage::Storage`], [`transport::Transport`]). This crate has an on-disk storage, an in-memory
+//! storage and an in-process transport; the HTTP transport is in `clusterkit-http`.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -30,8 +30,8 @@
 //!
 //! This crate does not decide where data is placed or which nodes are down (core does). It does not
 //! speak HTTP, admit nodes or detect failures (the embedding crate proposes commands for that). It
-//! survives the loss of a majority of voters only with the help of an operator ([`order_recovery`]), and it
-//! refuses a member that returns with an empty disk under its old id.
+//! recovers from a permanent loss of quorum only on an operator's order ([`order_recovery`]), and it
+//! rejects a member that returns with an empty disk under its old id.
 
 pub mod channel;
 pub mod codec;

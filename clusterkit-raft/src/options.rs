@@ -1,7 +1,7 @@
 //! The options of one member of the control plane.
 //!
-//! These options are local to one node, but all nodes should use similar times. The settings that all
-//! nodes of a cluster share are in the log ([`clusterkit_core::config::ClusterConfig`]).
+//! These options are local to one node, but all nodes should use similar timeouts. The settings that all
+//! nodes of a cluster share are replicated ([`clusterkit_core::config::ClusterConfig`]).
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use clusterkit_core::time::UnixMillis;
 use crate::rt::clock::SystemWallClock;
 use crate::rt::execution::Execution;
 
-/// The largest encoded command that the log accepts, in bytes (4 MiB).
+/// The largest encoded command that can be proposed, in bytes (4 MiB).
 pub const COMMAND_MAX_BYTES: usize = 4 << 20;
 
 /// The largest total size of the keys and values of custom data, in bytes (64 MiB). The leader rejects a write that
@@ -24,29 +24,29 @@ pub const DATA_TOTAL_MAX_BYTES: usize = 64 << 20;
 /// The largest number of standbys. Each one costs the leader as much as a voter.
 pub const STANDBYS_MAX: u32 = 2;
 
-/// Time limit for one request to a peer.
-pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(1);
+/// Timeout of one request to a peer.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of a request whose response waits for the disk of the peer: an fsync that is running, and its own.
 pub(crate) const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time limit for sending a whole snapshot.
-pub(crate) const SNAPSHOT_LIMIT: Duration = Duration::from_secs(30);
+/// Timeout for sending a whole snapshot.
+pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The source of the time of day, for timestamps that people read.
+/// The source of wall-clock time, for human-readable timestamps.
 pub trait WallClock: Debug + Send + Sync + 'static {
     /// Returns the wall-clock time. It may jump in both directions.
     fn wall(&self) -> UnixMillis;
 }
 
-/// The identity and the time-outs of one member.
+/// The identity and the timeouts of one member.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RaftOptions {
     /// The cluster that this member belongs to. It refuses requests from other clusters.
     pub cluster: ClusterId,
-    /// The id of this member: [`RaftId::BOOTSTRAP`] for the first one, for others the id from the answer
-    /// to their join.
+    /// The id of this member: [`RaftId::BOOTSTRAP`] for the first one, for others the id from their join
+    /// response.
     pub raft_id: RaftId,
     /// The id of the data directory. Other members refuse a member that lost its disk and uses its old id.
     pub disk: DiskId,
@@ -65,32 +65,32 @@ pub struct RaftOptions {
     /// more than `election_min`. If both values are close, voters start elections at the same moment and
     /// no candidate wins. For half of this time after a heartbeat, a voter rejects other candidates.
     pub election_max: Duration,
-    /// Time limit for one proposal, retries included. Default 5 s. With short values, proposals
+    /// Timeout of one proposal, retries included. Default 5 s. With short values, proposals
     /// report unknown outcomes during an election.
     pub propose_timeout: Duration,
-    /// Number of log entries between two snapshots. Default 5,000. Small values cost disk traffic,
+    /// Number of Raft log entries between two snapshots. Default 5,000. Small values cost disk traffic,
     /// large values cost memory and time at start. Large entries cause a snapshot sooner.
     pub snapshot_every: u64,
-    /// Number of entries that the log keeps behind a snapshot, for members that lag. Default 1,000; at most
+    /// Number of Raft log entries retained behind a snapshot, for members that lag. Default 1,000; at most
     /// 4 MiB of them are kept.
     pub log_kept: u64,
     /// Largest number of voters: 1, 3, 5 or 7. Default 5. More voters survive more failures, but
     /// every commit waits for more disks.
     pub max_voters: u32,
-    /// Largest number of standbys: members of the log without a vote, which replace voters that fail.
-    /// Default 2, at least 1, at most [`STANDBYS_MAX`]. All further nodes are observers: they ask other
-    /// nodes for committed entries, which costs the leader nothing.
+    /// Largest number of standbys: Raft learners, which replace voters that fail. Default 2, at least 1, at
+    /// most [`STANDBYS_MAX`]. All further nodes are observers: they pull committed entries from other nodes,
+    /// which costs the leader nothing.
     pub standbys: u32,
-    /// How long a member may be silent before the leader replaces it as a voter. Default 3 s. An observer
-    /// also avoids a source that failed for this time.
+    /// How long a member may be unreachable before the leader replaces it as a voter. Default 3 s. It is also
+    /// an observer's initial backoff from a source that failed.
     pub member_timeout: Duration,
-    /// Addresses, `host:port`, that this node asks for the log while it knows no other node. Default none:
-    /// then the node receives the log only if the leader adds it as a member, and an observer
+    /// Addresses, `host:port`, from which this node pulls the Raft log while it knows no other node. Default
+    /// none: then the node receives the log only if the leader adds it as a member, and an observer
     /// receives nothing.
     pub seeds: Vec<String>,
     /// Where this member writes to disk. Default: on its own thread.
     pub execution: Execution,
-    /// The source of the time of day. Default: the clock of the system.
+    /// The source of wall-clock time. Default: the system clock.
     pub wall_clock: Arc<dyn WallClock>,
 }
 
@@ -165,14 +165,14 @@ impl RaftOptions {
         Ok(())
     }
 
-    /// Returns the longest and the shortest election time-out for the Raft library. The library counts
-    /// them from the end of the leader's lease, and that lease is as long as the longest time-out.
+    /// Returns the longest and the shortest election timeout for openraft. It counts them from the end of
+    /// the leader's lease, and that lease is as long as the longest timeout.
     fn election_timeouts(&self) -> (Duration, Duration) {
         let lease = self.election_max / 2;
         (lease, self.election_min.saturating_sub(lease))
     }
 
-    /// Returns the configuration of the Raft library.
+    /// Returns the configuration of openraft.
     pub(crate) fn raft_config(&self) -> openraft::Config {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let (election_max, election_min) = self.election_timeouts();
@@ -181,16 +181,16 @@ impl RaftOptions {
             heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(election_min),
             election_timeout_max: millis(election_max),
-            install_snapshot_timeout: millis(SNAPSHOT_LIMIT),
+            install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every),
-            // `compaction.rs` purges the log, because the library counts only entries.
+            // `log/compaction.rs` purges the log, because openraft counts only entries.
             max_in_snapshot_log_to_keep: u64::MAX,
-            // `network.rs` handles a member that has lost entries. If it misses one, the leader must not panic.
+            // `rpc/network.rs` handles a member that has lost entries. If it misses one, the leader must not panic.
             allow_log_reversion: Some(true),
             replication_lag_threshold: self.snapshot_every + self.log_kept + 1,
             max_payload_entries: 1_024,
             enable_pre_vote: Some(true),
-            // A restarted leader does not know which entries are committed, and it may not answer reads
+            // A restarted leader does not know which entries are committed, and it may not serve reads
             // before it has committed an entry of a new term. It must win an election first.
             enable_leader_restore: Some(false),
             removed_leader_step_down: openraft::StepDownPolicy::After(millis(self.heartbeat)),
@@ -214,7 +214,7 @@ mod tests {
             "127.0.0.1:1",
         );
         let config = options.raft_config();
-        // The library waits for the lease (`election_timeout_max`) and then for the time-out.
+        // openraft waits for the lease (`election_timeout_max`) and then for the timeout.
         let silence = |timeout| Duration::from_millis(config.election_timeout_max + timeout);
         assert_eq!(silence(config.election_timeout_min), options.election_min);
         assert_eq!(silence(config.election_timeout_max), options.election_max);

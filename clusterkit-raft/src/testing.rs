@@ -3,7 +3,7 @@
 //! Run [`check_storage`] and [`check_raft_storage`] on your own [`Storage`] in a test. The two implementations
 //! in this crate pass the same checks. The checks find violations of the contract, but not the loss of
 //! unsynced writes, which needs a simulated disk. [`check_golden`] checks that this build reads the formats
-//! of earlier builds, and [`damaged`] makes input for decoders.
+//! of every feature level, and [`damaged`] generates fuzz input for decoders.
 
 mod damage;
 mod golden;
@@ -192,7 +192,7 @@ fn check_mixed(storage: &dyn Storage) -> Result<(), StorageViolation> {
     )
 }
 
-/// Runs the storage tests of the Raft library on the log store and the state machine of this crate.
+/// Runs openraft's storage test suite on the log store and the state machine of this crate.
 ///
 /// `fresh` must return a new, empty storage for each test.
 ///

@@ -1,8 +1,8 @@
-//! Carries requests between members, as bytes: [`Transport`] sends them, [`PeerHandler`] answers them.
+//! The RPC transport between members: [`Transport`] sends requests as bytes, [`PeerHandler`] handles them.
 //!
-//! The HTTP implementation is in `clusterkit-http`, an implementation within one process is in
-//! [`crate::channel`]. [`RaftControlPlane`](crate::RaftControlPlane) decodes and answers the Raft kinds. The
-//! embedding crate answers the others.
+//! The HTTP implementation is in `clusterkit-http`, an in-process one is in [`crate::channel`].
+//! [`RaftControlPlane`](crate::RaftControlPlane) decodes and handles the Raft kinds. The embedding crate
+//! handles the others.
 
 use std::error::Error;
 use std::fmt;
@@ -13,19 +13,19 @@ use bytes::Bytes;
 use clusterkit_core::id::{KeyId, RaftId};
 use clusterkit_core::security::Proof;
 
-/// Carries one request to a peer and brings back its answer.
+/// Sends one request to a peer and returns its response.
 #[async_trait]
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// Sends `body` to the peer and returns its answer.
+    /// Sends `body` to the peer and returns its response.
     ///
-    /// Callers limit the wait by dropping the future; an implementation may have its own, larger
-    /// limit. A body has between some dozen bytes and the size of a whole snapshot.
+    /// Callers time out by dropping the future; an implementation may have its own, longer timeout.
+    /// A body has between some dozen bytes and the size of a whole snapshot.
     ///
     /// # Errors
     /// [`TransportError`], which says whether the peer may have acted on the request.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the answer is lost, but the peer may still act on the request.
+    /// If the future is dropped, the response is lost, but the peer may still act on the request.
     async fn send(
         &self,
         to: &PeerAddress,
@@ -34,10 +34,10 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Bytes, TransportError>;
 }
 
-/// Answers the requests of peers, at the receiving end of a [`Transport`].
+/// Handles the requests of peers, at the receiving end of a [`Transport`].
 #[async_trait]
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Answers `body`. `proof` is what the sender has proved about its identity.
+    /// Handles `body` and returns the response. `proof` is the result of authenticating the sender.
     ///
     /// # Errors
     /// [`PeerError`], which the transport carries back to the sender.
@@ -133,45 +133,45 @@ macro_rules! rpc_kinds {
 }
 
 rpc_kinds! {
-    /// Raft: a candidate asks for a vote.
+    /// Raft: RequestVote, from a candidate.
     Vote = "vote",
-    /// Raft: a member asks whether it would get a vote, before it becomes a candidate.
+    /// Raft: PreVote. A member checks whether it would get a vote, before it becomes a candidate.
     PreVote = "pre-vote",
-    /// Raft: the leader replicates entries, or sends a heartbeat.
+    /// Raft: AppendEntries. The leader replicates entries, or sends a heartbeat.
     Append = "append",
-    /// Raft: the leader sends a whole snapshot.
+    /// Raft: InstallSnapshot. The leader sends a whole snapshot.
     Snapshot = "snapshot",
     /// Raft: the leader asks a member to take over leadership.
     TransferLeader = "transfer-leader",
     /// Raft: a member forwards a command to the leader.
     Propose = "propose",
-    /// Raft: a member asks the leader for the log index that a current read must have applied.
+    /// Raft: ReadIndex. A member requests the log index that a linearizable read must have applied.
     ReadBarrier = "read-barrier",
-    /// Raft: an observer asks any other node for committed entries.
+    /// Raft: an observer long-polls any other node for committed entries.
     Follow = "follow",
-    /// Raft: an observer asks for a whole snapshot.
+    /// Raft: an observer requests a whole snapshot.
     FollowSnapshot = "follow-snapshot",
-    /// A node sends its report to the leader.
+    /// A node sends its heartbeat to the leader's failure detector.
     Heartbeat = "heartbeat",
-    /// A node checks whether another node answers, and reports the result to the leader.
+    /// A node checks whether another node is reachable, and reports the result to the leader.
     Probe = "probe",
-    /// A node asks to join the cluster.
+    /// A node requests to join the cluster.
     Join = "join",
-    /// A node or a client asks which node and which cluster answer at this address.
+    /// A node or a client requests the identity of the node and cluster at this address.
     Identify = "identify",
-    /// A program sends a message to the same program on another member.
+    /// The application sends a message to its instance on another member.
     Program = "program",
-    /// A member asks for a certificate for its key.
+    /// A member requests a certificate for its key.
     Certificate = "certificate",
-    /// A member asks for the key of the cluster's certificate authority.
+    /// A member requests the key of the cluster's CA.
     Authority = "authority",
     /// Raft: the leader tells a member that its log lacks entries that it has acknowledged.
     Reverted = "reverted",
 }
 
 impl RpcKind {
-    /// Returns whether [`RaftControlPlane`](crate::RaftControlPlane) answers this kind. The embedding crate
-    /// answers the others.
+    /// Returns whether [`RaftControlPlane`](crate::RaftControlPlane) handles this kind. The embedding crate
+    /// handles the others.
     #[must_use]
     pub const fn is_raft(self) -> bool {
         match self {
@@ -202,7 +202,7 @@ impl fmt::Display for RpcKind {
     }
 }
 
-/// The error with which a peer answers a request.
+/// A peer's error response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
@@ -242,7 +242,7 @@ impl PeerError {
     }
 }
 
-/// Why a request brought no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransportError {
@@ -254,7 +254,7 @@ pub enum TransportError {
         /// The error of the system.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The connection broke while the request was being sent or answered: the peer may have acted on it.
+    /// The connection broke during the request or the response: the peer may have acted on the request.
     #[error("connection to {peer} broke")]
     Interrupted {
         /// The receiver of the request.
@@ -262,8 +262,8 @@ pub enum TransportError {
         /// The error of the system.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// No answer came in time: the peer may have acted on the request, or may still do so.
-    #[error("{peer} did not answer within {after:?}")]
+    /// The request timed out: the peer may have acted on it, or may still do so.
+    #[error("{peer} did not respond within {after:?}")]
     Timeout {
         /// The receiver of the request.
         peer: PeerAddress,
@@ -279,18 +279,18 @@ pub enum TransportError {
         /// The mismatch, with both values.
         reason: String,
     },
-    /// The peer answered with an error: it may have acted on the request.
+    /// The peer responded with an error: it may have acted on the request.
     #[error("{peer} failed: {detail}")]
     Remote {
         /// The receiver of the request.
         peer: PeerAddress,
-        /// The error in the answer.
+        /// The error in the response.
         detail: String,
     },
 }
 
 impl TransportError {
-    /// Returns the error that a transport must report if `peer` answered with `error`.
+    /// Returns the error that a transport must report if `peer` responded with `error`.
     #[must_use]
     pub fn from_peer(peer: PeerAddress, error: PeerError) -> Self {
         match error {

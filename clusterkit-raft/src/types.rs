@@ -1,7 +1,7 @@
-//! The type parameters for the Raft library, and short names for its types.
+//! openraft's type parameters, and short names for its types.
 //!
-//! All of them are private to this crate. A command is encoded once and is then passed on as these bytes.
-//! So the cache, the replication and the forwarding neither copy nor encode it again.
+//! All of them are private to this crate. A command is encoded once and then travels as these bytes.
+//! So the cache, replication and forwarding neither copy nor encode it again.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Bytes>;
 
-/// The result of applying an entry. `None` for entries of the Raft library itself.
+/// The result of applying an entry. `None` for openraft's own entries.
 #[derive(Clone, Debug)]
 pub(crate) struct Reply(pub(crate) Option<Result<Applied, Rejected>>);
 

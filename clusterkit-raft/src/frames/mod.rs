@@ -1,9 +1,8 @@
-//! The binary format of the log, of snapshots and of Raft messages: structs of this crate that never change
-//! ([`v1`]).
+//! The binary format of the Raft log, snapshots and Raft RPCs: frozen structs of this crate ([`v1`]).
 //!
-//! [`Framed`] converts the types of the Raft library to these structs and back. The types of the library are
-//! never encoded directly, so a new version of the library cannot change the format. Values that can get
-//! new fields are encoded as records, and a frame contains their bytes. Both encodings are in `codec.rs`.
+//! [`Framed`] converts openraft's types to these structs and back. openraft's types are never encoded
+//! directly, so an openraft upgrade cannot change the format. Values that can get new fields are encoded
+//! as records, and a frame contains their bytes. Both encodings are in `codec.rs`.
 
 mod v1;
 
@@ -38,7 +37,7 @@ use crate::types::{
 };
 
 /// Why a decoded frame cannot be converted to a value.
-pub(crate) type Meaningless = Box<dyn Error + Send + Sync>;
+pub(crate) type InvalidFrame = Box<dyn Error + Send + Sync>;
 
 /// A value that is stored or sent as a frame.
 pub(crate) trait Framed: Sized {
@@ -47,7 +46,7 @@ pub(crate) trait Framed: Sized {
 
     fn to_frame(&self) -> Self::Frame;
 
-    fn from_frame(frame: Self::Frame) -> Result<Self, Meaningless>;
+    fn from_frame(frame: Self::Frame) -> Result<Self, InvalidFrame>;
 }
 
 /// Encodes `value` as a frame.
@@ -71,7 +70,7 @@ impl<T: Framed> Framed for Option<T> {
         self.as_ref().map(Framed::to_frame)
     }
 
-    fn from_frame(frame: Self::Frame) -> Result<Self, Meaningless> {
+    fn from_frame(frame: Self::Frame) -> Result<Self, InvalidFrame> {
         frame.map(T::from_frame).transpose()
     }
 }
@@ -83,7 +82,7 @@ impl<T: Framed> Framed for Vec<T> {
         self.iter().map(Framed::to_frame).collect()
     }
 
-    fn from_frame(frame: Self::Frame) -> Result<Self, Meaningless> {
+    fn from_frame(frame: Self::Frame) -> Result<Self, InvalidFrame> {
         frame.into_iter().map(T::from_frame).collect()
     }
 }
@@ -94,7 +93,7 @@ impl Framed for () {
 
     fn to_frame(&self) {}
 
-    fn from_frame((): ()) -> Result<Self, Meaningless> {
+    fn from_frame((): ()) -> Result<Self, InvalidFrame> {
         Ok(())
     }
 }
@@ -106,7 +105,7 @@ impl Framed for CommandBytes {
         self.0.clone()
     }
 
-    fn from_frame(frame: Bytes) -> Result<Self, Meaningless> {
+    fn from_frame(frame: Bytes) -> Result<Self, InvalidFrame> {
         Ok(Self(frame))
     }
 }
@@ -121,7 +120,7 @@ impl Framed for LogId {
         }
     }
 
-    fn from_frame(frame: LogIdV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: LogIdV1) -> Result<Self, InvalidFrame> {
         Ok(Self::new_term_index(frame.term, frame.index))
     }
 }
@@ -137,7 +136,7 @@ impl Framed for Vote {
         }
     }
 
-    fn from_frame(frame: VoteV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: VoteV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             leader_id: LeaderId {
                 term: frame.term,
@@ -159,7 +158,7 @@ impl Framed for Membership {
         }
     }
 
-    fn from_frame(frame: MembershipV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: MembershipV1) -> Result<Self, InvalidFrame> {
         let nodes = frame.nodes.into_iter();
         let nodes = nodes.map(|(id, address)| (id, BasicNode::new(address)));
         let nodes: BTreeMap<u64, BasicNode> = nodes.collect();
@@ -182,7 +181,7 @@ impl Framed for Entry {
         }
     }
 
-    fn from_frame(frame: EntryV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: EntryV1) -> Result<Self, InvalidFrame> {
         let payload = match frame.payload {
             PayloadV1::Blank => EntryPayload::Blank,
             PayloadV1::Command(command) => EntryPayload::Normal(CommandBytes(command)),
@@ -208,7 +207,7 @@ impl Framed for SnapshotMeta {
         }
     }
 
-    fn from_frame(frame: SnapshotHeadV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: SnapshotHeadV1) -> Result<Self, InvalidFrame> {
         let membership = Membership::from_frame(frame.membership)?;
         Ok(Self {
             last_log_id: Framed::from_frame(frame.last)?,
@@ -230,7 +229,7 @@ impl Framed for Snapshot {
         }
     }
 
-    fn from_frame(frame: SnapshotV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: SnapshotV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             meta: Framed::from_frame(frame.head)?,
             snapshot: frame.state,
@@ -250,7 +249,7 @@ impl Framed for AppendEntriesRequest<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: AppendV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: AppendV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,
             prev_log_id: Framed::from_frame(frame.previous)?,
@@ -272,7 +271,7 @@ impl Framed for AppendEntriesResponse<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: AppendAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: AppendAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             AppendAnswerV1::Done => Self::Success,
             AppendAnswerV1::Partly(last) => Self::PartialSuccess(Framed::from_frame(last)?),
@@ -293,7 +292,7 @@ impl Framed for VoteRequest<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: VoteRequestV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: VoteRequestV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,
             last_log_id: Framed::from_frame(frame.last)?,
@@ -313,7 +312,7 @@ impl Framed for VoteResponse<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: VoteAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: VoteAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,
             vote_granted: frame.granted,
@@ -332,7 +331,7 @@ impl Framed for SnapshotMessage {
         }
     }
 
-    fn from_frame(frame: SendSnapshotV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: SendSnapshotV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,
             snapshot: Framed::from_frame(frame.snapshot)?,
@@ -349,7 +348,7 @@ impl Framed for SnapshotResponse<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: SnapshotAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: SnapshotAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(Self::new(Framed::from_frame(frame.vote)?))
     }
 }
@@ -365,7 +364,7 @@ impl Framed for TransferLeaderRequest<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: TransferV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: TransferV1) -> Result<Self, InvalidFrame> {
         let (vote, last) = (
             Framed::from_frame(frame.vote)?,
             Framed::from_frame(frame.last)?,
@@ -389,7 +388,7 @@ impl Framed for TransferLeaderResponse<TypeConfig> {
         }
     }
 
-    fn from_frame(frame: TransferAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: TransferAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             TransferAnswerV1::Done => Ok(()),
             TransferAnswerV1::VoteChanged(expected, actual) => {
@@ -422,7 +421,7 @@ impl Framed for ProposeAnswer {
         }
     }
 
-    fn from_frame(frame: ProposeAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: ProposeAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             ProposeAnswerV1::Done(record) => {
                 let result: Result<Applied, Rejected> = codec::decode("answer", &record)?;
@@ -444,7 +443,7 @@ impl Framed for ReadAnswer {
         }
     }
 
-    fn from_frame(frame: ReadAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: ReadAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             ReadAnswerV1::Index(index) => Self::Index(index),
             ReadAnswerV1::NotLeader(reason) => Self::NotLeader(reason),
@@ -463,7 +462,7 @@ impl Framed for FollowRequest {
         }
     }
 
-    fn from_frame(frame: FollowV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: FollowV1) -> Result<Self, InvalidFrame> {
         Ok(Self {
             after: Framed::from_frame(frame.after)?,
             vote: Framed::from_frame(frame.vote)?,
@@ -486,7 +485,7 @@ impl Framed for FollowAnswer {
         }
     }
 
-    fn from_frame(frame: FollowAnswerV1) -> Result<Self, Meaningless> {
+    fn from_frame(frame: FollowAnswerV1) -> Result<Self, InvalidFrame> {
         let entries: Option<Vec<Entry>> = Framed::from_frame(frame.entries)?;
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,

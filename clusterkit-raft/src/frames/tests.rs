@@ -1,4 +1,4 @@
-//! Checks that this build reads the frames of earlier builds, and that frames keep all values.
+//! Checks that this build reads the frames of every feature level, and that frames keep all values.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;

@@ -2,7 +2,7 @@
 //! version must remain readable.
 //!
 //! bincode writes the fields in this order and without their names, so even their order must not
-//! change. The names are independent of the Raft library.
+//! change. The names are independent of openraft.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use serde::{Deserialize, Serialize};
 
-/// The position of an entry of the log.
+/// The position of an entry in the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogIdV1 {
     /// The term of the leader that wrote it.
@@ -24,20 +24,20 @@ pub(crate) struct VoteV1 {
     pub(crate) term: u64,
     /// The candidate, or the leader.
     pub(crate) node: u64,
-    /// Whether a majority has elected `node`.
+    /// Whether a quorum has elected `node`.
     pub(crate) elected: bool,
 }
 
-/// The members of the log.
+/// The Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MembershipV1 {
-    /// The voters: one set, or two during a change.
+    /// The voters: one set, or two during joint consensus.
     pub(crate) voters: Vec<BTreeSet<u64>>,
     /// Every member and its address, `host:port`.
     pub(crate) nodes: BTreeMap<u64, String>,
 }
 
-/// An entry of the log.
+/// An entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EntryV1 {
     pub(crate) id: LogIdV1,
@@ -94,7 +94,7 @@ pub(crate) struct AppendV1 {
     pub(crate) committed: Option<LogIdV1>,
 }
 
-/// The answer to `append`.
+/// The response to `append`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendAnswerV1 {
     Done,
@@ -106,7 +106,7 @@ pub(crate) enum AppendAnswerV1 {
     LaterVote(VoteV1),
 }
 
-/// `vote` and `pre-vote`: a candidate asks for a vote.
+/// `vote` and `pre-vote`: a candidate requests a vote.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteRequestV1 {
     pub(crate) vote: VoteV1,
@@ -115,7 +115,7 @@ pub(crate) struct VoteRequestV1 {
     pub(crate) handed_over: bool,
 }
 
-/// The answer to `vote` and `pre-vote`.
+/// The response to `vote` and `pre-vote`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteAnswerV1 {
     pub(crate) vote: VoteV1,
@@ -123,14 +123,14 @@ pub(crate) struct VoteAnswerV1 {
     pub(crate) last: Option<LogIdV1>,
 }
 
-/// `snapshot`, and the answer to `follow-snapshot`.
+/// `snapshot`, and the response to `follow-snapshot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SendSnapshotV1 {
     pub(crate) vote: VoteV1,
     pub(crate) snapshot: SnapshotV1,
 }
 
-/// The answer to `snapshot`.
+/// The response to `snapshot`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotAnswerV1 {
     pub(crate) vote: VoteV1,
@@ -144,7 +144,7 @@ pub(crate) struct TransferV1 {
     pub(crate) last: Option<LogIdV1>,
 }
 
-/// The answer to `transfer-leader`. Errors contain the value of the leader, then the value of the receiver.
+/// The response to `transfer-leader`. Errors contain the value of the leader, then the value of the receiver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TransferAnswerV1 {
     Done,
@@ -152,7 +152,7 @@ pub(crate) enum TransferAnswerV1 {
     NotFlushed(Option<LogIdV1>, Option<LogIdV1>),
 }
 
-/// The answer to `propose`. The request is a `Command`, encoded as a record.
+/// The response to `propose`. The request is a `Command`, encoded as a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProposeAnswerV1 {
     /// A `Result<Applied, Rejected>`, encoded as a record.
@@ -161,14 +161,14 @@ pub(crate) enum ProposeAnswerV1 {
     Unknown(String),
 }
 
-/// The answer to `read-barrier`.
+/// The response to `read-barrier`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReadAnswerV1 {
     Index(u64),
     NotLeader(String),
 }
 
-/// `follow`: an observer asks for committed entries.
+/// `follow`: an observer requests committed entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowV1 {
     pub(crate) after: Option<LogIdV1>,
@@ -176,7 +176,7 @@ pub(crate) struct FollowV1 {
     pub(crate) wait_millis: u64,
 }
 
-/// The answer to `follow`.
+/// The response to `follow`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowAnswerV1 {
     pub(crate) vote: Option<VoteV1>,

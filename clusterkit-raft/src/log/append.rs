@@ -1,6 +1,6 @@
-//! The follower's side of AppendEntries: what this member does before and besides the Raft library.
+//! The follower's side of AppendEntries: the checks and the heartbeat fast path around openraft.
 //!
-//! `network.rs` is the leader's side.
+//! `rpc/network.rs` is the leader's side.
 
 use clusterkit_core::id::RaftId;
 use openraft::entry::RaftEntry;
@@ -10,15 +10,15 @@ use crate::member::shared::Local;
 use crate::transport::PeerError;
 use crate::types::TypeConfig;
 
-/// A heartbeat waits for the Raft library for the heartbeat interval divided by this.
-const WAIT_PART: u32 = 10;
+/// A heartbeat waits for openraft for the heartbeat interval divided by this.
+const WAIT_DIVISOR: u32 = 10;
 
 impl Local {
     /// Passes `request` to Raft.
     ///
-    /// The Raft library responds only when all earlier entries are durable. With a slow disk, no heartbeat would be
+    /// openraft responds only when all earlier entries are durable. With a slow disk, no heartbeat would be
     /// acknowledged in time, and all leases would expire during each commit. A heartbeat is therefore acknowledged
-    /// without the library if all that the acknowledgement claims is durable already, unless the disk is stalled.
+    /// without openraft if all that the acknowledgement claims is durable already, unless the disk is stalled.
     pub(crate) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
@@ -33,7 +33,7 @@ impl Local {
             self.view.publish_early(leader, vote.leader_id.term);
         }
         let is_heartbeat = request.entries.is_empty();
-        let waited = tokio::time::sleep(self.options.heartbeat / WAIT_PART);
+        let waited = tokio::time::sleep(self.options.heartbeat / WAIT_DIVISOR);
         let is_settled = is_heartbeat && !fsyncs.is_stalled() && self.log.is_durable(vote, prev);
         let response = tokio::select! {
             biased;

@@ -1,6 +1,6 @@
-//! Log compaction: keeps the log bounded in bytes and in entries.
+//! Log compaction: keeps the Raft log bounded in bytes and in entries.
 //!
-//! The Raft library takes a snapshot after a number of entries. This loop also takes one after a number of bytes, and
+//! openraft takes a snapshot after a number of entries. This loop also takes one after a number of bytes, and
 //! purges the log behind each snapshot. `quota.rs` bounds the snapshot.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const SNAPSHOT_AFTER_BYTES: usize = 16 << 20;
 const KEPT_BYTES: usize = 4 << 20;
 
 /// Shortest time between two checks.
-const REST: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// Compacts the log until Raft stops.
 pub(crate) async fn compact(local: Arc<Local>) {
@@ -50,7 +50,7 @@ pub(crate) async fn compact(local: Arc<Local>) {
                 let _ = trigger.snapshot().await;
             }
             checked = (applied, snapshot);
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
         }
         if metrics.changed().await.is_err() {
             return;

@@ -1,6 +1,6 @@
-//! Watches the writes of the Raft store: measures them, warns of a slow disk and detects a stalled one.
+//! Monitors the writes of the Raft store: measures them, warns of a slow disk and detects a stalled one.
 //!
-//! `writer.rs` reports each write. `election.rs` makes elections wait for a slow disk.
+//! `writer.rs` reports each write. `member/election.rs` backs elections off for a slow disk.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};

@@ -1,6 +1,7 @@
 //! The limit on the total size of custom data, which bounds the snapshot.
 //!
-//! The leader checks it before it appends a write, so `apply` is the same in all releases. `propose.rs` calls it.
+//! The leader checks it before it appends a write, so `apply` is the same in all releases. `member/propose.rs` calls
+//! it.
 
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigError;
@@ -34,7 +35,7 @@ impl Local {
             let before = data_bytes(&view.state);
             let replaced = view.state.data(&key);
             let after = before - replaced.map_or(0, |it| key.len() + it.value.len()) + size;
-            // Data that an earlier release accepted may be above the limit. It can still shrink.
+            // Data written by a release without the quota may exceed it. Such data can still shrink.
             if after > DATA_TOTAL_MAX_BYTES.max(before) {
                 return Err(ProposeAnswer::Done(Err(Rejected::Invalid(
                     ConfigError::new(

@@ -1,6 +1,6 @@
-//! The state machine for the Raft library: applies entries, builds snapshots and installs them.
+//! openraft's state machine: applies entries, builds snapshots and installs them.
 //!
-//! The state is in memory. At start it is rebuilt from the last snapshot and the log on disk.
+//! The state is in memory. At start it is rebuilt from the last snapshot and the Raft log on disk.
 //! [`ClusterState::apply`] alone decides the effect of a command. If this node cannot read a command, or
 //! panics while it applies one, it stops: otherwise its state would differ from the state of other nodes.
 
@@ -33,8 +33,8 @@ use crate::types::{
 /// Most bytes of the log that are replayed at once.
 const REPLAY_BYTES: usize = 16 << 20;
 
-/// No snapshot is taken of more custom data, which only earlier releases accepted: a snapshot above 1 GiB cannot be
-/// sent to other nodes, and one above 3 GiB cannot be stored. The log then grows until data is deleted.
+/// No snapshot is taken above this much custom data, which only releases without the quota accept: a snapshot above
+/// 1 GiB cannot be sent to other nodes, and one above 3 GiB cannot be stored. The log then grows until data is deleted.
 const SNAPSHOT_DATA_MAX_BYTES: usize = 960 << 20;
 
 /// The state machine; the builder of snapshots shares it.
@@ -67,8 +67,8 @@ pub(crate) fn load_state(storage: &dyn Storage) -> Result<Arc<ClusterState>, Sto
     Ok(load(storage)?.state)
 }
 
-/// Returns the state after the last entry of the log in `storage`, committed or not, with the id of this entry. No control
-/// plane may have the storage open.
+/// Returns the state after the last entry of the Raft log in `storage`, committed or not, with the id of this entry. No
+/// control plane may have the storage open.
 pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogId>), StorageError> {
     let mut applied = load(storage)?;
     let last = storage.log_bounds()?.map_or(0, |(_, last)| last);
@@ -189,7 +189,11 @@ fn apply_command(
     command: &CommandBytes,
 ) -> io::Result<Result<Applied, Rejected>> {
     let stop = |detail: String| {
-        tracing::error!(index, detail, "cannot apply the log, this node stops");
+        tracing::error!(
+            index,
+            detail,
+            "cannot apply a Raft log entry; stopping this node"
+        );
         io::Error::other(format!("cannot apply log entry {index}: {detail}"))
     };
     let command: Command =
@@ -231,7 +235,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             applied.last = Some(log_id);
             replies.extend(responder.map(|responder| (responder, Reply(reply))));
         }
-        // Publishes the state before it answers, so that proposers find their writes in the view.
+        // Publish the state before responding, so that proposers read their own writes from the view.
         self.set(applied);
         for (responder, reply) in replies {
             responder.send(reply);

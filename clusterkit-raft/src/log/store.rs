@@ -1,4 +1,4 @@
-//! The log store for the Raft library, on a [`Storage`].
+//! openraft's log store, on a [`Storage`].
 //!
 //! The last entries of the log are cached in decoded form. So entries can be read before they are durable,
 //! and replication rarely reads the disk. All writes go through one [`Writer`], which keeps their order.
@@ -47,7 +47,7 @@ struct Shared {
     writer: Writer,
     log: Mutex<Log>,
     backoff: ElectionBackoff,
-    /// The last failure. It is kept here because the Raft library reports errors only as text.
+    /// The last failure. It is kept here because openraft reports errors only as text.
     failure: Mutex<Option<StorageError>>,
 }
 

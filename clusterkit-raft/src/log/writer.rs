@@ -1,5 +1,5 @@
-//! The writer: collects waiting operations and writes them to the storage as one durable batch. It runs on
-//! its own thread or, in a simulation, in a task.
+//! Group commit: the writer collects queued operations and writes them to the storage as one durable batch. It
+//! runs on its own thread or, in a simulation, in a task.
 //!
 //! So one fsync completes many appends. Operations are written in the order of their submission, and are
 //! reported as done only after their batch is durable. After a failed write the writer writes nothing more:
@@ -22,7 +22,7 @@ use crate::storage::{Storage, WriteOp};
 /// Most submissions in the queue. If it is full, [`Writer::submit`] waits.
 const QUEUE_MAX: usize = 4_096;
 
-/// Size at which a batch is full. Larger batches would hardly save fsyncs, but would delay the first answer.
+/// Size at which a batch is full. Larger batches would hardly save fsyncs, but would delay the first completion.
 const BATCH_MAX_BYTES: usize = 4 << 20;
 
 type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -52,9 +52,9 @@ impl Writer {
         let shared = Arc::clone(&monitor);
         let worker = match execution {
             Execution::Threads => tasks::thread("clusterkit-log", move || {
-                write_here(&*storage, receiver, &shared);
+                write_blocking(&*storage, receiver, &shared);
             })?,
-            Execution::Inline => tasks::worker(write_in_turn(storage, receiver, shared)),
+            Execution::Inline => tasks::worker(write_inline(storage, receiver, shared)),
         };
         Ok(Self {
             shared: Arc::new(Shared {
@@ -146,11 +146,11 @@ impl fmt::Debug for Writer {
 }
 
 fn closed() -> io::Error {
-    io::Error::new(io::ErrorKind::BrokenPipe, "the log writer has stopped")
+    io::Error::new(io::ErrorKind::BrokenPipe, "the Raft log writer has stopped")
 }
 
 /// Writes until the last sender of `jobs` is dropped. Runs on a thread, because it blocks.
-fn write_here(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor: &FsyncMonitor) {
+fn write_blocking(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor: &FsyncMonitor) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.blocking_recv() {
         if batch.gather(job, &mut jobs) {
@@ -165,7 +165,7 @@ fn write_here(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor: &Fs
 
 /// Does the same in a task, for a simulated disk, which does not block. Before it reports a batch as durable,
 /// it waits for the time that the disk would have needed.
-async fn write_in_turn(
+async fn write_inline(
     storage: Arc<dyn Storage>,
     mut jobs: mpsc::Receiver<Job>,
     monitor: Arc<FsyncMonitor>,
@@ -221,7 +221,7 @@ impl Batch {
             && let Err(error) = storage.write(&self.ops)
         {
             let text = describe(&error);
-            tracing::error!(error = %text, "writing the log failed, this node writes nothing more");
+            tracing::error!(error = %text, "Raft log write failed; no further writes are attempted");
             self.failure = Some(text);
         }
         self.ops.clear();

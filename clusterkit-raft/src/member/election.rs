@@ -1,9 +1,9 @@
 //! Election backoff for slow disks.
 //!
 //! An election needs three fsyncs in a row: the vote of the candidate, that of a voter, and that of the new leader. If
-//! they outlast the election timeout, each election interrupts the one before. The timeouts of the Raft library are
-//! fixed, but its elections begin with a pre-vote. So a member neither requests nor grants a pre-vote while it saves a
-//! vote, and for a multiple of that time afterwards. `log_store.rs` reports the saves.
+//! they outlast the election timeout, each election interrupts the one before. openraft's timeouts are fixed, but its
+//! elections begin with a pre-vote. So a member neither requests nor grants a pre-vote while it saves a vote, and for a
+//! multiple of that time afterwards. `log/store.rs` reports the saves.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

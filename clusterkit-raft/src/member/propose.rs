@@ -1,7 +1,7 @@
-//! Proposals and current reads. On the leader they run directly; other members forward them to the leader.
+//! Proposals and linearizable reads (ReadIndex). The leader runs them directly; other members forward them to it.
 //!
-//! A command is sent again only if the leader certainly did not accept it. If the leader may have
-//! accepted it but did not answer, the outcome is reported as unknown.
+//! A command is retried only if the leader certainly did not accept it. If the leader may have
+//! accepted it but did not respond, the outcome is reported as unknown.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use tokio::time::Instant;
 
 use crate::codec;
 use crate::member::shared::Local;
-use crate::options::{COMMAND_MAX_BYTES, REQUEST_LIMIT};
+use crate::options::{COMMAND_MAX_BYTES, REQUEST_TIMEOUT};
 use crate::rpc::messages::{ProposeAnswer, ReadAnswer};
 use crate::rpc::peers::CallError;
 use crate::rt::clock;
 use crate::transport::RpcKind;
 use crate::types::CommandBytes;
 
-/// Pause before the next search for a leader.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Delay before the next attempt to find a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Local {
     pub(crate) async fn propose(&self, command: &Command) -> Result<Applied, ProposeError> {
@@ -65,13 +65,13 @@ impl Local {
                 ProposeAnswer::Done(Err(rejected)) => return Err(ProposeError::Rejected(rejected)),
                 ProposeAnswer::Unknown(reason) => return Err(ProposeError::Unknown { reason }),
                 ProposeAnswer::NotLeader => {
-                    tokio::time::sleep_until(deadline.min(clock::now() + RETRY_PAUSE)).await;
+                    tokio::time::sleep_until(deadline.min(clock::now() + RETRY_DELAY)).await;
                 }
             }
         }
     }
 
-    /// Writes `command` to the log if this member is the leader of `term` and a majority confirms the entry.
+    /// Appends `command` and waits for its commit, if this member is the leader of `term`.
     pub(crate) async fn propose_as_leader(
         &self,
         term: u64,
@@ -157,15 +157,15 @@ impl Local {
         }
     }
 
-    /// Returns the present term, if this member is its leader.
+    /// Returns the current term, if this member is its leader.
     fn own_term(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         (metrics.current_leader == Some(self.options.raft_id.0)).then_some(metrics.current_term)
     }
 
-    /// Returns the entry that names this leader, while the log still names an earlier one. A command that arrives before
-    /// the leader's own `Lead` must not overtake it; the second of the two changes nothing.
+    /// Returns the entry that names this leader, while the state still names an earlier one. A command that arrives
+    /// before the leader's own `Lead` must not overtake it; the second of the two changes nothing.
     fn missing_lead(&self, term: u64) -> Option<CommandBytes> {
         let named = self.view.current().state.term();
         if !(1..term).contains(&named) {
@@ -187,7 +187,7 @@ impl Local {
             .peers
             .call(leader, address.as_deref(), RpcKind::Propose, command, limit);
         match called.await {
-            Ok(ProposeAnswer::NotLeader) => Err(format!("member {leader} does not lead")),
+            Ok(ProposeAnswer::NotLeader) => Err(format!("member {leader} is not the leader")),
             Ok(answer) => Ok(answer),
             Err(CallError::Transport(error)) if error.had_no_effect() => Err(error.to_string()),
             Err(error) => Ok(ProposeAnswer::Unknown(error.to_string())),
@@ -212,7 +212,7 @@ impl Local {
                 }
                 Some(leader) => {
                     let address = self.known_address(leader);
-                    let limit = left.min(REQUEST_LIMIT);
+                    let limit = left.min(REQUEST_TIMEOUT);
                     self.peers
                         .call(leader, address.as_deref(), RpcKind::ReadBarrier, &(), limit)
                         .await
@@ -229,14 +229,14 @@ impl Local {
                 }
                 ReadAnswer::NotLeader(reason) => {
                     obstacle = reason;
-                    tokio::time::sleep_until(deadline.min(clock::now() + RETRY_PAUSE)).await;
+                    tokio::time::sleep_until(deadline.min(clock::now() + RETRY_DELAY)).await;
                 }
             }
         }
     }
 
-    /// Returns the log index that a current read must have applied, if this member can confirm that it is
-    /// the leader.
+    /// Returns the read index, which a linearizable read must have applied, if this member can confirm that it
+    /// is the leader.
     pub(crate) async fn read_index_within(&self, limit: Duration) -> ReadAnswer {
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {

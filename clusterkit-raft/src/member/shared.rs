@@ -1,6 +1,6 @@
-//! [`Local`]: what the tasks of one member share.
+//! [`Local`]: the state that the tasks of one member share.
 //!
-//! `propose.rs` and `relay.rs` add what a member does for its program and for other nodes.
+//! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other nodes.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,7 +16,7 @@ use crate::rpc::peers::Peers;
 use crate::rt::clock;
 use crate::types::TypeConfig;
 
-/// The Raft library with the state machine of this crate.
+/// openraft with the state machine of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The parts that all tasks of this member share.
@@ -32,7 +32,7 @@ pub(crate) struct Local {
     pub(crate) opened: Instant,
     /// Time of the last message from a leader.
     pub(crate) heard: Mutex<Option<Instant>>,
-    /// The reason, if the Raft library has failed.
+    /// The reason, if Raft has failed.
     pub(crate) failure: watch::Sender<Option<String>>,
     /// The reason, if the log is found to have reverted or diverged.
     pub(crate) reverted: watch::Sender<Option<String>>,

@@ -1,4 +1,4 @@
-//! Watches the Raft library: publishes the current leader, and reports when this member fails.
+//! Watches openraft's metrics: publishes the current leader, and reports when this member fails.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
         }
         reason = publish_roles(&local) => reason,
     };
-    tracing::error!(reason, "raft has failed, this node cannot apply commands");
+    tracing::error!(reason, "Raft has failed; this node cannot apply commands");
     local.view.publish_role(Role::default());
     local.failure.send_replace(Some(reason));
 }

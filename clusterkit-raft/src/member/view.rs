@@ -24,7 +24,7 @@ pub(crate) struct ViewCell {
     sender: watch::Sender<Arc<View>>,
     committed: AtomicU64,
     role: Mutex<Role>,
-    /// A leader that Raft does not report yet. Counts until `role` has caught up.
+    /// A leader that Raft does not report yet. Takes precedence until `role` has caught up.
     early: Mutex<Role>,
     clock: Arc<dyn WallClock>,
 }

@@ -1,9 +1,9 @@
-//! Adapts the members of the log to the nodes of the cluster. Only the leader does this.
+//! Reconciles the Raft membership with the nodes of the cluster, and transfers leadership. Runs only on the leader.
 //!
-//! Commands admit and remove nodes. This loop then adds nodes to the log as learners while there is room
-//! ([`choose_standbys`]), makes some of them voters ([`choose_voters`]), updates addresses, and removes
-//! members whose node was removed. It makes one change at a time, and each change is based on the
-//! membership that it changes. Nodes outside of the log are observers (`follow.rs`).
+//! Commands admit and remove nodes. This loop then adds nodes as learners while there is room
+//! ([`choose_standbys`]), promotes some of them to voters ([`choose_voters`]), updates addresses, and removes
+//! members whose node was removed. It makes one change at a time, conditional on the membership that it was
+//! computed from. Nodes outside the Raft membership are observers (see `observer`).
 
 pub(crate) mod standbys;
 pub(crate) mod voters;
@@ -25,25 +25,25 @@ use crate::membership::voters::{VoterCandidate, choose_voters};
 use crate::rt::clock;
 use crate::types::{LogId, TypeConfig};
 
-/// Longest time between two checks. A member that falls silent, for example, does not cause a new view.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Longest time between two checks. A member that becomes unreachable, for example, does not cause a new view.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Shortest time between two checks, so that a busy log does not cause constant checks.
-const REST: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// How many entries a member may lack and still count as caught up.
 const CAUGHT_UP_LAG: u64 = 64;
 
-/// Number of heartbeats between the change that takes the vote of a member and its removal from the log.
+/// Number of heartbeats between the demotion of a voter and its removal from the membership.
 const FAREWELL_HEARTBEATS: u32 = 3;
 
-/// Time limit for one change. After it the loop checks the membership again.
-const CHANGE_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout of one change. After it the loop checks the membership again.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Metrics = RaftMetrics<TypeConfig>;
 type Change = ChangeMembers<u64, BasicNode>;
 
-/// Checks the membership again and again, and carries out the changes that are needed.
+/// Repeatedly checks the membership, and makes the changes that are needed.
 pub(crate) async fn reconcile(local: Arc<Local>) {
     let mut views = local.view.subscribe();
     let mut tenure: Option<Tenure> = None;
@@ -68,14 +68,14 @@ pub(crate) async fn reconcile(local: Arc<Local>) {
             }
         };
         if let Some((change, based_on)) = change {
-            carry_out(&local, change, based_on).await;
+            change_membership(&local, change, based_on).await;
         } else if has_no_vote && let Err(error) = hand_over(&local, &[]).await {
-            tracing::warn!(%error, "this leader has no vote and could not hand over leadership");
+            tracing::warn!(%error, "this leader is not a voter, and the leadership transfer failed");
         } else if has_low_term && let Err(error) = hand_over(&local, &[]).await {
-            tracing::warn!(%error, "a node has a higher term, and leadership could not be handed over");
+            tracing::warn!(%error, "a node has a higher term, and the leadership transfer failed");
         }
-        tokio::time::sleep(REST).await;
-        let _ = tokio::time::timeout(LOOK_EVERY, views.changed()).await;
+        tokio::time::sleep(CHECK_INTERVAL_MIN).await;
+        let _ = tokio::time::timeout(CHECK_INTERVAL_MAX, views.changed()).await;
     }
 }
 
@@ -106,7 +106,7 @@ impl Tenure {
     }
 }
 
-/// Returns whether this leader is a member of the log without a vote, while no change is in progress.
+/// Returns whether this leader is a learner, while no change is in progress.
 ///
 /// This happens in two cases: the leader was elected during a change that took its vote, and completed that
 /// change; or it took its own vote in order to hand over, and the handover failed.
@@ -118,20 +118,20 @@ fn leads_without_a_vote(local: &Local, metrics: &Metrics) -> bool {
     settled && membership.get_node(&this).is_some() && !membership.voter_ids().any(|id| id == this)
 }
 
-async fn carry_out(local: &Local, change: Change, based_on: Option<LogId>) {
-    tracing::debug!(%change, "changing the members of the log");
+async fn change_membership(local: &Local, change: Change, based_on: Option<LogId>) {
+    tracing::debug!(%change, "changing the Raft membership");
     let precondition = Precondition::LastMembershipLogId {
         last_membership_log_id: based_on,
     };
-    // `true`: a member that loses its vote stays in the log as a learner. Its node still belongs to the
+    // `true`: a demoted voter is retained as a learner. Its node still belongs to the
     // cluster, and it may be this leader. Members whose node was removed are removed in a separate change.
     let changed = local
         .raft
         .change_membership_if(change, true, [precondition]);
-    match tokio::time::timeout(CHANGE_LIMIT, changed).await {
+    match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "the members of the log were not changed"),
-        Err(_) => tracing::warn!("the change of the members of the log is not finished in time"),
+        Ok(Err(error)) => tracing::warn!(%error, "Raft membership change failed"),
+        Err(_) => tracing::warn!("Raft membership change timed out"),
     }
 }
 
@@ -142,13 +142,13 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
         return None;
     }
     let membership = effective.membership();
-    // A leader that was removed from the log leads until its removal is committed, but changes nothing.
+    // A leader that was removed from the membership leads until its removal is committed, but changes nothing.
     membership.get_node(&local.options.raft_id.0)?;
     if membership.get_joint_config().len() > 1 {
-        // An earlier leader stopped between the two steps of a change. An empty change completes it.
+        // An earlier leader stopped in joint consensus. An empty change completes it.
         return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
     }
-    // Before the cluster is formed, the log has one member but the state has no nodes.
+    // Before bootstrap, Raft has one member but the state has no nodes.
     view.state.cluster()?;
 
     let known: BTreeMap<u64, &BasicNode> = membership.nodes().map(|(id, n)| (*id, n)).collect();
@@ -199,7 +199,7 @@ fn next_change(local: &Local, view: &View, metrics: &Metrics, tenure: &Tenure) -
     (!moved.is_empty()).then_some(ChangeMembers::SetNodes(moved))
 }
 
-/// Returns the nodes that should be in the log without a vote.
+/// Returns the nodes that should be learners.
 fn standbys(
     local: &Local,
     view: &View,
@@ -208,8 +208,8 @@ fn standbys(
     tenure: &Tenure,
 ) -> BTreeSet<RaftId> {
     let membership = metrics.membership_config.membership();
-    // After a change of the membership or of the leader, members need time to answer. Until then, members
-    // that have not answered count as alive.
+    // After a change of the membership or of the leader, members need time to respond. Until then, members
+    // that have not responded count as alive.
     let settled = clock::now().saturating_duration_since(tenure.unchanged_since)
         >= local.options.member_timeout;
     let nodes = view.state.nodes().map(|node| {
@@ -232,19 +232,19 @@ fn standbys(
     )
 }
 
-/// Returns whether the member `id` has answered this leader within the last `limit`.
+/// Returns whether the member `id` has responded to this leader within the last `limit`.
 pub(super) fn heard(metrics: &Metrics, id: u64, limit: Duration) -> bool {
     silence(metrics, id).is_some_and(|ago| ago < limit)
 }
 
-/// Returns the time since the last answer of the member `id` to this leader, `None` if it never answered.
+/// Returns the time since the member `id` last responded to this leader, `None` if it never did.
 fn silence(metrics: &Metrics, id: u64) -> Option<Duration> {
     let acks = metrics.heartbeat.as_ref()?;
     let heard = acks.get(&id).copied().flatten()?;
     Some(clock::since(heard.into_inner()))
 }
 
-/// Returns the candidates for a vote: the members of the log whose nodes belong to the cluster.
+/// Returns the candidates for voter: the Raft members whose nodes belong to the cluster.
 fn candidates(
     local: &Local,
     view: &View,
@@ -253,9 +253,9 @@ fn candidates(
     leading_since: Instant,
 ) -> Vec<VoterCandidate> {
     let this = local.options.raft_id;
-    let patience = local.options.member_timeout;
-    // A new leader has no answers yet. Until the members had time to answer, voters count as alive.
-    let settled = clock::now().saturating_duration_since(leading_since) >= patience;
+    let timeout = local.options.member_timeout;
+    // A new leader has no responses yet. Until the members have had time to respond, voters count as alive.
+    let settled = clock::now().saturating_duration_since(leading_since) >= timeout;
     let last = metrics.last_log_index.unwrap_or(0);
     let membership = metrics.membership_config.membership();
     let members = view
@@ -267,7 +267,7 @@ fn candidates(
             let id = node.raft_id;
             let voter = voters.contains(&id.0);
             let answers = match silence(metrics, id.0) {
-                Some(ago) => ago < patience,
+                Some(ago) => ago < timeout,
                 None => voter && !settled,
             };
             let matched = metrics
@@ -287,19 +287,19 @@ fn candidates(
         .collect()
 }
 
-/// Hands leadership over to the voter with the most complete log. If no other member votes, makes a standby
-/// a voter first.
+/// Transfers leadership to the voter with the most complete log. If there is no other voter, promotes a standby
+/// first.
 ///
-/// A member that has just joined may not have answered yet. So if the cluster has other live nodes, this
+/// A member that has just joined may not have responded yet. So if the cluster has other live nodes, this
 /// function searches for a successor for a while before it fails. A standby must be live and must have
-/// answered since the call began: between the two steps of the change its disk is needed, and if that disk
-/// is lost, the cluster is lost.
+/// responded since the call began: joint consensus needs its disk, and if that disk is lost, the cluster
+/// is lost.
 pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(), ProposeError> {
     let this = local.options.raft_id;
     let begun = clock::now();
     let deadline = begun + local.options.propose_timeout;
-    let patience = 3 * local.options.election_max;
-    let search_until = deadline.min(begun + patience);
+    let timeout = 3 * local.options.election_max;
+    let search_until = deadline.min(begun + timeout);
     let unfinished = |reason: String| ProposeError::Unknown { reason };
     loop {
         let (target, is_changing) = {
@@ -312,15 +312,15 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
             let is_changing = membership.get_joint_config().len() > 1;
             (successor(local, &metrics, preferred, begun), is_changing)
         };
-        // Between the two steps of a change, a new leader also needs a majority of the old voters. This
+        // In joint consensus, a new leader also needs a quorum of the old voters. This
         // member may be the only old voter and may be about to stop. So the change must be completed first.
         if is_changing {
             if clock::now() >= deadline {
                 return Err(unfinished(String::from(
-                    "a change of the voters is not finished",
+                    "a Raft membership change is still in progress",
                 )));
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
             continue;
         }
         let Some((target, votes)) = target else {
@@ -333,10 +333,10 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
                 return Ok(());
             }
             if clock::now() >= search_until {
-                let reason = String::from("no other member answers");
+                let reason = String::from("no other member responds");
                 return Err(ProposeError::NoLeader { reason });
             }
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
             continue;
         };
         if clock::now() >= deadline {
@@ -359,11 +359,11 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
                 .change_membership_if(change, true, [precondition]);
             let _ = tokio::time::timeout_at(deadline, changed).await;
             // This member is still the leader, as a learner. The next round transfers leadership.
-            tokio::time::sleep(REST).await;
+            tokio::time::sleep(CHECK_INTERVAL_MIN).await;
             continue;
         }
         let mut views = local.view.subscribe();
-        let limit = deadline.min(clock::now() + patience);
+        let limit = deadline.min(clock::now() + timeout);
         let taken = views.wait_for(|view| view.leadership.leader.is_some_and(|l| l != this));
         if let Ok(Ok(_)) = tokio::time::timeout_at(limit, taken).await {
             return Ok(());
@@ -371,10 +371,10 @@ pub(crate) async fn hand_over(local: &Local, preferred: &[RaftId]) -> Result<(),
     }
 }
 
-/// Returns the members to which `this` could hand leadership over, including members that do not answer.
+/// Returns the members to which `this` could transfer leadership, including unreachable ones.
 ///
-/// These are the other voters. If there are none, these are the other members of the log; [`hand_over`]
-/// then makes one of them a voter first.
+/// These are the other voters. If there are none, these are the learners; [`hand_over`] then promotes
+/// one of them first.
 pub(crate) fn successors(metrics: &Metrics, this: RaftId) -> Vec<RaftId> {
     let membership = metrics.membership_config.membership();
     let others = |ids: &mut dyn Iterator<Item = u64>| -> Vec<RaftId> {
@@ -389,8 +389,8 @@ pub(crate) fn successors(metrics: &Metrics, this: RaftId) -> Vec<RaftId> {
 
 /// Returns the best successor among the live members, and whether it is a voter.
 ///
-/// Order of preference: voters, then members that answered recently, then `preferred` members, then the
-/// member with the most complete log. A standby is considered only if it has answered since `begun`.
+/// Order of preference: voters, then members that responded recently, then `preferred` members, then the
+/// member with the most complete log. A standby is considered only if it has responded since `begun`.
 fn successor(
     local: &Local,
     metrics: &Metrics,
@@ -402,7 +402,7 @@ fn successor(
     let matched = metrics.replication.as_ref()?;
     let view = local.view.current();
     let asked = clock::now().saturating_duration_since(begun);
-    let may_be_primary = |id: &u64| {
+    let is_eligible = |id: &u64| {
         let record = view.state.node(RaftId(*id));
         let is_live = record.is_some_and(|node| node.status.is_live());
         if voters.contains(id) {
@@ -414,7 +414,7 @@ fn successor(
     let others = membership
         .nodes()
         .map(|(id, _)| *id)
-        .filter(|id| *id != local.options.raft_id.0 && may_be_primary(id));
+        .filter(|id| *id != local.options.raft_id.0 && is_eligible(id));
     others
         .max_by_key(|id| {
             let just_now = heard(metrics, *id, local.options.election_max);

@@ -1,8 +1,8 @@
-//! Chooses the standbys (members of the log without a vote) among the nodes, as a pure function.
+//! Chooses the standbys (Raft learners) among the nodes, as a pure function.
 //!
 //! The number of members is limited, because the leader sends heartbeats and every entry to each of them.
-//! The places that voters do not use are for standbys, which replace voters that fail. All other nodes are
-//! observers. `voters.rs` chooses the voters, and `membership.rs` carries out both choices.
+//! The slots that voters do not use are for standbys, which replace voters that fail. All other nodes are
+//! observers. `voters.rs` chooses the voters, and the parent module applies both choices.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +23,9 @@ pub struct StandbyCandidate {
     pub id: RaftId,
     /// Whether the leader considers the node alive.
     pub alive: bool,
-    /// Whether the node is a voter at present.
+    /// Whether the node is currently a voter.
     pub voter: bool,
-    /// Whether the node is in the log without a vote at present.
+    /// Whether the node is currently a learner.
     pub learner: bool,
     /// The failure domain of the node; empty if it has none.
     pub zone: Arc<str>,
@@ -33,13 +33,14 @@ pub struct StandbyCandidate {
 
 /// Chooses the standbys among `nodes`, which must be all nodes of the cluster.
 ///
-/// The log has room for `max_voters` plus `standbys` members. The standbys get all places that the present
-/// voters do not use.
+/// The Raft membership has room for `max_voters` plus `standbys` members. The standbys get all slots that the
+/// current voters do not use.
 ///
 /// Order of preference: nodes that should become voters (because a zone holds too many votes, or there
-/// are too few voters), alive, already a standby, then the zone with the fewest members of the log, then
+/// are too few voters), alive, already a standby, then the zone with the fewest Raft members, then
 /// the node that joined first. So a dead standby is replaced only by a live node, and a live standby only
 /// by a node that should become a voter.
+#[doc(alias = "choose_learners")]
 #[must_use]
 pub fn choose_standbys(
     nodes: &[StandbyCandidate],
@@ -81,7 +82,7 @@ pub fn choose_standbys(
     chosen
 }
 
-/// Returns the nodes that would be voters if every node had the log.
+/// Returns the nodes that would be voters if every node were caught up.
 fn future_voters(nodes: &[StandbyCandidate], max_voters: u32) -> BTreeSet<RaftId> {
     let voters = nodes.iter().map(|node| VoterCandidate {
         id: node.id,
@@ -99,7 +100,7 @@ fn future_voters(nodes: &[StandbyCandidate], max_voters: u32) -> BTreeSet<RaftId
 mod tests {
     use super::*;
 
-    /// Reads nodes like `1V 2l 3d 4@a`: `V` voter, `l` in the log without a vote, `d` dead, `@zone`.
+    /// Parses nodes like `1V 2l 3d 4@a`: `V` voter, `l` learner, `d` dead, `@zone`.
     fn nodes(text: &str) -> Vec<StandbyCandidate> {
         let node = |word: &str| {
             let (flags, zone) = word.split_once('@').unwrap_or((word, ""));
@@ -115,7 +116,7 @@ mod tests {
         text.split_whitespace().map(node).collect()
     }
 
-    /// Checks the standbys that are chosen for a log with room for three voters and two standbys.
+    /// Checks the standbys that are chosen with room for three voters and two standbys.
     #[track_caller]
     fn check(text: &str, expected: &[u64]) {
         let expected: BTreeSet<RaftId> = expected.iter().copied().map(RaftId).collect();
@@ -134,7 +135,7 @@ mod tests {
     #[test]
     fn without_room_for_all_the_oldest_nodes_are_standbys() {
         check("1V 2V 3V 4 5 6 7", &[4, 5]);
-        // The log has places for two more voters, which standbys take.
+        // There are slots for two more voters, which standbys take.
         check("1V 2 3 4 5 6 7", &[2, 3, 4, 5]);
         check("1V 2V 3V 4V 5V 6 7", &[]);
     }

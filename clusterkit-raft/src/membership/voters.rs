@@ -1,7 +1,7 @@
-//! Chooses the voters among the members of the log, as a pure function.
+//! Chooses the voters among the Raft members, as a pure function.
 //!
-//! There are one, three, five or seven voters, never an even number. On the leader, `membership.rs`
-//! finds out which members are alive and caught up, and carries out the choice.
+//! There are one, three, five or seven voters, never an even number. On the leader, the parent module
+//! finds out which members are alive and caught up, and applies the choice.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use clusterkit_core::id::RaftId;
 
-/// One member of the log, as input for [`choose_voters`].
+/// One Raft member, as input for [`choose_voters`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -18,13 +18,13 @@ use clusterkit_core::id::RaftId;
 pub struct VoterCandidate {
     /// The id of the member.
     pub id: RaftId,
-    /// Whether the member answers the leader.
+    /// Whether the member responds to the leader.
     pub alive: bool,
-    /// Whether the member is a voter at present.
+    /// Whether the member is currently a voter.
     pub voter: bool,
     /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether the member has the log, except for a limited number of recent entries.
+    /// Whether the member's Raft log lags the leader's by at most a bounded number of entries.
     pub caught_up: bool,
     /// The failure domain of the member; empty if it has none.
     pub zone: Arc<str>,
@@ -37,12 +37,12 @@ impl VoterCandidate {
     }
 }
 
-/// Chooses the voters among `members`, which must be all members of the log that stay in the cluster.
+/// Chooses the voters among `members`, which must be all Raft members that stay in the cluster.
 ///
 /// Order of preference: alive, already a voter, the leader, caught up, then the zone with the fewest
 /// voters, then the member that joined first. If at least three zones have a live candidate, no zone
-/// gets a majority. A dead voter is replaced only by a live member that is caught up, in the same
-/// change. Returns `None` if no member can be chosen, or if the choice would have no live majority:
+/// holds a quorum. A dead voter is replaced only by a live member that is caught up, in the same
+/// change. Returns `None` if no member can be chosen, or if the choice would have no live quorum:
 /// the voters must then stay unchanged.
 #[must_use]
 pub fn choose_voters(members: &[VoterCandidate], max_voters: u32) -> Option<BTreeSet<RaftId>> {

@@ -1,12 +1,12 @@
-//! Follows the log without a leader that sends it: asks other nodes for committed entries, and passes
-//! them to the local Raft like a leader would.
+//! Pull-based replication: fetches committed entries from other nodes, and feeds them to the local Raft as a
+//! leader would.
 //!
-//! A node that is not a member of the log is an *observer*: the leader sends it nothing and does not
-//! count its vote. While a node hears no leader, this loop sends requests to another node, the *source*,
-//! which answers as soon as it has news (`relay.rs`). The answers contain only committed entries, and
-//! the vote of an elected leader. To the local Raft they look like late messages from that leader. So
-//! applying, forwarding, restarting and joining the log work as they do for members. A member that the
-//! leader cannot reach follows the log in the same way.
+//! A node outside the Raft membership is an *observer*: the leader sends it nothing and does not count
+//! its vote. While a node hears from no leader, this loop long-polls another node, the *source*
+//! (`serve.rs`). The responses contain only committed entries, and the vote of an elected leader. To the
+//! local Raft they look like delayed messages from that leader. So applying, forwarding, restarting and
+//! joining the membership work as they do for members. A member that the leader cannot reach follows the
+//! Raft log in the same way.
 //!
 //! `sources.rs` chooses the source.
 
@@ -23,17 +23,17 @@ use crate::frames::Framed;
 use crate::member::shared::Local;
 use crate::observer::serve;
 use crate::observer::sources::{ANY_NODE, Candidate, Source, Sources};
-use crate::options::{REQUEST_LIMIT, SNAPSHOT_LIMIT};
+use crate::options::{REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
 use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::rpc::terms::Terms;
 use crate::rt::clock;
 use crate::transport::RpcKind;
 use crate::types::{Entry, LogId, Vote};
 
-/// A source may delay its answer until it has news, for at most `member_timeout` divided by this.
-const WAIT_PART: u32 = 6;
+/// A source may hold a long poll for at most `member_timeout` divided by this.
+const WAIT_DIVISOR: u32 = 6;
 
-/// Most requests within one heartbeat interval. Each answer brings all news, so more requests only cost more.
+/// Most requests within one heartbeat interval. Each response has all new entries, so more requests only cost more.
 const ROUNDS_PER_HEARTBEAT: u32 = 5;
 
 /// Follows the log while no leader sends it. Never returns.
@@ -41,39 +41,39 @@ pub(crate) async fn follow(local: Arc<Local>) {
     let sources = Sources::new(local.options.raft_id, local.options.member_timeout);
     let follower = Follower {
         sources: Mutex::new(sources),
-        handed_on: Mutex::new(None),
+        appended: Mutex::new(None),
         local,
     };
-    tokio::join!(follower.ask_source(), follower.ask_others());
+    tokio::join!(follower.poll_source(), follower.poll_others());
 }
 
 struct Follower {
     local: Arc<Local>,
     sources: Mutex<Sources>,
     /// The last committed entry that this follower passed to Raft.
-    handed_on: Mutex<Option<LogId>>,
+    appended: Mutex<Option<LogId>>,
 }
 
-/// Why this node cannot use the answer of a source.
+/// Why this node cannot use the response of a source.
 #[derive(Debug, thiserror::Error)]
-enum Useless {
+enum FollowError {
     #[error("{0}")]
-    Silent(String),
+    Rpc(String),
     #[error("this node has vote {ours} and cannot follow the leader with vote {theirs}")]
     LaterVote { theirs: Vote, ours: Vote },
-    #[error("the answer does not continue the log of this node")]
-    Unfit,
-    #[error("raft has stopped")]
+    #[error("the response does not continue this node's Raft log")]
+    LogMismatch,
+    #[error("Raft has stopped")]
     Stopped,
 }
 
 impl Follower {
-    /// Asks the current source again and again. Changes the source if it fails.
-    async fn ask_source(&self) {
+    /// Polls the current source in a loop. Switches to another source if it fails.
+    async fn poll_source(&self) {
         let heartbeat = self.local.options.heartbeat;
-        let wait = self.local.options.member_timeout / WAIT_PART;
+        let wait = self.local.options.member_timeout / WAIT_DIVISOR;
         loop {
-            self.until_silence().await;
+            self.wait_for_leader_timeout().await;
             let begun = clock::now();
             let candidates = self.candidates();
             let source = lock(&self.sources).choose(&candidates, begun);
@@ -81,13 +81,13 @@ impl Follower {
                 tokio::time::sleep_until(begun + heartbeat).await;
                 continue;
             };
-            let next = match self.ask(&source, wait).await {
+            let next = match self.fetch(&source, wait).await {
                 Ok(news) => {
                     lock(&self.sources).answered(&source, news);
                     heartbeat / ROUNDS_PER_HEARTBEAT
                 }
                 Err(error) => {
-                    tracing::debug!(from = %source.id, at = %source.address, %error, "asking another source");
+                    tracing::debug!(from = %source.id, at = %source.address, %error, "switching to another source");
                     lock(&self.sources).fail(&source, clock::now());
                     heartbeat
                 }
@@ -96,30 +96,30 @@ impl Follower {
         }
     }
 
-    /// Regularly asks another source as well, because the current source may itself receive no news.
-    async fn ask_others(&self) {
+    /// Periodically cross-checks with another source, because the current one may itself be stale.
+    async fn poll_others(&self) {
         loop {
             let next = clock::now() + self.local.options.member_timeout;
             tokio::time::sleep_until(next).await;
-            if self.asks_at().is_none_or(|at| at > clock::now()) {
+            if self.polls_at().is_none_or(|at| at > clock::now()) {
                 continue;
             }
             let candidates = self.candidates();
-            let source = lock(&self.sources).second_opinion(&candidates);
+            let source = lock(&self.sources).cross_check(&candidates);
             let Some(source) = source else {
                 continue;
             };
-            if let Ok(true) = self.ask(&source, Duration::ZERO).await {
-                lock(&self.sources).knew_more(clock::now());
+            if let Ok(true) = self.fetch(&source, Duration::ZERO).await {
+                lock(&self.sources).found_newer(clock::now());
             }
         }
     }
 
-    /// Waits until no leader has sent anything for so long that this node must ask a source.
-    async fn until_silence(&self) {
+    /// Waits until no leader has sent anything for so long that this node must poll a source.
+    async fn wait_for_leader_timeout(&self) {
         loop {
             let now = clock::now();
-            match self.asks_at() {
+            match self.polls_at() {
                 Some(at) if at <= now => return,
                 Some(at) => tokio::time::sleep_until(at).await,
                 None => tokio::time::sleep_until(now + self.local.options.member_timeout).await,
@@ -127,9 +127,9 @@ impl Follower {
         }
     }
 
-    /// Returns the time at which this node starts to ask sources, if no leader sends anything before.
+    /// Returns the time at which this node starts to poll sources, if no leader sends anything before.
     /// Returns `None` for a leader, and for a node that knows that it was removed.
-    fn asks_at(&self) -> Option<Instant> {
+    fn polls_at(&self) -> Option<Instant> {
         let (local, this) = (&self.local, self.local.options.raft_id);
         let metrics = local.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -143,19 +143,19 @@ impl Follower {
         if removed && !votes {
             return None;
         }
-        let patience = if membership.nodes().next().is_none() {
-            // A new node: the leader may be about to add it to the log.
+        let delay = if membership.nodes().next().is_none() {
+            // A new node: the leader may be about to add it as a learner.
             local.options.heartbeat * 2
         } else if membership.get_node(&this.0).is_none() {
             Duration::ZERO
         } else if votes && local.has_heard() {
             local.options.member_timeout
         } else {
-            // Longer than the election of a new leader takes. The log may have replaced a voter that has just
-            // started, and then no leader sends it anything.
+            // Longer than an election takes. A voter that has just started may have been removed from the
+            // membership, and then no leader sends it anything.
             local.options.election_max * 2
         };
-        Some(local.last_heard() + patience)
+        Some(local.last_heard() + delay)
     }
 
     /// Returns all possible sources: the other nodes that this one knows, and the seeds.
@@ -173,12 +173,12 @@ impl Follower {
                 id: node.raft_id,
                 address: Arc::from(node.peer_address()),
             },
-            // A member that is down counts as an observer, so it is asked later.
+            // A member that is down ranks like an observer, so it is tried later.
             member: node.status.is_live() && membership.get_node(&node.raft_id.0).is_some(),
             leader: leader == Some(node.raft_id.0),
             same_zone: zone.is_some_and(|zone| !zone.is_empty() && *zone == *node.zone),
         });
-        // Members of the log that the state does not contain, for example because it is still empty.
+        // Raft members that the state does not contain, for example because it is still empty.
         let of_log = membership
             .nodes()
             .filter(|(id, _)| view.state.node(RaftId(**id)).is_none())
@@ -213,16 +213,16 @@ impl Follower {
             .collect()
     }
 
-    /// Asks `source` for committed entries that this node lacks, and passes them to Raft. Returns whether
+    /// Fetches from `source` the committed entries that this node lacks, and passes them to Raft. Returns whether
     /// there was anything new.
-    async fn ask(&self, source: &Source, wait: Duration) -> Result<bool, Useless> {
+    async fn fetch(&self, source: &Source, wait: Duration) -> Result<bool, FollowError> {
         let (after, vote) = self.known();
         let request = FollowRequest {
             after,
             vote,
             wait_millis: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         };
-        let limit = wait + REQUEST_LIMIT;
+        let limit = wait + REQUEST_TIMEOUT;
         let answer: FollowAnswer = self.call(source, RpcKind::Follow, &request, limit).await?;
         let Some(theirs) = answer.vote else {
             return Ok(false);
@@ -230,13 +230,13 @@ impl Follower {
         let checked = self
             .local
             .check_leader(theirs, answer.committed.into_iter());
-        checked.map_err(|_| Useless::Unfit)?;
+        checked.map_err(|_| FollowError::LogMismatch)?;
         match answer.news {
-            News::Entries(entries) => self.hand_on(after, entries, theirs, answer.committed).await,
+            News::Entries(entries) => self.append(after, entries, theirs, answer.committed).await,
             News::Purged => {
                 let kind = RpcKind::FollowSnapshot;
                 let snapshot: SnapshotMessage =
-                    self.call(source, kind, &(), SNAPSHOT_LIMIT).await?;
+                    self.call(source, kind, &(), SNAPSHOT_TIMEOUT).await?;
                 self.install(snapshot).await
             }
         }
@@ -248,36 +248,36 @@ impl Follower {
         kind: RpcKind,
         request: &Q,
         limit: Duration,
-    ) -> Result<A, Useless> {
+    ) -> Result<A, FollowError> {
         let peers = &self.local.peers;
         let called = peers.call(source.id, Some(&source.address), kind, request, limit);
         let answer = called.await;
-        answer.map_err(|error| Useless::Silent(error.to_string()))
+        answer.map_err(|error| FollowError::Rpc(error.to_string()))
     }
 
     /// Returns the last entry that this node knows to be committed, and its vote.
     fn known(&self) -> (Option<LogId>, Vote) {
         let metrics = self.local.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let committed = metrics.local_committed.max(*lock(&self.handed_on));
+        let committed = metrics.local_committed.max(*lock(&self.appended));
         (committed, metrics.vote)
     }
 
     /// Passes the committed `entries`, which must directly follow `after`, to Raft.
-    async fn hand_on(
+    async fn append(
         &self,
         after: Option<LogId>,
         entries: Vec<Entry>,
         theirs: Vote,
         committed: Option<LogId>,
-    ) -> Result<bool, Useless> {
+    ) -> Result<bool, FollowError> {
         let (known, ours) = self.known();
         if entries.is_empty() && theirs <= ours {
             return Ok(false);
         }
         self.check(theirs, ours)?;
         if !serve::fits(after, &entries, theirs) {
-            return Err(Useless::Unfit);
+            return Err(FollowError::LogMismatch);
         }
         let last = entries.last().map_or(after, |entry| Some(entry.log_id()));
         let request = AppendEntriesRequest {
@@ -287,20 +287,20 @@ impl Follower {
             leader_commit: committed.max(last),
         };
         let appended = self.local.raft.append_entries(request).await;
-        match appended.map_err(|_| Useless::Stopped)? {
+        match appended.map_err(|_| FollowError::Stopped)? {
             AppendEntriesResponse::Success => {}
             AppendEntriesResponse::HigherVote(ours) => {
-                return Err(Useless::LaterVote { theirs, ours });
+                return Err(FollowError::LaterVote { theirs, ours });
             }
             AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => {
-                return Err(Useless::Unfit);
+                return Err(FollowError::LogMismatch);
             }
         }
         self.note(last);
         Ok(last > known || theirs > ours)
     }
 
-    async fn install(&self, message: SnapshotMessage) -> Result<bool, Useless> {
+    async fn install(&self, message: SnapshotMessage) -> Result<bool, FollowError> {
         let SnapshotMessage { vote, snapshot } = message;
         let (known, ours) = self.known();
         self.check(vote, ours)?;
@@ -310,12 +310,12 @@ impl Follower {
             return Ok(false);
         }
         if term > vote.leader_id.term {
-            return Err(Useless::Unfit);
+            return Err(FollowError::LogMismatch);
         }
         let installed = self.local.raft.install_full_snapshot(vote, snapshot).await;
-        let ours = installed.map_err(|_| Useless::Stopped)?.vote;
+        let ours = installed.map_err(|_| FollowError::Stopped)?.vote;
         if ours != vote {
-            return Err(Useless::LaterVote { theirs: vote, ours });
+            return Err(FollowError::LaterVote { theirs: vote, ours });
         }
         self.note(last);
         Ok(true)
@@ -323,17 +323,17 @@ impl Follower {
 
     /// Refuses a vote that Raft would not follow. Also refuses a vote for this node: a former leader must not
     /// become leader again only because another node still remembers its vote.
-    fn check(&self, theirs: Vote, ours: Vote) -> Result<(), Useless> {
+    fn check(&self, theirs: Vote, ours: Vote) -> Result<(), FollowError> {
         let own = theirs.leader_id.voted_for == self.local.options.raft_id.0;
         match theirs.committed && !own && theirs >= ours {
             true => Ok(()),
-            false => Err(Useless::LaterVote { theirs, ours }),
+            false => Err(FollowError::LaterVote { theirs, ours }),
         }
     }
 
     fn note(&self, last: Option<LogId>) {
-        let mut handed_on = lock(&self.handed_on);
-        *handed_on = last.max(*handed_on);
+        let mut appended = lock(&self.appended);
+        *appended = last.max(*appended);
     }
 }
 

@@ -1,8 +1,8 @@
-//! Answers nodes that follow the log by asking for it: sends them committed entries and the current leader.
+//! Serves the long polls of observers: responds with committed entries and the current leader.
 //!
-//! An answer contains only entries that this node has applied, and the vote of an elected leader. So it is
+//! A response contains only entries that this node has applied, and the vote of an elected leader. So it is
 //! correct no matter which node sends it and how late it arrives, even if the sender or the receiver has
-//! an outdated list of the members of the log. `follow.rs` sends the requests.
+//! a stale Raft membership. `follow.rs` sends the requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -18,16 +18,16 @@ use crate::rt::clock;
 use crate::transport::PeerError;
 use crate::types::{Entry, LogId, Vote};
 
-/// Most bytes of entries in one answer, unless a single entry is larger.
-const ANSWER_MAX_BYTES: usize = 1 << 20;
+/// Most bytes of entries in one response, unless a single entry is larger.
+const RESPONSE_MAX_BYTES: usize = 1 << 20;
 
-/// Most nodes that may wait here for news at once. Further requests fail, and their senders ask another node.
+/// Most concurrent long polls. Further requests fail, and their senders try another node.
 const FOLLOWERS_MAX: usize = 256;
 
-/// Longest time that a request waits for news, even if it asks for more.
+/// Longest time that a long poll is held, even if the request allows more.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The state that this node keeps in order to answer [`FollowRequest`]s.
+/// The state that this node keeps in order to serve [`FollowRequest`]s.
 #[derive(Debug)]
 pub(crate) struct Relay {
     followers: Semaphore,
@@ -59,7 +59,7 @@ impl Relay {
 }
 
 impl Local {
-    /// Answers `request` of the node `from` as soon as there is news for that node.
+    /// Responds to `request` of the node `from` as soon as there are new entries or a newer leader.
     pub(crate) async fn relay(
         &self,
         from: RaftId,
@@ -71,7 +71,7 @@ impl Local {
         let Ok(_turn) = self.relay.followers.try_acquire() else {
             return Err(unavailable("too many nodes follow this one"));
         };
-        // The node voted in this term. It would not follow a leader of a lower term that adds it to the log.
+        // The node voted in this term. It would not follow a leader of a lower term that adds it as a learner.
         if !request.vote.committed && self.view.current().state.node(from).is_some() {
             let term = request.vote.leader_id.term;
             self.relay.higher_term.fetch_max(term, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl Local {
                 biased;
                 changed = metrics.changed() => {
                     if changed.is_err() {
-                        return Err(unavailable("raft has stopped"));
+                        return Err(unavailable("Raft has stopped"));
                     }
                 }
                 _ = closing.wait_for(|closing| *closing) => return Err(unavailable("stopping")),
@@ -113,7 +113,7 @@ impl Local {
         }
     }
 
-    /// Returns the news for the sender of `request`, `None` if there is none yet.
+    /// Returns the update for the sender of `request`, `None` if there is none yet.
     fn news(
         &self,
         request: &FollowRequest,
@@ -132,7 +132,7 @@ impl Local {
         let Some(last) = ahead else {
             return Ok((vote > request.vote).then(|| News::Entries(Vec::new())));
         };
-        let read = self.log.read_run(next, last.index(), ANSWER_MAX_BYTES);
+        let read = self.log.read_run(next, last.index(), RESPONSE_MAX_BYTES);
         let entries = read.map_err(|error| PeerError::Unavailable {
             detail: error.to_string(),
         })?;
@@ -144,7 +144,7 @@ impl Local {
         let unavailable = |detail: String| PeerError::Unavailable { detail };
         let stored = self.raft.get_snapshot().await;
         let stored = stored.map_err(|error| unavailable(error.to_string()))?;
-        let stored = stored.ok_or_else(|| unavailable(String::from("no snapshot is taken yet")))?;
+        let stored = stored.ok_or_else(|| unavailable(String::from("no snapshot exists yet")))?;
         let vote = {
             let metrics = self.raft.metrics();
             metrics.borrow_watched().vote

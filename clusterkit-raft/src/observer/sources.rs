@@ -1,4 +1,4 @@
-//! Chooses the node that an observer asks for the log (its *source*), and remembers which sources failed.
+//! Chooses the node from which an observer pulls the Raft log (its *source*), and backs off from failed ones.
 //!
 //! This module does no IO, and time is an argument. `follow.rs` sends the requests.
 
@@ -11,13 +11,13 @@ use clusterkit_core::id::RaftId;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The id of a source of which only the address is known: any node may answer there.
+/// The id of a source of which only the address is known: any node may respond there.
 pub(crate) const ANY_NODE: RaftId = RaftId(0);
 
-/// How often the time for which a failed source is avoided can double.
+/// How often the backoff of a failed source can double.
 const DOUBLINGS_MAX: u32 = 4;
 
-/// A node that can be asked for committed entries.
+/// A node that can be polled for committed entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Source {
     /// [`ANY_NODE`] for a seed.
@@ -29,7 +29,7 @@ pub(crate) struct Source {
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
     pub(crate) source: Source,
-    /// Whether the node is a member of the log and is not known to be down.
+    /// Whether the node is a Raft member and is not known to be down.
     pub(crate) member: bool,
     pub(crate) leader: bool,
     pub(crate) same_zone: bool,
@@ -40,13 +40,13 @@ pub(crate) struct Candidate {
 pub(crate) struct Sources {
     this: RaftId,
     /// How long a source is avoided after its first failure.
-    patience: Duration,
+    backoff: Duration,
     failed: BTreeMap<Source, Failed>,
     /// The source that [`choose`](Self::choose) returned last.
     current: Option<Source>,
-    /// Whether the current source has sent anything new since the last second opinion.
+    /// Whether the current source has sent anything new since the last cross-check.
     useful: bool,
-    opinions: usize,
+    cross_checks: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,21 +56,21 @@ struct Failed {
 }
 
 impl Sources {
-    pub(crate) fn new(this: RaftId, patience: Duration) -> Self {
+    pub(crate) fn new(this: RaftId, backoff: Duration) -> Self {
         Self {
             this,
-            patience,
+            backoff,
             failed: BTreeMap::new(),
             current: None,
             useful: false,
-            opinions: 0,
+            cross_checks: 0,
         }
     }
 
-    /// Chooses the source to ask.
+    /// Chooses the source to poll.
     ///
-    /// Members of the log come before other nodes, the leader is the last of the members, and nodes in the
-    /// same zone come first. A hash of the ids decides the rest, so that observers do not all ask the same
+    /// Raft members come before other nodes, the leader is the last of the members, and nodes in the
+    /// same zone come first. A hash of the ids decides the rest, so that observers do not all poll the same
     /// node. A source that failed is avoided for a while, unless there is no other.
     pub(crate) fn choose(&mut self, candidates: &[Candidate], now: Instant) -> Option<Source> {
         self.failed
@@ -91,10 +91,10 @@ impl Sources {
         Some(best)
     }
 
-    /// Chooses another source to ask as well, in order to detect that the current source receives no news.
-    /// Alternates between members of the log and other nodes.
-    pub(crate) fn second_opinion(&mut self, candidates: &[Candidate]) -> Option<Source> {
-        self.opinions = self.opinions.wrapping_add(1);
+    /// Chooses another source for a cross-check, in order to detect that the current source is stale.
+    /// Alternates between Raft members and other nodes.
+    pub(crate) fn cross_check(&mut self, candidates: &[Candidate]) -> Option<Source> {
+        self.cross_checks = self.cross_checks.wrapping_add(1);
         let of = |member: bool| {
             let mut some: Vec<&Candidate> = candidates
                 .iter()
@@ -103,16 +103,16 @@ impl Sources {
             some.sort_by_key(|candidate| self.rank(candidate));
             some
         };
-        let wants_member = self.opinions % 2 == 1;
+        let wants_member = self.cross_checks % 2 == 1;
         let mut some = of(wants_member);
         if some.is_empty() {
             some = of(!wants_member);
         }
-        let at = (self.opinions / 2).checked_rem(some.len())?;
+        let at = (self.cross_checks / 2).checked_rem(some.len())?;
         some.get(at).map(|candidate| candidate.source.clone())
     }
 
-    /// Records that `source` answered, and whether its answer contained news.
+    /// Records that `source` responded, and whether the response had anything new.
     pub(crate) fn answered(&mut self, source: &Source, news: bool) {
         if news {
             self.failed.remove(source);
@@ -120,22 +120,22 @@ impl Sources {
         }
     }
 
-    /// Records that a second opinion contained news. The current source has failed if it sent none itself.
-    pub(crate) fn knew_more(&mut self, now: Instant) {
+    /// Records that a cross-check found something new. The current source has failed if it sent nothing new itself.
+    pub(crate) fn found_newer(&mut self, now: Instant) {
         let useful = std::mem::take(&mut self.useful);
         if let Some(current) = self.current.clone().filter(|_| !useful) {
             self.fail(&current, now);
         }
     }
 
-    /// Records that `source` did not answer, or that this node cannot use its answer.
+    /// Records that `source` did not respond, or that this node cannot use its response.
     pub(crate) fn fail(&mut self, source: &Source, now: Instant) {
         let failed = self.failed.entry(source.clone()).or_insert(Failed {
             times: 0,
             avoid_until: now,
         });
         let doublings = failed.times.min(DOUBLINGS_MAX);
-        failed.avoid_until = now + self.patience * (1 << doublings);
+        failed.avoid_until = now + self.backoff * (1 << doublings);
         failed.times = failed.times.saturating_add(1);
     }
 
@@ -161,9 +161,9 @@ mod tests {
     use super::*;
     use crate::rt::clock;
 
-    const PATIENCE: Duration = Duration::from_secs(3);
+    const BACKOFF: Duration = Duration::from_secs(3);
 
-    /// Reads candidates like `1mL 2mz 3`: `m` member of the log, `L` leader, `z` of the same zone.
+    /// Parses candidates like `1mL 2mz 3`: `m` Raft member, `L` leader, `z` in the same zone.
     fn candidates(text: &str) -> Vec<Candidate> {
         let candidate = |word: &str| {
             let id: String = word.chars().take_while(char::is_ascii_digit).collect();
@@ -181,7 +181,7 @@ mod tests {
     }
 
     fn sources() -> Sources {
-        Sources::new(RaftId(9), PATIENCE)
+        Sources::new(RaftId(9), BACKOFF)
     }
 
     #[track_caller]
@@ -205,7 +205,7 @@ mod tests {
         let now = clock::now();
         let asked: BTreeSet<u64> = (10..40)
             .map(|this| {
-                let mut sources = Sources::new(RaftId(this), PATIENCE);
+                let mut sources = Sources::new(RaftId(this), BACKOFF);
                 chooses(&mut sources, "1mL 2m 3m 4m 5m", now)
             })
             .collect();
@@ -220,7 +220,7 @@ mod tests {
         for round in 0..6 {
             assert_eq!(chooses(&mut sources, text, now), 2, "{round}");
             sources.fail(&candidates(text)[0].source, now);
-            let away = PATIENCE * (1 << round.min(DOUBLINGS_MAX));
+            let away = BACKOFF * (1 << round.min(DOUBLINGS_MAX));
             let almost = now + away - Duration::from_millis(1);
             assert_eq!(chooses(&mut sources, text, almost), 3, "{round}");
             assert_eq!(chooses(&mut sources, text, now + away), 2, "{round}");
@@ -232,7 +232,7 @@ mod tests {
         }
         sources.answered(&candidates(text)[0].source, true);
         sources.fail(&candidates(text)[0].source, now);
-        assert_eq!(chooses(&mut sources, text, now + PATIENCE), 2);
+        assert_eq!(chooses(&mut sources, text, now + BACKOFF), 2);
         // Both members failed, so the observer is next. Once all failed, the first to be allowed again is.
         sources.fail(&candidates(text)[1].source, now);
         assert_eq!(chooses(&mut sources, text, now), 4);
@@ -241,33 +241,33 @@ mod tests {
     }
 
     #[test]
-    fn second_opinions_come_from_all_other_sources_in_turn() {
+    fn cross_checks_use_all_other_sources_in_turn() {
         let text = "1mL 2m 3m 4 5 0";
         let mut sources = sources();
         let current = chooses(&mut sources, text, clock::now());
         let mut heard = BTreeSet::new();
         for _ in 0..6 {
-            let other = sources.second_opinion(&candidates(text)).unwrap();
+            let other = sources.cross_check(&candidates(text)).unwrap();
             heard.insert(other.id.0);
         }
         let others: BTreeSet<u64> = (0..6).filter(|id| *id != current).collect();
         assert_eq!(heard, others);
-        assert_eq!(sources.second_opinion(&[]), None);
-        assert!(sources.second_opinion(&candidates("2m")).is_none() || current != 2);
+        assert_eq!(sources.cross_check(&[]), None);
+        assert!(sources.cross_check(&candidates("2m")).is_none() || current != 2);
     }
 
     #[test]
-    fn a_source_without_news_is_replaced_when_another_one_has_news() {
+    fn a_stale_source_is_replaced_when_another_one_has_new_entries() {
         let text = "1mL 2mz 3m";
         let now = clock::now();
         let mut sources = sources();
         assert_eq!(chooses(&mut sources, text, now), 2);
         let current = candidates(text)[1].source.clone();
         sources.answered(&current, true);
-        sources.knew_more(now);
+        sources.found_newer(now);
         assert_eq!(chooses(&mut sources, text, now), 2);
         sources.answered(&current, false);
-        sources.knew_more(now);
+        sources.found_newer(now);
         assert_eq!(chooses(&mut sources, text, now), 3);
     }
 }

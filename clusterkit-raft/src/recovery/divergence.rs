@@ -12,7 +12,7 @@ use openraft::entry::RaftEntry;
 
 use crate::frames;
 use crate::member::shared::Local;
-use crate::options::REQUEST_LIMIT;
+use crate::options::REQUEST_TIMEOUT;
 use crate::rpc::messages::{FollowAnswer, FollowRequest, News};
 use crate::rt::clock;
 use crate::transport::{PeerError, RpcKind};
@@ -22,7 +22,7 @@ use crate::types::{Entry, LogId, Vote};
 const AUDITED: u64 = 4;
 
 /// The pause between two attempts of an audit.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl Local {
     /// Checks the vote of a leader, and `ids` from its log, against the vote and the committed entries of this member.
@@ -52,8 +52,8 @@ impl Local {
         Err(PeerError::Unavailable { detail })
     }
 
-    /// Schedules an audit of the entries that are committed now, if the leader with `vote` is new or was silent. Call it
-    /// before the entries of that leader are appended.
+    /// Schedules an audit of the entries that are committed now, if the leader with `vote` is new or was unreachable.
+    /// Call it before the entries of that leader are appended.
     pub(crate) fn schedule_audit(&self, vote: Vote) {
         let (ours, committed) = self.log.vote_and_committed();
         let was_silent = self.last_heard() + self.options.election_min < clock::now();
@@ -86,7 +86,7 @@ impl Local {
         };
         let called = self
             .peers
-            .call(leader, None, RpcKind::Follow, &request, REQUEST_LIMIT);
+            .call(leader, None, RpcKind::Follow, &request, REQUEST_TIMEOUT);
         let response: FollowAnswer = called.await.ok()?;
         let applied = response.vote.and(response.committed)?.index();
         let News::Entries(theirs) = response.news else {
@@ -118,7 +118,7 @@ pub(crate) async fn audit(local: Arc<Local>) {
                 Some(applied) => upto = applied.min(end),
                 None => {}
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         local.unaudited.send_replace(None);
     }

@@ -1,9 +1,9 @@
-//! Goes on without the majority of the voters, after they are lost for good.
+//! Forced recovery after a permanent loss of quorum.
 //!
-//! An operator orders it on one survivor, and starts the survivor again. Before the node opens its log, [`recover`] replays
-//! the whole log, also entries that may not be committed, and replaces it by one snapshot in which this node is the only
-//! voter. The leader of the new generation then brings the other survivors to this state, and lets them vote again.
-//! Lost nodes that return are refused like removed ones.
+//! An operator orders it on one survivor, and restarts that node. Before the node opens its Raft log, [`recover`]
+//! replays the whole log, including entries that may not be committed, and replaces it by one snapshot in which this
+//! node is the only voter. The leader of the new generation then brings the other survivors to this state, and promotes
+//! them again. Lost nodes that return are rejected like removed ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ struct Order {
     /// The nodes that do not come back.
     lost: Vec<RaftId>,
     at: UnixMillis,
-    /// The last known term of an elected leader. A later one proves that a majority has returned.
+    /// The last known term of an elected leader. A later one proves that a quorum has returned.
     term: u64,
     /// The end of the log. A committed index after it proves the same.
     last: u64,
@@ -39,11 +39,12 @@ struct Order {
 /// How far the term leaps, so that no survivor has committed anything in a later one.
 const TERM_LEAP: u64 = 1 << 20;
 
-/// Orders that this node goes on without the nodes `lost` when it starts the next time. Their data is lost, if no other
-/// node has it.
+/// Orders a forced recovery: at its next start, this node continues without the nodes `lost`. Data that only they have
+/// is lost.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
+#[doc(alias("force_new_cluster", "unsafe_recovery"))]
 pub fn order_recovery(
     storage: &dyn Storage,
     lost: &[RaftId],
@@ -63,7 +64,7 @@ pub fn order_recovery(
     write_order(storage, order)
 }
 
-/// Withdraws the order of [`order_recovery`], because the cluster has a majority again.
+/// Cancels the order of [`order_recovery`], because the cluster has a quorum again.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
@@ -71,7 +72,7 @@ pub fn withdraw_recovery(storage: &dyn Storage) -> Result<(), StorageError> {
     write_order(storage, Vec::new())
 }
 
-/// Returns whether there is an order of [`order_recovery`] that has not been carried out.
+/// Returns whether an order of [`order_recovery`] is pending.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
@@ -87,7 +88,7 @@ fn write_order(storage: &dyn Storage, order: Vec<u8>) -> Result<(), StorageError
     }])
 }
 
-/// Returns the term of the last elected leader, 0 if the node has voted since, and the last committed index that is stored.
+/// Returns the term of the last elected leader (0 if the node has voted since), and the stored commit index.
 fn progress(storage: &dyn Storage) -> Result<(u64, u64), StorageError> {
     let (vote, committed): (Option<Vote>, Option<LogId>) =
         (load(storage, VOTE_KEY)?, load(storage, COMMITTED_KEY)?);
@@ -97,10 +98,10 @@ fn progress(storage: &dyn Storage) -> Result<(u64, u64), StorageError> {
     Ok((term, committed.map_or(0, |id| id.index())))
 }
 
-/// Carries out the order of [`order_recovery`], if there is one, for the member `me` in `storage`. Returns the states before
-/// and after it. No control plane may have the storage open. `answers` tells whether a member answers this node.
+/// Executes a pending order of [`order_recovery`] for the member `me` in `storage`. Returns the states before and after
+/// it. No control plane may have the storage open. `answers` returns whether a member is reachable from this node.
 ///
-/// Drops the order if the cluster has had a majority since, or if a node answers that was given up.
+/// Drops the order if the cluster has had a quorum since, or if a node that was declared lost is reachable.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails or is damaged. Nothing has changed then.
@@ -121,12 +122,12 @@ pub fn recover(
     } = order;
     let (term, committed) = progress(storage)?;
     let reason = match lost.iter().find(|node| answers(**node)) {
-        Some(node) => Some(format!("member {node}, which was given up, answers")),
+        Some(node) => Some(format!("member {node} was declared lost, but responds")),
         None => (term > known || committed > last)
-            .then(|| String::from("the cluster has had a majority since")),
+            .then(|| String::from("the cluster has had a quorum since the order")),
     };
     if let Some(reason) = reason {
-        tracing::warn!(reason, "the order to go on without a majority is dropped");
+        tracing::warn!(reason, "the order to recover from quorum loss is dropped");
         write_order(storage, Vec::new())?;
         return Ok(None);
     }

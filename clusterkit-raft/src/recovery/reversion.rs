@@ -1,8 +1,8 @@
-//! Log reversion: a member whose storage went back to an earlier state, for example to a backup.
+//! Log reversion: a member whose storage was rolled back to an earlier state, for example to a backup.
 //!
 //! Such a member has forgotten votes and acknowledgements, so it must not take part again. The leader detects it
-//! (`network.rs`), or the member itself (`divergence.rs`), or the embedding crate. The member marks its storage and
-//! stops. Before its next start, [`find_rejoin`] decides how it returns.
+//! (`rpc/network.rs`), or the member itself (`divergence.rs`), or the embedding crate. The member marks its storage
+//! and stops. Before its next start, [`find_rejoin`] decides how it rejoins.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::log::store;
 use crate::member::shared::Local;
 use crate::member::view::ViewCell;
 use crate::observer::sources::ANY_NODE;
-use crate::options::{REQUEST_LIMIT, RaftOptions, SNAPSHOT_LIMIT};
+use crate::options::{REQUEST_TIMEOUT, RaftOptions, SNAPSHOT_TIMEOUT};
 use crate::recovery::quorum_loss;
 use crate::rpc::messages::{ReadAnswer, SnapshotMessage};
 use crate::rpc::peers::{CallError, Peers};
@@ -30,7 +30,7 @@ pub(crate) const REVERTED_KEY: &str = "reverted";
 /// A log that is this far ahead of another one may belong to a later generation, which skips far more indexes.
 const GENERATION_GAP: u64 = 1 << 32;
 
-/// How a member whose log has reverted returns to its cluster.
+/// How a member whose Raft log has reverted rejoins its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the caller handles every case")]
 pub enum Rejoin {
@@ -43,7 +43,7 @@ pub enum Rejoin {
     SameMember(Incarnation),
 }
 
-/// Records in `storage` that the log of `member` has reverted.
+/// Records in `storage` that the Raft log of `member` has reverted.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
@@ -51,7 +51,7 @@ pub fn mark_reverted(storage: &dyn Storage, member: RaftId) -> Result<(), Storag
     storage.write(&[mark(member)])
 }
 
-/// Returns whether the log of `member` in `storage` is known to have reverted.
+/// Returns whether the Raft log of `member` in `storage` is known to have reverted.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails.
@@ -76,8 +76,8 @@ pub(crate) fn mark(member: RaftId) -> WriteOp {
     }
 }
 
-/// Asks the running members at `options.seeds` how the reverted member in `storage` can return. No control plane may have
-/// the storage open.
+/// Queries the running members at `options.seeds` to decide how the reverted member in `storage` can rejoin. No control
+/// plane may have the storage open.
 ///
 /// # Errors
 /// [`StorageError`] when the storage fails or is damaged.
@@ -94,7 +94,7 @@ pub async fn find_rejoin(
     let peers = &Peers::new(options, transport, Arc::new(view));
     let asked = options.seeds.iter().map(|address| async move {
         let kind = RpcKind::ReadBarrier;
-        let response = peers.call(ANY_NODE, Some(address), kind, &(), REQUEST_LIMIT);
+        let response = peers.call(ANY_NODE, Some(address), kind, &(), REQUEST_TIMEOUT);
         (address, response.await)
     });
     let mut otherwise = Rejoin::NoQuorum;
@@ -125,7 +125,7 @@ async fn rejoin_at(
         return Ok(Rejoin::NewMember);
     }
     let kind = RpcKind::FollowSnapshot;
-    let called = peers.call(ANY_NODE, Some(address), kind, &(), SNAPSHOT_LIMIT);
+    let called = peers.call(ANY_NODE, Some(address), kind, &(), SNAPSHOT_TIMEOUT);
     let Ok(SnapshotMessage { vote, snapshot }) = called.await else {
         return Ok(Rejoin::NoQuorum);
     };
@@ -145,7 +145,7 @@ async fn rejoin_at(
 }
 
 impl Local {
-    /// Makes this member mark its storage and stop. The first reason counts.
+    /// Makes this member mark its storage and stop. The first reason is kept.
     pub(crate) fn report_reversion(&self, reason: String) {
         self.reverted.send_if_modified(|known| {
             let is_first = known.is_none();

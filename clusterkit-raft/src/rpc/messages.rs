@@ -1,4 +1,4 @@
-//! The messages between members that the Raft library does not define. `frames` encodes them.
+//! The RPC messages that openraft does not define. `frames` encodes them.
 
 use clusterkit_core::command::{Applied, Rejected};
 
@@ -10,7 +10,7 @@ pub(crate) struct SnapshotMessage {
     pub(crate) snapshot: Snapshot,
 }
 
-/// The answer of a member to a forwarded command.
+/// The response to a forwarded command.
 #[derive(Debug)]
 pub(crate) enum ProposeAnswer {
     /// The state machine has applied or rejected the command.
@@ -21,32 +21,32 @@ pub(crate) enum ProposeAnswer {
     Unknown(String),
 }
 
-/// The answer of a member to a read barrier.
+/// The response to a read barrier.
 #[derive(Debug)]
 pub(crate) enum ReadAnswer {
-    /// A current read must have applied the log up to this index.
+    /// The read index: a linearizable read must have applied the log up to it.
     Index(u64),
     /// The member is not the leader, or cannot confirm that it is.
     NotLeader(String),
 }
 
-/// A request for the committed entries that a node lacks.
+/// A long poll for the committed entries that a node lacks.
 #[derive(Debug)]
 pub(crate) struct FollowRequest {
-    /// The last entry that the asking node knows to be committed.
+    /// The last entry that the sender knows to be committed.
     pub(crate) after: Option<LogId>,
-    /// The vote of the asking node. A leader with a later vote is news.
+    /// The vote of the sender. A leader with a later vote also ends the poll.
     pub(crate) vote: Vote,
-    /// How long the answer may wait for news.
+    /// How long the poll may be held.
     pub(crate) wait_millis: u64,
 }
 
-/// The answer to a [`FollowRequest`]. It contains no news if there was none in time.
+/// The response to a [`FollowRequest`]. It has no entries if the poll expired.
 #[derive(Debug)]
 pub(crate) struct FollowAnswer {
-    /// The vote of the leader that the answering node follows. Without a leader, the answer has no entries.
+    /// The vote of the leader that the responder follows. Without a leader, the response has no entries.
     pub(crate) vote: Option<Vote>,
-    /// The last entry that the answering node has applied.
+    /// The last entry that the responder has applied.
     pub(crate) committed: Option<LogId>,
     pub(crate) news: News,
 }
@@ -55,6 +55,6 @@ pub(crate) struct FollowAnswer {
 pub(crate) enum News {
     /// The committed entries after [`FollowRequest::after`]; may be empty.
     Entries(Vec<Entry>),
-    /// The log does not contain the next entry. The asking node needs a snapshot.
+    /// The log does not contain the next entry. The requester needs a snapshot.
     Purged,
 }

@@ -1,4 +1,4 @@
-//! The network for the Raft library: sends its requests over a [`Transport`](crate::transport::Transport).
+//! openraft's network layer: sends its RPCs over a [`Transport`](crate::transport::Transport).
 //!
 //! There is one [`Link`] for each member. It looks up the address for each request, so it uses a new
 //! address as soon as the member has announced it.
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 use crate::frames::Framed;
 use crate::log::store::LogStore;
-use crate::options::{DURABLE_TIMEOUT, REQUEST_LIMIT, SNAPSHOT_LIMIT};
+use crate::options::{DURABLE_TIMEOUT, REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
 use crate::rpc::messages::SnapshotMessage;
 use crate::rpc::peers::{CallError, Peers};
 use crate::rpc::terms::Terms;
@@ -114,8 +114,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Sends entries. Waits longer than [`REQUEST_LIMIT`] only while the member acknowledges heartbeats: then its disk
-    /// is slow, and the connection is not lost.
+    /// Sends entries. Waits longer than [`REQUEST_TIMEOUT`] only while the member acknowledges heartbeats: then its
+    /// disk is slow, and the connection is not lost.
     async fn replicate(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -123,9 +123,9 @@ impl Link {
         let silent = async {
             loop {
                 let since = clock::now();
-                tokio::time::sleep(REQUEST_LIMIT).await;
+                tokio::time::sleep(REQUEST_TIMEOUT).await;
                 let ack = self.network.last_ack(rpc.vote.leader_id.term, self.target);
-                if ack.is_none_or(|(_, at)| at <= since + REQUEST_LIMIT / 2) {
+                if ack.is_none_or(|(_, at)| at <= since + REQUEST_TIMEOUT / 2) {
                     return;
                 }
             }
@@ -135,7 +135,7 @@ impl Link {
             response = self.call(RpcKind::Append, rpc, DURABLE_TIMEOUT) => response,
             () = silent => {
                 let peer = PeerAddress::member(RaftId(self.target), &*self.address);
-                let timeout = CallError::Timeout { peer, after: REQUEST_LIMIT };
+                let timeout = CallError::Timeout { peer, after: REQUEST_TIMEOUT };
                 Err(self.translate(RpcKind::Append, timeout))
             }
         }
@@ -160,8 +160,8 @@ impl Link {
             .map_err(|error| self.translate(kind, error))
     }
 
-    /// Translates `error` for the Raft library, which waits longer before the next attempt if the member is
-    /// `Unreachable`. This is the case unless the connection broke or the answer was late.
+    /// Translates `error` for openraft, which backs off if the member is `Unreachable`. This is the case unless
+    /// the connection broke or the request timed out.
     fn translate(&self, kind: RpcKind, error: CallError) -> RPCError<TypeConfig> {
         match error {
             CallError::Timeout { after, .. } => RPCError::Timeout(Timeout {
@@ -180,12 +180,12 @@ impl Link {
             }
             CallError::Transport(error) => {
                 if let TransportError::Refused { .. } = error {
-                    tracing::warn!(%kind, %error, "another member refuses the requests of this one");
+                    tracing::warn!(%kind, %error, "a peer refused a Raft request from this member");
                 }
                 RPCError::Unreachable(Unreachable::new(&error))
             }
-            error @ (CallError::Answer { .. } | CallError::Term { .. }) => {
-                tracing::warn!(%kind, %error, "cannot use the answer of another member");
+            error @ (CallError::Malformed { .. } | CallError::Term { .. }) => {
+                tracing::warn!(%kind, %error, "invalid Raft response from a peer");
                 RPCError::Unreachable(Unreachable::new(&error))
             }
         }
@@ -223,7 +223,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             }
             // The member must not catch up as if nothing had happened: it may have lost votes and data, too.
             (Ok(AppendEntriesResponse::Conflict), Some(acked)) if prev <= Some(acked) => {
-                self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_LIMIT)
+                self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_TIMEOUT)
                     .await?;
                 return Err(withheld("the member has lost acknowledged entries"));
             }
@@ -261,7 +261,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let message = SnapshotMessage { vote, snapshot };
         tokio::select! {
-            answer = self.call(RpcKind::Snapshot, &message, SNAPSHOT_LIMIT) => Ok(answer?),
+            answer = self.call(RpcKind::Snapshot, &message, SNAPSHOT_TIMEOUT) => Ok(answer?),
             closed = cancel => Err(StreamingError::Closed(closed)),
         }
     }
@@ -271,12 +271,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        self.call(RpcKind::TransferLeader, &rpc, REQUEST_LIMIT)
+        self.call(RpcKind::TransferLeader, &rpc, REQUEST_TIMEOUT)
             .await
     }
 }
 
-/// Returns the error for a request or response that the Raft library must treat as lost.
+/// Returns the error for a request or response that openraft must treat as lost.
 fn withheld(reason: &str) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&io::Error::other(reason)))
 }

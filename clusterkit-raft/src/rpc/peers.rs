@@ -1,7 +1,7 @@
 //! Sends requests to other members, and checks the requests that arrive.
 //!
 //! The envelope of every Raft request contains the cluster, the sender and the receiver, each with the id of
-//! its data directory. A member answers only requests that are addressed to it. So a member that lost its
+//! its data directory. A member handles only requests that are addressed to it. So a member that lost its
 //! disk and returned empty under its old id can neither vote nor acknowledge entries. If it could, committed
 //! entries could be lost. The transport delivers the bytes.
 
@@ -31,16 +31,16 @@ pub(crate) struct Peers {
     view: Arc<ViewCell>,
 }
 
-/// Why a request to a member brought no usable answer.
+/// Why a request to a member got no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     #[error(transparent)]
     Transport(TransportError),
-    #[error("{peer} did not answer within {after:?}")]
+    #[error("{peer} did not respond within {after:?}")]
     Timeout { peer: PeerAddress, after: Duration },
-    #[error("{peer} sent an unreadable answer: {detail}")]
-    Answer { peer: PeerAddress, detail: String },
-    #[error("the answer of {peer} is refused: {leap}")]
+    #[error("{peer} sent a malformed response: {detail}")]
+    Malformed { peer: PeerAddress, detail: String },
+    #[error("the response from {peer} is rejected: {leap}")]
     Term { peer: PeerAddress, leap: TermLeap },
 }
 
@@ -63,10 +63,10 @@ impl Peers {
         self.this
     }
 
-    /// Sends `body` to the member `to` and waits at most `limit` for the answer.
+    /// Sends `body` to the member `to` and waits at most `limit` for the response.
     ///
     /// Uses the address that the member announced last. If this node has not applied the join of the member
-    /// yet, uses `known_address`. If `to` is [`ANY_NODE`], any node at that address may answer.
+    /// yet, uses `known_address`. If `to` is [`ANY_NODE`], any node at that address may respond.
     pub(crate) async fn call<Q: Framed + Sync, A: Framed + Terms>(
         &self,
         to: RaftId,
@@ -94,7 +94,7 @@ impl Peers {
             body: body.to_frame(),
         };
         drop(view);
-        let unreadable = |peer: &PeerAddress, error: CodecError| CallError::Answer {
+        let unreadable = |peer: &PeerAddress, error: CodecError| CallError::Malformed {
             peer: peer.clone(),
             detail: error.to_string(),
         };
@@ -190,7 +190,7 @@ impl Peers {
         )
     }
 
-    pub(crate) fn answer<A: Framed>(kind: RpcKind, answer: &A) -> Result<Bytes, PeerError> {
+    pub(crate) fn respond<A: Framed>(kind: RpcKind, answer: &A) -> Result<Bytes, PeerError> {
         match frames::encode(kind.as_str(), answer) {
             Ok(bytes) => Ok(Bytes::from(bytes)),
             Err(error) => Err(PeerError::Unavailable {
@@ -216,7 +216,7 @@ fn admit_sender(
             Err(format!("member {from} has left"))
         }
         None if from.0 < state.generation() => Err(format!(
-            "the cluster went on without member {from} after the loss of its majority"
+            "the cluster recovered from quorum loss without member {from}"
         )),
         _ => Ok(()),
     }

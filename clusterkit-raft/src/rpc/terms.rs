@@ -245,7 +245,7 @@ mod tests {
         assert!(reason.starts_with(&expected), "{reason}");
     }
 
-    /// Without the check, one forged vote made all further elections impossible.
+    /// Without the check, one forged vote would make all further elections impossible.
     #[tokio::test]
     async fn a_request_with_a_forged_term_is_refused() {
         let network = ChannelNetwork::new();
@@ -283,7 +283,7 @@ mod tests {
         member.shutdown().await;
     }
 
-    /// Answers every message from a leader with a forged vote for another leader.
+    /// Responds to every message from a leader with a forged vote for another leader.
     struct Forger(watch::Sender<u32>);
 
     #[async_trait]
@@ -291,7 +291,7 @@ mod tests {
         async fn handle(&self, _: &Proof, kind: RpcKind, _: Bytes) -> Result<Bytes, PeerError> {
             self.0.send_modify(|answers| *answers += 1);
             let higher = AppendEntriesResponse::<TypeConfig>::HigherVote(FORGED);
-            Peers::answer(kind, &higher)
+            Peers::respond(kind, &higher)
         }
     }
 
@@ -312,7 +312,7 @@ mod tests {
         let several = answered.wait_for(|answers| *answers >= 3);
         let waited = tokio::time::timeout(LIMIT, several).await;
         let was_sent = matches!(&waited, Ok(Ok(_)));
-        // It holds the lock of the number. The next answer would wait for it for ever, on this thread.
+        // It holds the counter's lock. The next response would wait for it for ever, on this thread.
         drop(waited);
         assert!(was_sent, "the log was not sent");
         is_unharmed(&member).await;

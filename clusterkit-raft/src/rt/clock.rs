@@ -1,6 +1,6 @@
 //! Reads the clocks. No other module of this crate may do this.
 //!
-//! Wall-clock time is only for timestamps that people read. Deadlines use the monotonic clock of the runtime.
+//! Wall-clock time is only for human-readable timestamps. Deadlines use the monotonic clock of the runtime.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,7 +28,7 @@ pub(crate) fn now() -> tokio::time::Instant {
     tokio::time::Instant::now()
 }
 
-/// Returns the time since `moment`, which the Raft library measured.
+/// Returns the time since `moment`, which openraft measured.
 pub(crate) fn since(moment: impl openraft::Instant) -> Duration {
     moment.elapsed()
 }

@@ -1,4 +1,4 @@
-//! Runs work that blocks or computes for long: on other threads, or in the calling task.
+//! Runs blocking or CPU-bound work: on other threads, or in the calling task.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,15 +6,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::rt::panics::panic_text;
 use crate::rt::tasks;
 
-/// The place where work that blocks, or computes for long, is done.
+/// Where blocking or CPU-bound work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Execution {
     /// On separate threads, so that the work does not delay the tasks of the async runtime.
     #[default]
     Threads,
-    /// In the calling task. Only for simulations: their disks do not block, and threads would make each run
-    /// different. With a real disk, the whole node would wait for each operation.
+    /// In the calling task. Only for simulations: their disks do not block, and threads would make runs
+    /// nondeterministic. With a real disk, the whole node would wait for each operation.
     Inline,
 }
 

@@ -1,10 +1,10 @@
-//! The async runtime for the Raft library: tokio, with another random generator and longer timeouts.
+//! openraft's async runtime: tokio, with another random generator and longer timeouts.
 //!
-//! The library uses random numbers for the time after which a voter starts an election. They need not be
-//! secret, so they come from the `fastrand` generator of the thread, which a simulation can seed.
+//! openraft randomises the election timeout. The numbers need not be secret, so they come from the thread's
+//! `fastrand` generator, which a simulation can seed.
 //!
-//! The library limits a vote request to the election timeout, which is too short for a slow disk. So its timeouts are
-//! raised here, and `network.rs` sets the timeout of each request.
+//! openraft limits a vote request to the election timeout, which is too short for a slow disk. So its timeouts are
+//! raised here, and `rpc/network.rs` sets the timeout of each request.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -23,9 +23,9 @@ pub(crate) struct Runtime(TokioRuntime);
 
 /// The `fastrand` generator of the current thread.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ThreadChance;
+pub(crate) struct ThreadRng;
 
-impl TryRng for ThreadChance {
+impl TryRng for ThreadRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -52,7 +52,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = ThreadChance;
+    type ThreadLocalRng = ThreadRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -92,8 +92,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(error)
     }
 
-    fn thread_rng() -> ThreadChance {
-        ThreadChance
+    fn thread_rng() -> ThreadRng {
+        ThreadRng
     }
 
     fn new(threads: usize) -> Self {
@@ -116,10 +116,10 @@ mod tests {
     fn the_same_seed_gives_the_same_random_numbers() {
         let draw = || {
             fastrand::seed(7);
-            let mut chance = Runtime::thread_rng();
+            let mut rng = Runtime::thread_rng();
             let mut bytes = [0; 5];
-            let Ok(()) = chance.try_fill_bytes(&mut bytes);
-            (chance.try_next_u64(), chance.try_next_u32(), bytes)
+            let Ok(()) = rng.try_fill_bytes(&mut bytes);
+            (rng.try_next_u64(), rng.try_next_u32(), bytes)
         };
         assert_eq!(draw(), draw());
     }

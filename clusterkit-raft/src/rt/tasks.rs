@@ -1,6 +1,6 @@
 //! Starts tasks and threads. No other module of this crate may do this. Each one has an owner that joins it.
 //!
-//! The Raft library starts its own tasks, and joins them when it is shut down.
+//! openraft starts its own tasks, and joins them when it is shut down.
 
 use std::future::Future;
 use std::io;

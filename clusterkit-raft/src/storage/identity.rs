@@ -43,7 +43,7 @@ pub struct Identity {
     /// The last process that was part of the cluster. The cluster may have refused later ones.
     pub active: Incarnation,
     /// The cluster of the node, once it is known. It is kept after the node leaves, so that a node never
-    /// forms another cluster with this directory.
+    /// bootstraps another cluster with this directory.
     pub cluster: Option<ClusterId>,
     /// The Raft id of the node while it belongs to the cluster.
     pub raft_id: Option<RaftId>,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::{LogRecord, Storage, StorageError, WriteOp};
 
-/// Keeps the log, the values and the snapshot in memory. Clones share them, like a disk that is opened again.
+/// Keeps the Raft log, metadata and snapshot in memory. Clones share them, like a disk that is opened again.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     inner: Arc<Mutex<Inner>>,

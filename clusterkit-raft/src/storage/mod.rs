@@ -38,7 +38,7 @@ pub fn lock(directory: &dyn Directory, name: &str) -> Result<Box<dyn DirectoryLo
     }
 }
 
-/// Stores the log, a few named values and one snapshot durably.
+/// Stores the Raft log, a few metadata values and one snapshot durably.
 ///
 /// Methods block; the control plane calls [`write`](Self::write) from one thread of its own and
 /// reads from its tasks. Calls may overlap, except that only one `write` runs at a time.
@@ -47,13 +47,13 @@ pub fn lock(directory: &dyn Directory, name: &str) -> Result<Box<dyn DirectoryLo
 ///
 /// - **Durable when it returns.** After `write` returned `Ok`, its whole batch survives a crash
 ///   of the process, a crash of the system and a loss of power.
-/// - **All or nothing, in order.** The operations of a batch are applied in their order, as one unit. After
+/// - **Atomic and ordered.** The operations of a batch are applied in their order, as one unit. After
 ///   a crash, the storage contains the whole batch or no part of it, and never a batch without all
 ///   earlier ones.
 /// - **Read your writes.** After `write` returned `Ok`, every new read sees the batch.
 /// - **Errors are final.** After `write` failed, the state of its batch is unknown. The control
 ///   plane then stops this node; the storage may refuse every further call.
-/// - **No silent damage.** A read returns the bytes that were written, or it fails. An implementation that
+/// - **No silent corruption.** A read returns the bytes that were written, or it fails. An implementation that
 ///   cannot rely on its medium must store checksums.
 pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// Applies `batch` atomically and durably.
@@ -62,13 +62,13 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// [`StorageError`]; whether the batch was applied is then unknown.
     fn write(&self, batch: &[WriteOp]) -> Result<(), StorageError>;
 
-    /// Returns the first and last index in the log, `None` when it holds no record.
+    /// Returns the first and last index in the Raft log, `None` when it holds no record.
     ///
     /// # Errors
     /// [`StorageError`] when the medium fails.
     fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError>;
 
-    /// Returns the records of the log with an index in `from..until`, in ascending order.
+    /// Returns the log records with an index in `from..until`, in ascending order.
     ///
     /// Stops after the record with which the total size exceeds `max_bytes`. So it returns at least one
     /// record if the range contains any.
@@ -115,7 +115,7 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// One record of the log.
+/// One record of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRecord {
     /// The position in the log.

@@ -58,7 +58,7 @@ const SNAPSHOT_KEY: &str = "current";
 /// Length of the checksum in front of every value, in bytes.
 const SUM_BYTES: usize = 8;
 
-/// Keeps the log, the values and the snapshot in one file, with one fsync per batch.
+/// Keeps the Raft log, metadata and snapshot in one redb file, with one fsync per batch.
 #[derive(Debug)]
 pub struct RedbStorage {
     directory: Arc<dyn Directory>,
@@ -144,7 +144,8 @@ impl RedbStorage {
         Ok(storage)
     }
 
-    /// Opens the file [`DATABASE_FILE`] in `directory` to read it before a node starts. Returns `None` if there is none.
+    /// Opens the file [`DATABASE_FILE`] in `directory` to read it before a node starts.
+    /// Returns `None` if there is none.
     ///
     /// Takes no lock and changes no file: writes stay in memory.
     ///

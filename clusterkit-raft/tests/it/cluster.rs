@@ -1,4 +1,4 @@
-//! Clusters with several members: they form, fail, return, grow and shrink.
+//! Clusters with several members: they bootstrap, fail, return, grow and shrink.
 
 use std::fs;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Checks that this build reads the records that earlier builds wrote to the log and the data directory.
+//! Checks that this build reads the records that each feature level writes to the Raft log and the data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

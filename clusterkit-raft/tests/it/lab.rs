@@ -1,8 +1,8 @@
-//! A cluster of members within one process, for tests. Each member has its own directory, and channels
-//! connect the members.
+//! The test harness: an in-process cluster. Each member has its own directory, and channels connect the
+//! members.
 //!
 //! The tests are in the other files. Helpers do not sleep for a fixed time: they check a condition until
-//! it is true or [`LIMIT`] is over.
+//! it is true or [`LIMIT`] expires.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,5 +1,5 @@
-//! Observers: nodes that are not members of the log. They follow it, behave like members for their
-//! program, and become members when a place is free.
+//! Observers: nodes outside the Raft membership. They follow the Raft log, behave like members for their
+//! application, and become members when a slot is free.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,8 @@ fn three(options: &mut RaftOptions) {
     options.member_timeout = Duration::from_millis(500);
 }
 
-/// The same as [`three`], for a test in which no node fails: a pause of the machine replaces no member and starts no election.
+/// The same as [`three`], for a test in which no node fails: a pause of the machine replaces no member and starts no
+/// election.
 fn steady(options: &mut RaftOptions) {
     options.max_voters = 3;
     options.member_timeout = Duration::from_secs(60);
