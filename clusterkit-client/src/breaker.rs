@@ -28,9 +28,9 @@ struct Contact {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SilentNodes(Mutex<BTreeMap<RaftId, Contact>>);
+pub(crate) struct CircuitBreaker(Mutex<BTreeMap<RaftId, Contact>>);
 
-impl SilentNodes {
+impl CircuitBreaker {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RaftId, Contact>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -51,7 +51,7 @@ impl SilentNodes {
     }
 
     /// Records that `node` has responded.
-    pub(crate) fn answered(&self, node: RaftId) {
+    pub(crate) fn record_response(&self, node: RaftId) {
         let contact = Contact {
             answered: Some(clock::now()),
             next: None,
@@ -61,7 +61,7 @@ impl SilentNodes {
 
     /// Records that `node` did not respond to a request sent at `sent`. If it has responded to another one since, only
     /// that request was slow.
-    pub(crate) fn gave_no_answer(&self, node: RaftId, sent: Instant) {
+    pub(crate) fn record_no_response(&self, node: RaftId, sent: Instant) {
         let mut nodes = self.lock();
         let contact = nodes.entry(node).or_default();
         if contact.answered.is_none_or(|at| at < sent) && contact.next.is_none() {

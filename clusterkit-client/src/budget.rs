@@ -94,7 +94,7 @@ impl Budget {
     }
 
     /// Refunds a retry that was not made or that succeeded.
-    pub(crate) fn put_back(&self) {
+    pub(crate) fn refund(&self) {
         let mut account = self.account.lock().unwrap_or_else(PoisonError::into_inner);
         account.attempts += 1.0;
     }
@@ -114,7 +114,7 @@ mod tests {
         let budget = Budget::new(RetryBudget::default(), 7);
         assert_eq!(takes(&budget, 7), 100, "the budget begins full");
         assert_eq!(takes(&budget, 7 + 1_000), 200, "20 for each 100 calls");
-        budget.put_back();
+        budget.refund();
         assert_eq!(takes(&budget, 7 + 1_000), 1);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(takes(&budget, 7 + 1_000), 10, "10 per second");

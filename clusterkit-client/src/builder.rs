@@ -8,7 +8,7 @@ use clusterkit_core::config::ConfigError;
 use tokio::time::sleep;
 
 use crate::client::CallDefaults;
-use crate::follow::{Rhythm, follow};
+use crate::follow::{Intervals, follow};
 use crate::shared::{Shared, ask};
 use crate::tasks::Follower;
 use crate::{
@@ -29,7 +29,7 @@ pub struct ClientBuilder {
     retry: Arc<dyn RetryPolicy>,
     budget: RetryBudget,
     defaults: CallDefaults,
-    rhythm: Rhythm,
+    intervals: Intervals,
     seeds_within: Duration,
 }
 
@@ -46,7 +46,7 @@ impl ClientBuilder {
                 deadline: Duration::from_secs(5),
                 attempt_timeout: Duration::from_secs(1),
             },
-            rhythm: Rhythm {
+            intervals: Intervals {
                 poll: Duration::from_secs(2),
                 verify: Duration::from_secs(30),
             },
@@ -76,14 +76,14 @@ impl ClientBuilder {
 
     /// Sets how often the client polls a node that cannot be watched. Default 2 s; at least 10 ms.
     pub const fn poll_interval(mut self, interval: Duration) -> Self {
-        self.rhythm.poll = interval;
+        self.intervals.poll = interval;
         self
     }
 
     /// Sets how often the client cross-checks the watched node against a second one, and how long it
     /// polls a node before it retries the watch. Default 30 s; at least 10 ms.
     pub const fn verify_interval(mut self, interval: Duration) -> Self {
-        self.rhythm.verify = interval;
+        self.intervals.verify = interval;
         self
     }
 
@@ -170,7 +170,7 @@ impl ClientBuilder {
             sleep(pause).await;
         };
         let shared = Arc::new(Shared::new(topology, self.source, self.seeds));
-        let follower = Follower::spawn(follow(Arc::clone(&shared), self.rhythm));
+        let follower = Follower::spawn(follow(Arc::clone(&shared), self.intervals));
         Ok(Client::new(
             shared,
             self.routing,
@@ -192,8 +192,8 @@ impl ClientBuilder {
             }
         };
         let brief = Duration::from_millis(10);
-        at_least("poll_interval", self.rhythm.poll, brief)?;
-        at_least("verify_interval", self.rhythm.verify, brief)?;
+        at_least("poll_interval", self.intervals.poll, brief)?;
+        at_least("verify_interval", self.intervals.verify, brief)?;
         at_least(
             "call_deadline",
             self.defaults.deadline,

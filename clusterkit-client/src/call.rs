@@ -144,8 +144,8 @@ impl<'a> Call<'a> {
             };
             let (target, failure) = match run.attempt(target, attempt).await {
                 (_, Ok(reply)) => {
-                    if run.is_paid {
-                        self.client.put_back();
+                    if run.is_charged {
+                        self.client.refund();
                     }
                     return Ok(reply);
                 }
@@ -167,7 +167,7 @@ impl<'a> Call<'a> {
             } else {
                 last_error = None;
             }
-            if !run.go_on(&target, outcome).await {
+            if !run.prepare_retry(&target, outcome).await {
                 return Err(run.end(last_error));
             }
         }
@@ -196,7 +196,7 @@ struct Run<'a> {
     /// The nodes that were tried on this route. The retry budget limits further attempts on them.
     tried: Vec<RaftId>,
     /// Whether the last attempt was charged to the retry budget. Success refunds it.
-    is_paid: bool,
+    is_charged: bool,
 }
 
 impl<'a> Run<'a> {
@@ -217,7 +217,7 @@ impl<'a> Run<'a> {
             has_skipped: false,
             route: None,
             tried: Vec::new(),
-            is_paid: false,
+            is_charged: false,
         };
         run.choose();
         run
@@ -256,23 +256,23 @@ impl<'a> Run<'a> {
     /// Returns the next node to try. `is_second` marks a hedged attempt, which is always charged to the budget.
     fn next_target(&mut self, is_second: bool) -> Option<Target> {
         let client = self.call.client;
-        if self.is_over() {
+        if self.is_expired() {
             return None;
         }
         while let Some(target) = self.candidates.pop() {
             let node = target.node().raft_id;
             let is_repeated = self.tried.contains(&node);
             let costs = is_repeated || is_second;
-            if !costs || client.may_repeat() {
-                if client.silent_nodes().may_try(node) {
+            if !costs || client.may_retry() {
+                if client.breaker().may_try(node) {
                     if !is_repeated {
                         self.tried.push(node);
                     }
-                    self.is_paid = costs && !is_second;
+                    self.is_charged = costs && !is_second;
                     return Some(target);
                 }
                 if costs {
-                    client.put_back();
+                    client.refund();
                 }
             }
             self.has_skipped = true;
@@ -340,8 +340,8 @@ impl<'a> Run<'a> {
                 Err(Some(error)) => error.is_silence() && sent.elapsed() >= SILENCE_MIN,
             };
             match is_silence {
-                true => client.silent_nodes().gave_no_answer(node, sent),
-                false => client.silent_nodes().answered(node),
+                true => client.breaker().record_no_response(node, sent),
+                false => client.breaker().record_response(node),
             }
             done
         }
@@ -374,8 +374,8 @@ impl<'a> Run<'a> {
     }
 
     /// Prepares the next attempt. Returns false if there must not be one.
-    async fn go_on(&mut self, target: &Target, outcome: CallOutcome) -> bool {
-        if self.is_over() || (self.maybe_applied && !self.call.idempotent) {
+    async fn prepare_retry(&mut self, target: &Target, outcome: CallOutcome) -> bool {
+        if self.is_expired() || (self.maybe_applied && !self.call.idempotent) {
             return false;
         }
         let failed = FailedAttempt {
@@ -422,7 +422,7 @@ impl<'a> Run<'a> {
                 .client
                 .rerouted(&self.topology, self.call.partition),
         );
-        if rerouted.await.is_err() && !self.is_over() {
+        if rerouted.await.is_err() && !self.is_expired() {
             self.refresh(Wanted {
                 avoid,
                 ..Wanted::default()
@@ -430,7 +430,7 @@ impl<'a> Run<'a> {
             .await;
         }
         self.choose();
-        !self.is_over()
+        !self.is_expired()
     }
 
     /// Fetches a newer topology unless one has arrived in the meantime. If that fails, the call
@@ -450,7 +450,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn is_over(&self) -> bool {
+    fn is_expired(&self) -> bool {
         clock::now() >= self.deadline
     }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use clusterkit_core::topology::{LookupError, Topology};
 
+use crate::breaker::CircuitBreaker;
 use crate::budget::Budget;
 use crate::error::NodeFailure;
 use crate::shared::{Shared, Wanted};
-use crate::silent::SilentNodes;
 use crate::tasks::Follower;
 use crate::{Call, RefreshError, RetryBudget, RetryPolicy, RoutingPolicy, Target, TargetRole};
 
@@ -45,7 +45,7 @@ struct Inner {
     defaults: CallDefaults,
     turn: AtomicU64,
     budget: Budget,
-    silent: SilentNodes,
+    breaker: CircuitBreaker,
     _follower: Follower,
 }
 
@@ -67,7 +67,7 @@ impl Client {
                 defaults,
                 turn: AtomicU64::new(turn),
                 budget: Budget::new(budget, turn),
-                silent: SilentNodes::default(),
+                breaker: CircuitBreaker::default(),
                 _follower: follower,
             }),
         }
@@ -201,18 +201,18 @@ impl Client {
         &*self.inner.retry
     }
 
-    pub(crate) fn silent_nodes(&self) -> &SilentNodes {
-        &self.inner.silent
+    pub(crate) fn breaker(&self) -> &CircuitBreaker {
+        &self.inner.breaker
     }
 
     /// Withdraws a retry from the budget. Returns whether one was available.
-    pub(crate) fn may_repeat(&self) -> bool {
+    pub(crate) fn may_retry(&self) -> bool {
         self.inner.budget.take(&self.inner.turn)
     }
 
     /// Refunds a retry to the budget.
-    pub(crate) fn put_back(&self) {
-        self.inner.budget.put_back();
+    pub(crate) fn refund(&self) {
+        self.inner.budget.refund();
     }
 
     pub(crate) fn next_turn(&self) -> u64 {

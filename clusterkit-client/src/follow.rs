@@ -16,7 +16,7 @@ use crate::{SourceError, TopologyFeed};
 
 /// Intervals of the follower.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rhythm {
+pub(crate) struct Intervals {
     /// The time between two polls of a node that cannot be watched.
     pub(crate) poll: Duration,
     /// The time between two requests to a second node while one is watched. Also how long a node is
@@ -25,10 +25,10 @@ pub(crate) struct Rhythm {
 }
 
 /// How long a watch must last to count as successful.
-const WORTH: Duration = Duration::from_secs(1);
+const WATCH_MIN: Duration = Duration::from_secs(1);
 
 /// Follows the topology until the future is dropped.
-pub(crate) async fn follow(shared: Arc<Shared>, rhythm: Rhythm) {
+pub(crate) async fn follow(shared: Arc<Shared>, intervals: Intervals) {
     let pauses = ExponentialBuilder::new()
         .with_min_delay(Duration::from_millis(50))
         .with_max_delay(Duration::from_secs(5))
@@ -43,7 +43,7 @@ pub(crate) async fn follow(shared: Arc<Shared>, rhythm: Rhythm) {
         };
         let mut followed = false;
         for address in shared.addresses(wanted) {
-            if follow_one(&shared, &address, rhythm).await {
+            if follow_one(&shared, &address, intervals).await {
                 left = Some(address);
                 followed = true;
                 break;
@@ -52,25 +52,25 @@ pub(crate) async fn follow(shared: Arc<Shared>, rhythm: Rhythm) {
         if followed {
             pause = pauses.build();
         } else {
-            sleep(pause.next().unwrap_or(rhythm.verify)).await;
+            sleep(pause.next().unwrap_or(intervals.verify)).await;
         }
     }
 }
 
 /// Follows the node at `address` until it fails. Returns whether that was successful for a while.
-async fn follow_one(shared: &Shared, address: &str, rhythm: Rhythm) -> bool {
+async fn follow_one(shared: &Shared, address: &str, intervals: Intervals) -> bool {
     match shared.source().watch(address, shared.topology()).await {
         Ok(feed) => {
             tracing::debug!(address, "watching this node");
             let began = clock::now();
-            let error = watch(shared, address, feed, rhythm).await;
+            let error = watch(shared, address, feed, intervals).await;
             tracing::debug!(address, %error, "the watch ended, moving to another node");
             // A watch that breaks at once is a failure, so that the follower backs off if every node does that.
-            began.elapsed() >= WORTH
+            began.elapsed() >= WATCH_MIN
         }
         Err(SourceError::Unsupported { message, .. }) => {
             tracing::debug!(address, message, "polling this node, it cannot be watched");
-            poll(shared, address, rhythm).await
+            poll(shared, address, intervals).await
         }
         Err(error) => {
             tracing::debug!(address, %error, "this node cannot be watched");
@@ -83,9 +83,9 @@ async fn watch(
     shared: &Shared,
     address: &str,
     mut feed: Box<dyn TopologyFeed>,
-    rhythm: Rhythm,
+    intervals: Intervals,
 ) -> SourceError {
-    let mut verify_at = clock::deadline(rhythm.verify);
+    let mut verify_at = clock::deadline(intervals.verify);
     loop {
         tokio::select! {
             next = feed.next() => match next {
@@ -97,7 +97,7 @@ async fn watch(
                 Err(error) => return error,
             },
             () = tokio::time::sleep_until(verify_at) => {
-                verify_at = clock::deadline(rhythm.verify);
+                verify_at = clock::deadline(intervals.verify);
                 if fell_behind(shared, address).await {
                     return SourceError::Unavailable {
                         address: address.to_owned(),
@@ -123,8 +123,8 @@ async fn fell_behind(shared: &Shared, address: &str) -> bool {
 }
 
 /// Polls the node for one `verify` interval. Returns whether it responded at least once.
-async fn poll(shared: &Shared, address: &str, rhythm: Rhythm) -> bool {
-    let until = clock::deadline(rhythm.verify);
+async fn poll(shared: &Shared, address: &str, intervals: Intervals) -> bool {
+    let until = clock::deadline(intervals.verify);
     let mut answered = false;
     loop {
         let known = shared.topology();
@@ -144,6 +144,6 @@ async fn poll(shared: &Shared, address: &str, rhythm: Rhythm) -> bool {
         if clock::now() >= until {
             return true;
         }
-        sleep(rhythm.poll).await;
+        sleep(intervals.poll).await;
     }
 }

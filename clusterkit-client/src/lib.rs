@@ -29,6 +29,7 @@
 //! The client does not speak the application's protocol (the closure does that), stores no data,
 //! and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
 
+mod breaker;
 mod budget;
 mod builder;
 mod call;
@@ -43,7 +44,6 @@ mod http_source;
 mod retry;
 mod routing;
 mod shared;
-mod silent;
 mod simple;
 mod source;
 mod target;
