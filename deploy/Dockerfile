@@ -1,5 +1,5 @@
-# An image with one program that embeds ClusterKit, and the command `clusterkit`: no shell, no libraries, not root.
-# docs/deploy.md shows how to build both programs and the directory `image`.
+# An image with an application that embeds ClusterKit, and the `clusterkit` CLI: no shell, no libraries, not root.
+# docs/deploy.md shows how to build both binaries and the directory `image`.
 #
 #   docker build --tag my-service --file deploy/Dockerfile image
 FROM scratch

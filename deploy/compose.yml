@@ -1,22 +1,22 @@
-# A cluster of three nodes on one machine, each with a disk of its own. docs/deploy.md shows how to use it.
+# A cluster of three nodes on one machine, each with its own volume. docs/deploy.md shows how to use it.
 #
-#   echo "TOKEN=$(clusterkit token generate)" > .env   # keep it: the nodes need it when a disk is lost
+#   echo "TOKEN=$(clusterkit token generate)" > .env   # keep it: a node needs it after losing its disk
 #   docker-compose up --detach
 version: "3.8"
 
 x-node: &node
   image: ${IMAGE:-my-service}
   restart: unless-stopped
-  # One name for all nodes, also for those that are not ready. A node finds the others through it, at whatever addresses.
+  # The seed name: it resolves to all nodes, including those that are not ready, whatever their addresses.
   networks: { default: { aliases: [my-service-nodes] } }
-  # A node hands over its work before it ends. It needs 2 s at most, your program perhaps more.
+  # Time for the graceful shutdown. The node needs at most 2 s; your application may need more.
   stop_grace_period: 30s
 
 x-environment: &environment
   TOKEN: ${TOKEN:?set it to the output of "clusterkit token generate"}
   JOIN_ADDR: my-service-nodes:7300
   EXPECT: "3"
-  # The port of the program.
+  # The application's port.
   PORT: "7301"
 
 services:

@@ -1,4 +1,4 @@
-# A cluster of three nodes, each with a disk of its own. docs/deploy.md shows how to use it.
+# A cluster of three nodes, each with its own volume. docs/deploy.md shows how to use it.
 #
 #   kubectl create secret generic my-service --from-literal=token="$(clusterkit token generate)"
 #   kubectl apply -f deploy/kubernetes.yml
@@ -41,7 +41,7 @@ metadata:
 spec:
   serviceName: my-service-nodes
   replicas: 3
-  # The nodes start together and agree which one forms the cluster. Updates still take one after the other.
+  # The nodes start together and agree which one bootstraps the cluster. Updates still roll one pod at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: my-service }
@@ -49,7 +49,7 @@ spec:
     metadata:
       labels: { app: my-service }
     spec:
-      # 90 s for `preStop`, and the rest for the handover of the node's work. It takes 2 s at most, your program perhaps more.
+      # 90 s for `preStop`, the rest for the graceful shutdown: at most 2 s for the node, plus your application.
       terminationGracePeriodSeconds: 120
       # Otherwise each Service in the namespace sets variables such as HTTP_PORT or KV_PORT.
       enableServiceLinks: false
@@ -80,9 +80,9 @@ spec:
             - { name: service, containerPort: 7301 }
           lifecycle:
             preStop:
-              # Waits until the others can do without this node, and keeps them from stopping until it is back.
+              # Waits until the cluster can spare this node, and reserves the stop until the node is back.
               exec: { command: [/clusterkit, may-stop, --reserve, 3m, --wait, --timeout, 90s] }
-          # A node that waits for the others lives. It must not be restarted.
+          # Liveness, not readiness: a node that waits for the others must not be restarted.
           startupProbe:
             httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
             periodSeconds: 2
@@ -90,7 +90,7 @@ spec:
           livenessProbe:
             httpGet: { path: /v1/live, port: cluster, scheme: HTTPS }
             periodSeconds: 10
-            # A process that does not answer cannot wait for the others.
+            # An unresponsive process cannot run `may-stop`, so do not wait for it.
             terminationGracePeriodSeconds: 10
           readinessProbe:
             httpGet: { path: /v1/ready, port: cluster, scheme: HTTPS }

@@ -13,15 +13,15 @@ groups:
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: No node of the cluster answers Prometheus.
-          description: Look whether the processes run and whether Prometheus reaches them. Then run `clusterkit status`.
+          summary: Prometheus cannot scrape any node of the cluster.
+          description: Check that the processes run and that Prometheus reaches them. Then run `clusterkit status`.
       - alert: ClusterKitNoMajority
         expr: max by (cluster) (clusterkit_quorum_ok) == 0
         for: 10s
         labels: { severity: page }
         annotations:
-          summary: The cluster has no majority, so it decides nothing, and its primaries stop.
-          description: Start the missing voters again. To see which they are, run `clusterkit status`.
+          summary: The cluster has no quorum, so it commits nothing and its primaries stop.
+          description: Restart the missing voters. To see which they are, run `clusterkit status`.
       - alert: ClusterKitPartitionsUnserved
         expr: max by (cluster) (clusterkit_partitions_without_primary) > 0
         for: 30s
@@ -42,14 +42,14 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value }} nodes are down."
-          description: The cluster makes their copies elsewhere after the repair delay, and then counts as healthy without them. Start the nodes, or remove them. To see how much more may fail, run `clusterkit status`.
+          description: The cluster rebuilds their replicas elsewhere after the repair delay, and then counts as healthy without them. Start the nodes, or remove them. To see how many more may fail, run `clusterkit status`.
       - alert: ClusterKitCopiesMissing
         expr: max by (cluster) (clusterkit_partitions_short) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value }} partitions have had too few copies for 15 minutes."
-          description: A node is down for longer than the repair delay, a copy fails or takes long, or repair is paused. To see why, run `clusterkit status`.
+          summary: "{{ $value }} partitions have been under-replicated for 15 minutes."
+          description: A node has been down for longer than the repair delay, a transfer is failing or slow, or repair is paused. To see why, run `clusterkit status`.
       - alert: ClusterKitOperationOverdue
         expr: max by (cluster, kind) (clusterkit_operations{state="overdue"}) > 0
         for: 5m
@@ -61,19 +61,19 @@ groups:
         expr: sum by (cluster, instance) (increase(clusterkit_hooks_failed_total[10m]) + increase(clusterkit_hooks_panicked_total[10m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: "Hooks of the program fail on {{ $labels.instance }}."
-          description: The log of this node has the error of each call. To see what the cluster waits for, run `clusterkit status`.
+          summary: "Hooks of the application fail on {{ $labels.instance }}."
+          description: The node's log has the error of each call. To see what the cluster waits for, run `clusterkit status`.
       - alert: ClusterKitPauseForgotten
         expr: max by (cluster, work) (clusterkit_paused) == 1
         for: 4h
         labels: { severity: ticket }
         annotations:
           summary: "Work of the kind {{ $labels.work }} has been paused for 4 hours."
-          description: To continue it, run `clusterkit resume {{ $labels.work }}`. To see the cluster, run `clusterkit status`.
+          description: To resume it, run `clusterkit resume {{ $labels.work }}`. To see the cluster, run `clusterkit status`.
       - alert: ClusterKitCertificateEnds
         expr: min by (cluster, instance) (clusterkit_certificate_ends_timestamp_seconds) - time() < 4 * 86400
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in less than 4 days."
-          description: The node could not renew it, and its log says why. If every copy of the authority's key is lost, run `clusterkit authority rotate`.
+          summary: "The certificate of {{ $labels.instance }} expires in less than 4 days."
+          description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.

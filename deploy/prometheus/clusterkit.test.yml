@@ -16,7 +16,7 @@ tests:
     promql_expr_test:
       - { expr: count(ALERTS) or vector(0), eval_time: 5h, exp_samples: [{ labels: '{}', value: 0 }] }
 
-  - name: no node answers
+  - name: no node can be scraped
     interval: 1m
     input_series: []
     alert_rule_test:
@@ -26,10 +26,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: No node of the cluster answers Prometheus.
-              description: Look whether the processes run and whether Prometheus reaches them. Then run `clusterkit status`.
+              summary: Prometheus cannot scrape any node of the cluster.
+              description: Check that the processes run and that Prometheus reaches them. Then run `clusterkit status`.
 
-  - name: of three clusters, one loses its targets and one has never answered
+  - name: of three clusters, one loses its targets and one was never scraped
     interval: 1m
     input_series:
       - { series: 'clusterkit_quorum_ok{cluster="main", instance="a"}', values: 1x60 }
@@ -43,12 +43,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, cluster: gone }
             exp_annotations: &silent
-              summary: No node of the cluster answers Prometheus.
-              description: Look whether the processes run and whether Prometheus reaches them. Then run `clusterkit status`.
+              summary: Prometheus cannot scrape any node of the cluster.
+              description: Check that the processes run and that Prometheus reaches them. Then run `clusterkit status`.
           - exp_labels: { severity: page, cluster: new }
             exp_annotations: *silent
 
-  - name: a node that is cut off alone is no lost majority
+  - name: one isolated node is not a lost quorum
     interval: 10s
     input_series:
       - { series: 'clusterkit_quorum_ok{cluster="main", instance="a"}', values: 0x60 }
@@ -56,7 +56,7 @@ tests:
     alert_rule_test:
       - { eval_time: 5m, alertname: ClusterKitNoMajority }
 
-  - name: partitions without a complete copy on a running node
+  - name: partitions without an in-sync replica on a running node
     interval: 10s
     input_series:
       - { series: 'clusterkit_partitions_without_primary{cluster="main", instance="a"}', values: 3x60 }
@@ -84,7 +84,7 @@ tests:
               summary: 3 partitions refuse writes.
               description: They are below min_in_sync, or disks are full. To see the cause, run `clusterkit status`.
 
-  - name: copies are missing for 15 minutes
+  - name: replicas are missing for 15 minutes
     interval: 1m
     input_series:
       - { series: 'clusterkit_partitions_short{cluster="main", instance="a"}', values: 7x60 }
@@ -96,8 +96,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: main }
             exp_annotations:
-              summary: 7 partitions have had too few copies for 15 minutes.
-              description: A node is down for longer than the repair delay, a copy fails or takes long, or repair is paused. To see why, run `clusterkit status`.
+              summary: 7 partitions have been under-replicated for 15 minutes.
+              description: A node has been down for longer than the repair delay, a transfer is failing or slow, or repair is paused. To see why, run `clusterkit status`.
 
   - name: an operation is overdue for 5 minutes
     interval: 1m
@@ -125,8 +125,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: main, instance: a }
             exp_annotations:
-              summary: Hooks of the program fail on a.
-              description: The log of this node has the error of each call. To see what the cluster waits for, run `clusterkit status`.
+              summary: Hooks of the application fail on a.
+              description: The node's log has the error of each call. To see what the cluster waits for, run `clusterkit status`.
       - { eval_time: 30m, alertname: ClusterKitHooksFail }
 
   - name: a pause is forgotten
@@ -141,7 +141,7 @@ tests:
           - exp_labels: { severity: ticket, cluster: main, work: balance }
             exp_annotations:
               summary: Work of the kind balance has been paused for 4 hours.
-              description: To continue it, run `clusterkit resume balance`. To see the cluster, run `clusterkit status`.
+              description: To resume it, run `clusterkit resume balance`. To see the cluster, run `clusterkit status`.
 
   - name: a certificate is not renewed
     interval: 1m
@@ -154,5 +154,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, cluster: main, instance: a }
             exp_annotations:
-              summary: The certificate of a ends in less than 4 days.
-              description: The node could not renew it, and its log says why. If every copy of the authority's key is lost, run `clusterkit authority rotate`.
+              summary: The certificate of a expires in less than 4 days.
+              description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.

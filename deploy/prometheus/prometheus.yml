@@ -1,4 +1,4 @@
-# Prometheus watches one ClusterKit cluster. Replace the addresses and the name of the cluster.
+# Scrapes one ClusterKit cluster. Replace the addresses and the name of the cluster.
 global:
   scrape_interval: 15s
 rule_files:
@@ -8,7 +8,7 @@ scrape_configs:
     static_configs:
       - targets: [node-1:7300, node-2:7300, node-3:7300]
         labels: { cluster: main }
-    # In a secured cluster, the nodes ask for a token with the role `read`, and speak TLS:
+    # In a secured cluster, scraping needs TLS and a token with the role `read`:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/clusterkit-ca.pem }
     # authorization: { credentials_file: /etc/prometheus/clusterkit-token }
