@@ -1,10 +1,13 @@
-//! Checks that the tables in docs/formats.md list exactly the codes, reasons and limits in the source.
+//! Checks that the tables of the reference pages in `docs/` list exactly the codes, reasons and limits in the source.
 
 use std::collections::BTreeSet;
 
 use clusterkit_http::api::ProblemCode;
 
 const FORMATS: &str = include_str!("../../../docs/formats.md");
+const HTTP_API: &str = include_str!("../../../docs/http-api.md");
+const HTTP_OPERATIONS: &str = include_str!("../../../docs/http-operations.md");
+const HTTP_PLACEMENT: &str = include_str!("../../../docs/http-placement.md");
 const PROBLEM: &str = include_str!("../../src/api/problem.rs");
 const REASON: &str = include_str!("../../../clusterkit-core/src/explain/reason.rs");
 const BLOCKER: &str = include_str!("../../../clusterkit-core/src/operation/blocker.rs");
@@ -12,10 +15,10 @@ const OPERATION: &str = include_str!("../../../clusterkit-core/src/operation/mod
 const MAY_STOP: &str = include_str!("../../../clusterkit-core/src/adjust/risk.rs");
 const PREVIEW: &str = include_str!("../../../clusterkit-core/src/explain/preview.rs");
 
-/// Returns the cells of each line of the table whose first column has the title `name`.
-fn table(name: &str) -> Vec<Vec<String>> {
+/// Returns the cells of each row of the table in `page` whose first column has the title `name`.
+fn table(page: &str, name: &str) -> Vec<Vec<String>> {
     let head = format!("| {name} |");
-    let lines = FORMATS.lines().skip_while(|line| !line.starts_with(&head));
+    let lines = page.lines().skip_while(|line| !line.starts_with(&head));
     let body = lines.skip(2).take_while(|line| line.starts_with('|'));
     let cells = |line: &str| -> Vec<String> {
         let inner = line.trim_matches('|').split('|');
@@ -55,7 +58,7 @@ fn named(rows: &[Vec<String>]) -> BTreeSet<String> {
         .collect()
 }
 
-/// The least and the largest values in docs/limits.md are those of the source.
+/// The maximums in docs/limits.md are those of the source.
 #[test]
 fn the_limits_are_those_of_the_source() {
     use clusterkit_core::config;
@@ -69,9 +72,12 @@ fn the_limits_are_those_of_the_source() {
     for (what, most) in [
         ("nodes |", config::NODES_MAX),
         ("partitions", config::PARTITIONS_MAX as usize),
-        ("copies", config::REPLICATION_FACTOR_MAX as usize),
         (
-            "length of a node's id",
+            "replication factor",
+            config::REPLICATION_FACTOR_MAX as usize,
+        ),
+        (
+            "length of a node id",
             clusterkit_core::id::NODE_ID_MAX_BYTES,
         ),
         ("services", config::SERVICES_MAX),
@@ -89,7 +95,7 @@ fn the_limits_are_those_of_the_source() {
 
 #[test]
 fn every_problem_code_is_listed_with_its_status() {
-    let rows = table("code");
+    let rows = table(HTTP_API, "code");
     assert_eq!(named(&rows), variants(PROBLEM, "ProblemCode"));
     for row in rows {
         let text = row[0].trim_matches('`');
@@ -103,7 +109,7 @@ fn every_problem_code_is_listed_with_its_status() {
 
 #[test]
 fn every_feature_level_is_listed() {
-    let listed = table("level");
+    let listed = table(FORMATS, "level");
     let listed: Vec<(u32, &str)> = listed
         .iter()
         .map(|row| (row[0].parse().unwrap(), row[1].as_str()))
@@ -113,9 +119,14 @@ fn every_feature_level_is_listed() {
 
 #[test]
 fn every_reason_limit_blocker_and_kind_of_operation_is_listed() {
-    assert_eq!(named(&table("reason")), variants(REASON, "Reason"));
-    assert_eq!(named(&table("limit")), variants(PREVIEW, "Limit"));
-    assert_eq!(named(&table("blocker")), variants(BLOCKER, "Blocker"));
-    assert_eq!(named(&table("risk")), variants(MAY_STOP, "StopRisk"));
-    assert_eq!(named(&table("kind")), variants(OPERATION, "OperationKind"));
+    for (page, title, source, name) in [
+        (HTTP_PLACEMENT, "reason", REASON, "Reason"),
+        (HTTP_PLACEMENT, "limit", PREVIEW, "Limit"),
+        (HTTP_OPERATIONS, "blocker", BLOCKER, "Blocker"),
+        (HTTP_OPERATIONS, "risk", MAY_STOP, "StopRisk"),
+        (HTTP_OPERATIONS, "kind", OPERATION, "OperationKind"),
+    ] {
+        let listed = named(&table(page, title));
+        assert_eq!(listed, variants(source, name), "{title}");
+    }
 }
