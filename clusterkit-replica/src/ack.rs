@@ -1,29 +1,32 @@
 //! [`Ack`]: what a write waits for.
 
-/// What a write waits for: see [`Replica::write_with`](crate::Replica::write_with).
+/// The acknowledgement level of a write: see [`Replica::write_with`](crate::Replica::write_with).
 ///
-/// "Has it" means on its disk, or in its memory after [`Replica::start_in_memory`](crate::Replica::start_in_memory).
+/// A replica *has* an operation once it is in its WAL and fsynced, or in its memory after
+/// [`Replica::start_in_memory`](crate::Replica::start_in_memory).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[doc(alias = "acks")]
 #[non_exhaustive]
 pub enum Ack {
-    /// Every copy in sync has the operation. There must be at least
-    /// [`Options::min_in_sync`](clusterkit::Options::min_in_sync) of them. The write survives as long as one of them does.
+    /// Every replica in the in-sync replica set (ISR) has the operation. The ISR must have at least
+    /// [`Options::min_in_sync`](clusterkit::Options::min_in_sync) replicas. The write survives as long as one of them
+    /// does.
     #[default]
     All,
-    /// More than half of all copies have the operation, so a slow copy does not delay the write. It survives the loss of any
-    /// smaller half. Without such a majority nothing is written, and a new primary serves nothing.
+    /// More than half of all replicas have the operation, so a slow replica does not delay the write. It survives the
+    /// loss of any minority. Without a quorum nothing is written, and a new primary serves nothing.
     ///
-    /// The write waits as for [`Self::All`] behind a write with another `Ack`, while a node copies the partition, and until the
-    /// copies have heard that this primary takes such writes. As always, only a copy in sync becomes primary: if the last one
-    /// is down, the partition waits for it.
+    /// The write waits as for [`Self::All`] behind a write with another `Ack`, while a replica catches up, and until
+    /// the replicas have learnt that this primary accepts quorum writes. As always, only an in-sync replica becomes
+    /// primary: if the last one is down, the partition waits for it.
     Quorum,
-    /// The primary has the operation, and sends it to the other copies afterwards. The write survives the loss of the
-    /// primary only if they had it by then. So this is for data that may be lost, such as a cache or measurements.
+    /// The primary has the operation, and replicates it asynchronously. The write survives the loss of the primary only
+    /// if the other replicas had it by then. Use it for data that may be lost, such as a cache or measurements.
     Primary,
 }
 
 impl Ack {
-    /// Returns how many copies in sync a write needs, where the cluster asks for `min_in_sync` of `members`.
+    /// Returns the ISR size that a write needs in a partition with `members` replicas.
     pub(crate) fn needs(self, min_in_sync: u32, members: u32) -> u32 {
         let needs = min_in_sync.min(members);
         match self {

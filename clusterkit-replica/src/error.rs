@@ -17,33 +17,36 @@ pub enum Error {
         /// What is missing.
         reason: NoToken,
     },
-    /// Other nodes have the copies of the partition. The topology names them.
+    /// The partition has no replica on this node. The topology names the nodes that have one.
     #[error(
-        "this node has no copy of partition {partition}: ask its primary or one of its replicas"
+        "this node has no replica of partition {partition}: send the request to a node that has one"
     )]
+    #[doc(alias = "NoReplica")]
     NoCopy {
         /// The partition.
         partition: PartitionId,
     },
-    /// Too few copies are in sync to acknowledge a write. Nothing was written.
-    #[error("partition {partition} has {have} copies in sync, a write needs {need}")]
+    /// The in-sync replica set (ISR) is too small to acknowledge a write. Nothing was written.
+    #[error("partition {partition} has {have} in-sync replicas, a write needs {need}")]
+    #[doc(alias = "NotEnoughReplicas")]
     TooFewCopies {
         /// The partition.
         partition: PartitionId,
-        /// The number of copies in sync.
+        /// The size of the ISR.
         have: u32,
-        /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync).
+        /// The size that the write needs: see [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync) and
+        /// [`Ack`](crate::Ack).
         need: u32,
     },
-    /// Too many operations have been under way for 5 s: 4 MiB of the partition, or 64 MiB of this node.
+    /// Backpressure: too many operations have been in flight for 5 s, 4 MiB for the partition or 64 MiB for this node.
     /// Nothing was written; a retry can help.
-    #[error("partition {partition} or its node has too many operations under way")]
+    #[error("partition {partition} or its node has too many operations in flight")]
     Busy {
         /// The partition.
         partition: PartitionId,
     },
-    /// The disk of this node is full, or those of so many replicas that too few are left for a write. Nothing was written.
-    /// Reads still work, and so do [deletes](crate::State::is_delete).
+    /// The disk of this node is full, or those of so many replicas that too few are left for a write. Nothing was
+    /// written. Reads still work, and so do [deletes](crate::State::is_delete).
     #[error(
         "partition {partition} refuses writes because a disk is full: delete data or add space"
     )]
@@ -51,7 +54,7 @@ pub enum Error {
         /// The partition.
         partition: PartitionId,
     },
-    /// The operation is too long. Nothing was written.
+    /// The encoded operation is too large. Nothing was written.
     #[error("the operation has {bytes} bytes, must be at most {limit}")]
     TooLarge {
         /// Its length.
@@ -59,9 +62,10 @@ pub enum Error {
         /// The limit.
         limit: usize,
     },
-    /// It is not known whether the operation at `position` was written: this node lost the partition, too few copies
-    /// were left, or no answer came in time. A later read tells, unless the partition is below
-    /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync): the operation may then be committed when replicas return.
+    /// The outcome of the write at `position` is unknown: this node lost the partition, the ISR became too small, or
+    /// the write timed out. A later read tells, unless the partition is below
+    /// [`min_in_sync`](clusterkit::ClusterConfig::min_in_sync): the operation may then be committed when replicas
+    /// return.
     #[error("partition {partition}: it is not known whether operation {position} was written")]
     Unknown {
         /// The partition.
@@ -69,13 +73,14 @@ pub enum Error {
         /// The position of the operation, if it was written.
         position: Position,
     },
-    /// This node has no copy that is new enough, and none came in time.
-    #[error("the copy of partition {partition} on this node is not new enough")]
+    /// The replica on this node is too stale for the request, and did not catch up in time.
+    #[error("the replica of partition {partition} on this node is too stale")]
+    #[doc(alias = "Stale")]
     TooOld {
         /// The partition.
         partition: PartitionId,
     },
-    /// The job was dropped before its end, because this node lost the partition.
+    /// The job was cancelled, because this node lost the partition.
     #[error("the job on partition {partition} was stopped: {reason}")]
     Stopped {
         /// The partition.
@@ -87,7 +92,7 @@ pub enum Error {
     #[error("the operation cannot be encoded")]
     Encode(#[source] StoreError),
     /// The store failed.
-    #[error("the store of the program failed")]
+    #[error("the application's store failed")]
     Store(#[source] StoreError),
     /// The node did not start.
     #[error(transparent)]
@@ -95,8 +100,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421, 503 and 507, nothing was
-    /// written.
+    /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421, 503 and 507, nothing
+    /// was written.
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
@@ -113,13 +118,13 @@ impl Error {
     }
 }
 
-/// Answers with [`Error::status`], and with the error as text.
+/// Responds with [`Error::status`], and with the error as text.
 #[cfg(feature = "axum")]
 impl axum_core::response::IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
-        let mut answer = self.to_string().into_response();
+        let mut response = self.to_string().into_response();
         // All values of `status` are valid.
-        *answer.status_mut() = self.status().try_into().unwrap_or_default();
-        answer
+        *response.status_mut() = self.status().try_into().unwrap_or_default();
+        response
     }
 }

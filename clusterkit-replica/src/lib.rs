@@ -1,11 +1,23 @@
-//! Replicated partitions for programs that do not want to write replication.
+//! Replicated partitions for [ClusterKit](clusterkit) applications: write a state machine, and get replication,
+//! failover and exclusive jobs.
 //!
-//! A program describes the data of one partition and its changes as a [`State`]. [`Replica`] keeps a copy on several nodes
-//! of a [ClusterKit](clusterkit) cluster, in the same order of changes on each. Writes survive the loss of nodes, reads
-//! are as new as the program asks for, and jobs run on one node at a time.
+//! An application describes the data of one partition and its operations as a [`State`]. [`Replica`] runs that state
+//! machine on several nodes; its page has an example. `docs/replicate.md` leads from a `BTreeMap` in one process to a
+//! replicated service.
 //!
-//! The data is in memory, and every operation is on the disk of each copy before a write is acknowledged.
-//! `docs/replicate.md` leads from a `BTreeMap` in one process to a replicated service.
+//! # How it works
+//!
+//! Each partition uses primary-backup replication with an in-sync replica set (ISR), as in PacificA and Kafka. The
+//! cluster's Raft group decides which replica is the primary and which ones are in the ISR; the data does not pass
+//! through Raft. The primary orders the operations and sends them to the other replicas, which append them to a
+//! write-ahead log (WAL). By default, a write is acknowledged when the whole ISR has fsynced it. A replica that lags is
+//! removed from the ISR, and catches up from the primary's log or from a snapshot.
+//!
+//! - [`Ack`] chooses what a write waits for, and [`Fresh`] how stale a read may be.
+//! - [`Replica::run_each`] runs a job for each partition, on one node at a time.
+//! - A [`State`] lives in memory. Implement [`Store`] to keep the data in a database of your own.
+//!
+//! Operations are ordered only within a partition: there are no transactions across partitions.
 
 mod ack;
 mod engine;

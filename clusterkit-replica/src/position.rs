@@ -1,24 +1,26 @@
-//! Where an operation stands in the log of its partition.
+//! [`Position`] identifies an operation in the log of its partition; [`Write`] and [`Written`] carry it.
 
 use std::fmt;
 
 use clusterkit::{Epoch, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// The place of an operation in the log of its partition. Later operations have higher positions.
+/// The position of an operation in the log of its partition, like a term and index in Raft. Later operations have
+/// higher positions.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[allow(clippy::exhaustive_structs, reason = "two numbers that clients store")]
+#[doc(alias("offset", "LSN"))]
 pub struct Position {
     /// The epoch of the primary that ordered the operation.
     pub epoch: Epoch,
-    /// Its number in the partition, counted from 1.
+    /// Its sequence number in the partition, counted from 1.
     pub seq: u64,
 }
 
 impl Position {
-    /// The position before the first operation. A read after it sees a copy as it is.
+    /// The position before the first operation. A read after it accepts any staleness.
     pub const START: Self = Self {
         epoch: Epoch(0),
         seq: 0,
@@ -31,14 +33,14 @@ impl fmt::Display for Position {
     }
 }
 
-/// An operation that is applied. Every copy of the partition applies the same ones in the same order.
+/// An operation to apply. Every replica of the partition applies the same ones in the same order.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Write<Op> {
     /// Its position.
     pub position: Position,
-    /// The time at which the primary took it, in milliseconds since 1970 ([`UnixMillis::value`]). It never decreases from
-    /// one operation to the next. Use it in place of a clock, which differs between the copies.
+    /// The time at which the primary accepted it, in milliseconds since 1970 ([`UnixMillis::value`]). It never
+    /// decreases from one operation to the next. Use it in place of a clock, which differs between replicas.
     pub time: UnixMillis,
     /// The operation.
     pub op: Op,
@@ -50,7 +52,7 @@ pub struct Write<Op> {
 pub struct Written<Answer> {
     /// Its position, for later reads: see [`Fresh::After`](crate::Fresh::After).
     pub position: Position,
-    /// What the store answered.
+    /// What `apply` returned.
     pub answer: Answer,
 }
 

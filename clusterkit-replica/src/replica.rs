@@ -13,7 +13,7 @@ use clusterkit::{
 use clusterkit_raft::codec;
 
 use crate::ack::Ack;
-use crate::engine::{Encoded, Engine, HANDLERS, OPERATION_MAX_BYTES, WAIT_MAX};
+use crate::engine::{Encoded, Engine, HANDLERS_MAX, OPERATION_MAX_BYTES, WAIT_TIMEOUT};
 use crate::error::Error;
 use crate::net::envelope::{Request, Response};
 use crate::persist::restore::{expect_empty, restore};
@@ -21,25 +21,27 @@ use crate::persist::writer::Disk;
 use crate::position::{Position, Written};
 use crate::store::{Store, StoreError};
 
-/// The pause before a job that has ended early begins again, while this node still owns its partition.
-const JOB_PAUSE: Duration = Duration::from_millis(50);
+/// The backoff before a job that returned early is restarted, and before a request for the read index is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
-/// How new the data of a read must be.
+/// The consistency level of a read: how stale its data may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias("consistency", "staleness"))]
 #[non_exhaustive]
 pub enum Fresh {
-    /// Every write that was acknowledged before the read. Only the primary can answer.
+    /// Sees every write that was acknowledged before the read. Only the primary can serve it.
+    #[doc(alias = "linearizable")]
     Latest,
-    /// Every write that was acknowledged this long ago. Every copy can answer.
+    /// Bounded staleness: sees every write that was acknowledged this long ago. Every replica can serve it.
     Within(Duration),
-    /// The write that returned this position. Every copy can answer.
+    /// Read-your-writes: sees the write that returned this position. Every replica can serve it.
     After(Position),
 }
 
 /// A node of the cluster whose partitions are replicated. Clones share it; call [`Self::shutdown`] to stop it.
 ///
-/// A write is acknowledged when every copy in sync has it on its disk. It then survives as long as one of these disks
-/// does, also when all processes end at once. See [`Self::start_in_memory`] for data that need not survive that.
+/// A write is acknowledged when every in-sync replica has fsynced it. It then survives as long as one of these disks
+/// does, even if all processes crash at once. See [`Self::start_in_memory`] for data that need not survive that.
 ///
 /// # Examples
 /// ```
@@ -59,7 +61,7 @@ pub enum Fresh {
 ///
 /// impl State for Kv {
 ///     type Op = Op;
-///     type Answer = Option<String>; // what stood there before
+///     type Answer = Option<String>; // the previous value
 ///
 ///     fn apply(&mut self, write: Write<Op>) -> Option<String> {
 ///         match write.op {
@@ -99,18 +101,19 @@ impl<S: Store> fmt::Debug for Replica<S> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Starts a node with `options`, and replicates the data in `store`. **What `store` has before is deleted**, unless
-    /// [`Store::kept`] names it. It sets
-    /// [`Options::store`] itself. The hooks in `options` are called, too, but the replica answers for the copies: a hook must
-    /// not take [`PartitionChange::later`](clusterkit::PartitionChange::later).
+    /// Starts a node with `options`, and replicates the data in `store`. **Existing data in `store` is deleted**,
+    /// unless [`Store::kept`] reports it.
     ///
-    /// The operations are kept in the file `replica.log` in the data directory of the node. After a restart, `store`
-    /// gets its data back before this returns.
+    /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but this crate moves the
+    /// data: a hook must not call [`PartitionChange::later`](clusterkit::PartitionChange::later).
+    ///
+    /// The WAL is the file `replica.log` in the data directory of the node. After a restart, `store` is restored from
+    /// it before this returns.
     ///
     /// # Errors
-    /// [`Error::Start`] when the node does not start, or when `store` or its operations cannot read what an earlier
-    /// build of the program has written, or when `store` is newer than `replica.log` or lacks data that only it had: nothing is deleted then.
-    /// [`Error::Store`] when `store` cannot be emptied.
+    /// [`Error::Start`] when the node does not start, when a snapshot or an operation that an earlier build of the
+    /// application wrote cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
+    /// Nothing is deleted then. [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety
     /// If the future is dropped, the node stops.
@@ -118,21 +121,21 @@ impl<S: Store> Replica<S> {
         let settings = options.validate().map_err(StartError::Config)?;
         let (directory, execution) = (settings.directory(), settings.execution());
         let path = directory.path();
-        let unusable = |source: StoreError| StartError::Storage { path, source };
+        let storage_error = |source: StoreError| StartError::Storage { path, source };
         let opened = execution.run(move || Disk::open(&directory, execution));
         let opened = opened.await.map_err(StoreError::from);
         let opened = opened.and_then(|opened| opened.map_err(StoreError::from));
-        let (disk, mut copies) = match opened {
+        let (disk, mut replicas) = match opened {
             Ok(opened) => opened,
-            Err(error) => return Err(unusable(error).into()),
+            Err(error) => return Err(storage_error(error).into()),
         };
-        // Before the node starts, which may form a cluster or replace a member.
+        // Before the node starts, which may bootstrap a cluster or replace a member.
         let restored = match disk.cluster() {
-            Some(_) => restore(&store, &mut copies),
+            Some(_) => restore(&store, &mut replicas),
             None => expect_empty(&store, (0..settings.partitions()).map(PartitionId)),
         };
         if let Err(error) = restored {
-            return Err(unusable(error).into());
+            return Err(storage_error(error).into());
         }
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
@@ -143,20 +146,20 @@ impl<S: Store> Replica<S> {
         {
             node.shutdown().await;
             disk.close();
-            return Err(unusable(error).into());
+            return Err(storage_error(error).into());
         }
         match disk.claim(&node.cluster().id).await {
             Ok(true) => {}
             // The positions of another cluster mean nothing here.
-            Ok(false) => copies.clear(),
-            Err(error) => return Err(unusable(error).into()),
+            Ok(false) => replicas.clear(),
+            Err(error) => return Err(storage_error(error).into()),
         }
-        engine.begin(node, copies).map_err(Error::Store)?;
-        Self::over(engine)
+        engine.begin(node, replicas).map_err(Error::Store)?;
+        Self::spawn_tasks(engine)
     }
 
-    /// Starts a node as [`Self::start`] does, but keeps the data only in memory. A write is acknowledged sooner, and
-    /// survives as long as one of the processes that have it does. `store` is emptied, whatever it has kept.
+    /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner, and survives as long
+    /// as one of the processes that have it does. `store` is emptied, even if it is durable.
     ///
     /// # Errors
     /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
@@ -168,18 +171,18 @@ impl<S: Store> Replica<S> {
         let engine = Arc::new(Engine::new(store, None, execution));
         let node = engine.start_node(options.store(Volatile)).await?;
         engine.begin(node, BTreeMap::new()).map_err(Error::Store)?;
-        Self::over(engine)
+        Self::spawn_tasks(engine)
     }
 
-    fn over(engine: Arc<Engine<S>>) -> Result<Self, Error> {
+    fn spawn_tasks(engine: Arc<Engine<S>>) -> Result<Self, Error> {
         engine.start_watchdog().map_err(StartError::Runtime)?;
         if let Some(disk) = &engine.disk {
             let writing = Arc::clone(&engine).write_changes(Arc::clone(disk));
             engine.tasks.spawn(writing);
         }
-        engine.tasks.spawn(Arc::clone(&engine).watch_records());
-        engine.tasks.spawn(Arc::clone(&engine).look_after());
-        engine.tasks.spawn(Arc::clone(&engine).compare_copies());
+        engine.tasks.spawn(Arc::clone(&engine).watch_assignments());
+        engine.tasks.spawn(Arc::clone(&engine).tick_primaries());
+        engine.tasks.spawn(Arc::clone(&engine).reconcile_logs());
         engine.tasks.spawn(Arc::clone(&engine).keep_checkpoints());
         engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
         engine.tasks.spawn(Arc::clone(&engine).delete_orphans());
@@ -199,7 +202,7 @@ impl<S: Store> Replica<S> {
         self.cluster().partition(key)
     }
 
-    /// Writes `op` to `partition`, and returns the answer of the store when every copy in sync has the operation.
+    /// Writes `op` to `partition`, and returns the result of `apply` once every in-sync replica has the operation.
     ///
     /// # Errors
     /// [`Error`]. Only after [`Error::Unknown`] may the operation have been written.
@@ -218,8 +221,8 @@ impl<S: Store> Replica<S> {
         .await
     }
 
-    /// Writes `op` to `partition`, and waits for what `ack` says. Returns the answer of the store, except for
-    /// [`Ack::Primary`]: there the operation is applied later, when the other copies have it. A read that must see it
+    /// Writes `op` to `partition` with the acknowledgement level `ack`. Returns the result of `apply`, except for
+    /// [`Ack::Primary`]: there the operation is applied later, when the other replicas have it. A read that must see it
     /// waits for that.
     ///
     /// # Errors
@@ -236,7 +239,7 @@ impl<S: Store> Replica<S> {
         let op = self.encode(&op)?;
         self.guarded(partition, async |epoch| {
             if ack == Ack::Primary {
-                let position = self.0.submit_here(partition, epoch, op).await?;
+                let position = self.0.submit_to_primary(partition, epoch, op).await?;
                 return Ok(Written::new(position, None));
             }
             let Written { position, answer } = self.0.submit(partition, epoch, op, ack).await?;
@@ -246,7 +249,7 @@ impl<S: Store> Replica<S> {
     }
 
     fn encode(&self, op: &S::Op) -> Result<Encoded, Error> {
-        encode::<S>(op).or_else(|error| self.0.recorded(self.0.now(), Err(error)))
+        encode::<S>(op).or_else(|error| self.0.record_write(self.0.now(), Err(error)))
     }
 
     /// Runs `write` with the epoch in which this node owns `partition`.
@@ -269,14 +272,14 @@ impl<S: Store> Replica<S> {
             (Err(error), None) => Err(not_primary(partition, error)),
             (Ok(()), None) => Err(Error::TooOld { partition }),
         };
-        self.0.recorded(begun, result)
+        self.0.record_write(begun, result)
     }
 
-    /// Lets `read` see the data of `partition` on this node.
+    /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
     ///
     /// # Errors
-    /// [`Error::NotPrimary`] for [`Fresh::Latest`] on another node than the primary. [`Error::TooOld`] when the copy on
-    /// this node did not become new enough within 5 s. [`Error::NoCopy`] on a node without a copy.
+    /// [`Error::NotPrimary`] for [`Fresh::Latest`] on a node other than the primary. [`Error::TooOld`] when the local
+    /// replica did not catch up within 5 s. [`Error::NoCopy`] on a node without a replica.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -290,15 +293,15 @@ impl<S: Store> Replica<S> {
             Fresh::Latest => return self.read_latest(partition, read).await,
             _ if self.0.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
             Fresh::After(position) => position,
-            Fresh::Within(age) => self.newest(partition, age).await?,
+            Fresh::Within(age) => self.read_index(partition, age).await?,
         };
-        // The node may not have seen yet that it has a copy.
-        self.0.with(partition, |_| ());
+        // The replica may not have seen its assignment yet.
+        self.0.update(partition, |_| ());
         let mut read = Some(read);
-        let found = self.0.wait_for(partition, WAIT_MAX, |held| {
-            let has_all = !held.is_partial && held.copy.takes_part();
-            // The copy cannot be deleted between the two.
-            let read = read.take_if(|_| has_all && held.copy.applied() >= position)?;
+        let found = self.0.wait_for(partition, WAIT_TIMEOUT, |local| {
+            let has_all = !local.is_restoring && local.replica.is_assigned();
+            // The lock is held, so the replica cannot be deleted between the check and the read.
+            let read = read.take_if(|_| has_all && local.replica.applied() >= position)?;
             Some(self.0.store.view(partition, read))
         });
         found.await.ok_or(Error::TooOld { partition })
@@ -310,9 +313,9 @@ impl<S: Store> Replica<S> {
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         let mut result = None;
-        // The data first, the token afterwards: a node that was paused must not answer with old data.
+        // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let guarded = self.cluster().guard(partition, async |token| {
-            let established = self.0.established(partition, token.epoch()).await;
+            let established = self.0.read_barrier(partition, token.epoch()).await;
             result = Some(established.map(|_| self.0.store.view(partition, read)));
         });
         match (guarded.await, result) {
@@ -322,39 +325,44 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns a position that contains every write acknowledged `age` ago.
-    async fn newest(&self, partition: PartitionId, age: Duration) -> Result<Position, Error> {
+    /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the primary unless the
+    /// cached one is recent enough.
+    async fn read_index(&self, partition: PartitionId, age: Duration) -> Result<Position, Error> {
         let begun = self.0.now();
-        let known = self.0.peek(partition, |held| held.newest).flatten();
-        if let Some((asked_at, position)) = known
-            && begun.saturating_since(asked_at) <= age
+        let known = self
+            .0
+            .peek(partition, |local| local.cached_read_index)
+            .flatten();
+        if let Some((requested_at, position)) = known
+            && begun.saturating_since(requested_at) <= age
         {
             return Ok(position);
         }
-        let asking = async {
+        let requesting = async {
             loop {
                 if let Some(primary) = self.0.primary(partition) {
                     let request = Request::Newest(partition);
                     if let Ok(Response::Newest(position)) =
-                        self.0.ask(primary, &request, WAIT_MAX).await
+                        self.0.request(primary, &request, WAIT_TIMEOUT).await
                     {
                         return position;
                     }
                 }
-                tokio::time::sleep(JOB_PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         };
-        let newest = tokio::time::timeout(WAIT_MAX, asking).await;
+        let newest = tokio::time::timeout(WAIT_TIMEOUT, requesting).await;
         let newest = newest.map_err(|_| Error::TooOld { partition })?;
-        self.0
-            .peek(partition, |held| held.newest = Some((begun, newest)));
+        self.0.peek(partition, |local| {
+            local.cached_read_index = Some((begun, newest));
+        });
         Ok(newest)
     }
 
     /// Runs `job` as the only node that does so: see [`ClusterKit::run_while_owned`].
     ///
     /// # Errors
-    /// [`Error::NotPrimary`] when `job` was not run. [`Error::Stopped`] when it was dropped before its end.
+    /// [`Error::NotPrimary`] when `job` was not run. [`Error::Stopped`] when it was cancelled.
     ///
     /// # Cancel safety
     /// Dropping the future drops `job` at the point that it has reached.
@@ -379,8 +387,9 @@ impl<S: Store> Replica<S> {
     }
 
     /// Runs `job` for each partition that this node owns, as the only node that does so, until the node stops. When
-    /// another node takes over, it runs the job there. A job that returns although this node still owns the partition is
-    /// called again. A job must return soon after [`OwnedPartition::is_releasing`]: until then, the partition takes no requests.
+    /// another node takes over, the job runs there. A job that returns while this node still owns the partition is
+    /// restarted. A job must return soon after [`OwnedPartition::is_releasing`]: until it does, the partition accepts
+    /// no requests.
     ///
     /// # Examples
     /// A queue whose tasks are done one after the other, each by the node that owns its partition:
@@ -449,7 +458,7 @@ impl<S: Store> Replica<S> {
     /// ```
     ///
     /// # Errors
-    /// None at present: errors of `job` are logged, and it is called again.
+    /// None at present: an error of `job` is logged, and the job is restarted.
     ///
     /// # Cancel safety
     /// Dropping the future drops all jobs at the point that they have reached.
@@ -469,11 +478,11 @@ impl<S: Store> Replica<S> {
                     match replica.run_while_owned(partition, |owned| job(owned)).await {
                         Ok(Ok(())) | Err(Error::Stopped { .. }) => {}
                         Ok(Err(error)) => {
-                            tracing::warn!(%partition, %error, "a job has failed: calling it again");
+                            tracing::warn!(%partition, %error, "job failed; restarting it");
                         }
                         Err(_) => replica.0.wait_until_primary(partition).await,
                     }
-                    tokio::time::sleep(JOB_PAUSE).await;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
             });
         }
@@ -485,8 +494,8 @@ impl<S: Store> Replica<S> {
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].
     ///
     /// # Errors
-    /// The disk with the partitions has failed, and the node has stopped: start the program again. Or the signals
-    /// cannot be received, and the node runs on.
+    /// The WAL could not be written, and the node has stopped: restart the application. Or signals cannot be received,
+    /// and the node keeps running.
     ///
     /// # Cancel safety
     /// The same as [`ClusterKit::run_until_signal`].
@@ -496,28 +505,26 @@ impl<S: Store> Replica<S> {
         }
         self.shutdown().await;
         match self.0.disk.as_ref().and_then(|disk| disk.failure()) {
-            Some(error) => Err(io::Error::other(format!(
-                "the disk with the partitions has failed: {error}"
-            ))),
+            Some(error) => Err(io::Error::other(format!("cannot write the WAL: {error}"))),
             None => Ok(()),
         }
     }
 
-    /// Stops the node: see [`ClusterKit::shutdown`]. Writes that run may end first. Afterwards, the store is dropped with
-    /// the last clone of this value.
+    /// Shuts the node down gracefully: see [`ClusterKit::shutdown`]. Writes in flight may finish first. Afterwards, the
+    /// store is dropped with the last clone of this value.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the stop of the node.
     pub async fn shutdown(&self) {
         self.cluster().shutdown().await;
         let flushing = async {
-            drop(self.0.handlers.acquire_many(HANDLERS).await);
+            drop(self.0.handlers.acquire_many(HANDLERS_MAX).await);
             self.0.write_checkpoints();
             self.0.flushed().await
         };
-        let flushed = tokio::time::timeout(WAIT_MAX, flushing).await;
+        let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;
         if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
-            tracing::warn!(%error, "the last changes of the partitions are not on the disk");
+            tracing::warn!(%error, "could not flush the WAL at shutdown");
         }
         self.0.tasks.end().await;
         if let Some(disk) = &self.0.disk {
@@ -578,7 +585,7 @@ impl<S: Store> OwnedPartition<S> {
         let seen = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         tokio::select! {
             () = self.owned.releasing() => {}
-            _ = engine.wait_for(partition, Duration::MAX, |held| (held.copy.applied() > seen).then_some(())) => {}
+            _ = engine.wait_for(partition, Duration::MAX, |local| (local.replica.applied() > seen).then_some(())) => {}
         }
     }
 
@@ -593,10 +600,10 @@ impl<S: Store> OwnedPartition<S> {
         let (engine, op) = (&self.replica.0, self.replica.encode(&op)?);
         let begun = engine.now();
         let written = engine.submit(self.partition(), self.epoch(), op, Ack::All);
-        engine.recorded(begun, written.await)
+        engine.record_write(begun, written.await)
     }
 
-    /// Lets `read` see the newest data of the partition.
+    /// Calls `read` with the latest data of the partition.
     ///
     /// # Errors
     /// [`Error::TooOld`] when this node does not have it within 5 s.
@@ -605,7 +612,7 @@ impl<S: Store> OwnedPartition<S> {
     /// Dropping the future changes nothing.
     pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
         let (engine, partition) = (&self.replica.0, self.partition());
-        let seen = engine.established(partition, self.epoch()).await?;
+        let seen = engine.read_barrier(partition, self.epoch()).await?;
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = seen;
         Ok(engine.store.view(partition, read))
     }
@@ -617,7 +624,7 @@ fn encode<S: Store>(op: &S::Op) -> Result<Encoded, Error> {
     let (bytes, limit) = (op.len(), OPERATION_MAX_BYTES);
     match bytes > limit {
         true => Err(Error::TooLarge { bytes, limit }),
-        // The log keeps the operation, and counts only its length.
+        // The log retains the operation and accounts only for its length, so drop the spare capacity.
         false => Ok(Encoded {
             bytes: Bytes::copy_from_slice(&op),
             is_delete,

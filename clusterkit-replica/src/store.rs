@@ -1,4 +1,4 @@
-//! What the program writes: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
+//! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -19,82 +19,84 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// The reason why a store could not carry out a request.
 pub type StoreError = Box<dyn Error + Send + Sync>;
 
-/// The data of one partition in memory.
+/// A replicated state machine: the data of one partition, in memory.
 ///
-/// [`Self::apply`] must be deterministic, because every copy runs it: it may use only the present data and the
-/// operation. It must read no clock ([`Write::time`] is the time), draw no random number and look at no other data. If it
-/// panics, the data keeps what it had changed by then, on every copy, and the writer gets
+/// [`Self::apply`] must be deterministic, because every replica runs it: it may use only the current data and the
+/// operation. It must not read a clock (use [`Write::time`]), draw random numbers or look at other data. If it panics,
+/// the changes that it had made by then stay, on every replica, and the writer gets
 /// [`Error::Unknown`](crate::Error::Unknown).
+#[doc(alias = "StateMachine")]
 pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static {
-    /// A change of the data.
+    /// An operation that changes the data.
     type Op: Serialize + DeserializeOwned + Send + 'static;
-    /// What the change answers to the writer.
+    /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
 
     /// Applies the next operation.
     fn apply(&mut self, write: Write<Self::Op>) -> Self::Answer;
 
-    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others get
-    /// [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
+    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others
+    /// get [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
     fn is_delete(_op: &Self::Op) -> bool {
         false
     }
 }
 
-/// The data of all partitions on one node, for programs that store them in a way of their own. [`InMemory`] makes a
-/// store from a [`State`].
+/// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`] makes a store
+/// from a [`State`].
 ///
-/// The store need not be durable: each start then empties it with [`Self::clear`], and fills it again from `replica.log` or
-/// from other nodes. A store that keeps its data over a restart says so in [`Self::kept`].
+/// The store need not be durable: each start then empties it with [`Self::clear`], and refills it from the WAL
+/// (`replica.log`) or from other nodes. A durable store says so in [`Self::kept`].
 pub trait Store: Send + Sync + 'static {
-    /// A change of the data.
+    /// An operation that changes the data.
     type Op: Serialize + DeserializeOwned + Send + 'static;
-    /// What the change answers to the writer.
+    /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
     /// What a read sees of one partition.
     type View: ?Sized;
 
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
     ///
-    /// If the database fails, end the process with [`std::process::abort`]: other nodes take over, and the next start applies
-    /// the operation again. After a panic, this copy would go on without the operation.
+    /// If the database fails, end the process with [`std::process::abort`]: other nodes take over, and the next start
+    /// applies the operation again. After a panic, this replica would continue without the operation, and diverge.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
 
-    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others get
-    /// [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
+    /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others
+    /// get [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
     fn is_delete(_op: &Self::Op) -> bool {
         false
     }
 
-    /// Lets `read` see the present data of `partition`.
+    /// Calls `read` with the current data of `partition`.
     fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
 
-    /// Returns the [position](Write::position) of the last operation of `partition` that would survive a power failure now.
-    /// `replica.log` then needs no copy of the data, and after a restart the store gets only the later operations. The default
-    /// is `None`: the store keeps nothing.
+    /// Returns the [position](Write::position) of the last operation of `partition` that would survive a power failure
+    /// now. The WAL then needs no snapshot of the data, and after a restart only later operations are replayed. The
+    /// default is `None`: the store is not durable.
     ///
-    /// - [`Self::apply`] must write the position in one transaction with the change, and [`Self::clear`] must delete it in one
-    ///   transaction with the data. Neither needs to sync, if a crash loses only the last transactions.
+    /// - [`Self::apply`] must write the position in one transaction with the change, and [`Self::clear`] must delete it
+    ///   in one transaction with the data. Neither needs to fsync, if a crash loses only the last transactions.
     /// - After [`Self::restore`], it may return `None` until the next operation.
-    /// - This function is called rarely: at the start, and between two operations when `replica.log` is shortened. It may sync
-    ///   the store first. If the position is far behind, `replica.log` gets a snapshot instead.
+    /// - This function is called rarely: at startup, and between two operations during WAL compaction. It may fsync the
+    ///   store first. If the position is far behind, the WAL gets a snapshot instead.
+    #[doc(alias = "last_applied")]
     fn kept(&self, _partition: PartitionId) -> Option<Position> {
         None
     }
 
-    /// Returns the present data of `partition`, to be read while operations go on. Called between two operations.
+    /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
 
     /// Adds one page of a snapshot to `partition`, which [`Self::clear`] has emptied before the first page.
     ///
     /// # Errors
-    /// Any error of the store. The copy begins again.
+    /// Any error of the store. The snapshot transfer starts over.
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
 
     /// Deletes the data of `partition`, if there is any.
     ///
     /// # Errors
-    /// Any error of the store. The request is repeated; during a start, the start fails.
+    /// Any error of the store. The call is retried; during startup, the start fails.
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
 }
 
@@ -103,13 +105,13 @@ pub trait Snapshot: Send {
     /// Returns the next page, about `max_bytes` long, or `None` after the last one.
     ///
     /// # Errors
-    /// Any error of the store. The copy begins again.
+    /// Any error of the store. The snapshot transfer starts over.
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
 }
 
 /// A [`Store`] that keeps one [`State`] for each partition in memory.
 ///
-/// [`Replica::start`](crate::Replica::start) also keeps every operation on the disk, and gives the data back to this store
+/// [`Replica::start`](crate::Replica::start) also writes every operation to the WAL, and restores this store from it
 /// after a restart.
 pub struct InMemory<T>(RwLock<BTreeMap<PartitionId, Arc<Mutex<T>>>>);
 
@@ -164,7 +166,9 @@ impl<T: State> Store for InMemory<T> {
     }
 
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
-        Box::new(Whole(Some(self.with(partition, |state| state.clone()))))
+        Box::new(SinglePage(Some(
+            self.with(partition, |state| state.clone()),
+        )))
     }
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
@@ -181,9 +185,9 @@ impl<T: State> Store for InMemory<T> {
 }
 
 /// The snapshot of a state in memory: one page.
-struct Whole<T>(Option<T>);
+struct SinglePage<T>(Option<T>);
 
-impl<T: State> Snapshot for Whole<T> {
+impl<T: State> Snapshot for SinglePage<T> {
     fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
         let Some(state) = self.0.take() else {
             return Ok(None);

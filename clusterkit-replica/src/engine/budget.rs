@@ -1,7 +1,7 @@
 //! [`WriteBudget`]: limits the bytes of the operations in flight on one node.
 //!
-//! An operation stays in flight until all in-sync replicas have it. So that a silent peer cannot exhaust the budget of other
-//! partitions, those that wait for one use a second budget. `peers` moves them between the two.
+//! An operation stays in flight until all in-sync replicas have it. So that an unresponsive peer cannot exhaust the
+//! budget of other partitions, those that wait for one use a second budget. `lag` moves them between the two.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Checks periodically how the replicas on other nodes keep up with the primaries on this one.
 //!
-//! A partition that waits for a silent peer is *stalled*: it uses a write budget of its own (`budget`).
+//! A partition that waits for an unresponsive peer is *stalled*: it uses a separate write budget (`budget`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::engine::Engine;
 use crate::store::Store;
 
-/// The time between two checks. A peer that has not responded for as long is silent.
+/// The time between two checks. A peer that has not responded for as long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl<S: Store> Engine<S> {
@@ -19,23 +19,24 @@ impl<S: Store> Engine<S> {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let (now, view) = (self.now(), self.running().log_view());
-            let mut silent = self.silent_since();
-            silent.retain(|_, since| now.saturating_since(*since) >= INTERVAL);
-            // Dropped at the end: writes that they wake must not take the second budget before all operations have moved.
+            let mut unresponsive = self.unresponsive_since();
+            unresponsive.retain(|_, since| now.saturating_since(*since) >= INTERVAL);
+            // Dropped at the end: writes that they wake must not take the second budget before all operations have
+            // moved.
             let mut released = Vec::new();
             let mut lags = BTreeMap::new();
             for (partition, record) in self.partitions().zip(view.state.partitions().iter()) {
                 let joining = record.joining().iter().map(|it| it.node);
                 let mut required = record.in_sync().chain(joining);
                 // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
-                let is_stalled = required.any(|node| silent.contains_key(&node))
+                let is_stalled = required.any(|node| unresponsive.contains_key(&node))
                     || view.state.is_below_min_in_sync(record);
-                self.try_peek(partition, |held| {
-                    held.is_stalled = is_stalled;
+                self.try_peek(partition, |local| {
+                    local.is_stalled = is_stalled;
                     if is_stalled {
-                        released.extend(held.permits().filter_map(|it| self.stalled.adopt(it)));
+                        released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
                     }
-                    for (node, lag) in held.copy.lags() {
+                    for (node, lag) in local.replica.lags() {
                         *lags.entry(node).or_insert(0) += lag;
                     }
                 });

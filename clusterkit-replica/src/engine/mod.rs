@@ -1,13 +1,18 @@
-//! [`Engine`]: all copies of one node, and what connects them with the cluster.
+//! [`Engine`]: drives the sans-IO `protocol` for all replicas on one node.
 //!
-//! `copy` has the rules. Each access to a copy first shows it the newest record of its partition, and then applies what
-//! has been committed. `links` sends operations to other nodes, `catch_up` makes copies.
+//! Every state change goes through [`Engine::update`]: it gives the replica its current assignment, and afterwards
+//! applies committed entries and schedules the IO. `persist` writes the WAL, and `net` sends entries to followers.
+//!
+//! `requests` serves the application, `handlers` other nodes, and `hooks` the control plane.
 
 pub(crate) mod budget;
 pub(crate) mod catch_up;
-pub(crate) mod compare;
+mod handlers;
+mod hooks;
 pub(crate) mod lag;
 pub(crate) mod orphans;
+pub(crate) mod reconcile;
+mod requests;
 pub(crate) mod tasks;
 
 use std::collections::BTreeMap;
@@ -17,7 +22,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{ClusterKit, Epoch, Execution, NoToken, PartitionId, RaftId, View};
+use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -25,62 +30,61 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use crate::ack::Ack;
 use crate::engine::budget::WriteBudget;
 use crate::engine::tasks::Tasks;
-use crate::error::Error;
 use crate::monitor::calls::Watched;
 use crate::monitor::metrics::Metrics;
 use crate::net::envelope::{Request, Response};
-use crate::net::outgoing::{Outbox, Sending};
+use crate::net::outgoing::{Outbox, SnapshotTransfer};
 use crate::net::relay::Routes;
-use crate::persist::space::Admission;
-use crate::persist::writer::{Change, Disk, Stored};
-use crate::position::{Position, Write, Written};
+use crate::persist::record::{Change, Recovered};
+use crate::persist::writer::Disk;
+use crate::position::{Position, Write};
 use crate::protocol::log::Entry;
-use crate::protocol::{Copy, Record};
+use crate::protocol::{Assignment, ReplicaState};
 use crate::store::{Store, StoreError};
 
-/// The longest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
+/// The largest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
 pub(crate) const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);
 
 /// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
-const UNDER_WAY_MAX_BYTES: usize = 4 << 20;
+const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
 
-/// How many partitions a node copies at the same time.
-const TURNS: usize = 8;
+/// How many snapshots a node fetches at the same time.
+const FETCHES_MAX: usize = 8;
 
 /// How many requests of peers a node handles at the same time.
-pub(crate) const HANDLERS: u32 = 32;
+pub(crate) const HANDLERS_MAX: u32 = 32;
 
-/// How long a read waits at most. A write waits as long for room, and then again for its copies.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Engine<S: Store> {
     pub(crate) store: Watched<S>,
     pub(crate) execution: Execution,
-    /// Where the copies are kept. `None`: only in memory.
+    /// The WAL and its writer. `None`: the data is only in memory.
     pub(crate) disk: Option<Arc<Disk>>,
     started: OnceLock<Started<S::Answer>>,
     starting: Notify,
     /// The write budget of the partitions whose replicas respond.
-    flowing: WriteBudget,
-    /// The write budget of the partitions that wait for a silent peer.
+    responsive: WriteBudget,
+    /// The write budget of the partitions that wait for an unresponsive peer.
     pub(crate) stalled: WriteBudget,
-    /// How many copies this node has.
-    copies: AtomicUsize,
+    /// The number of replicas on this node.
+    replica_count: AtomicUsize,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
-    pub(crate) sendings: Mutex<BTreeMap<(PartitionId, RaftId), Sending>>,
-    /// The copies that this node may make at the same time.
-    pub(crate) turns: Semaphore,
+    pub(crate) transfers: Mutex<BTreeMap<(PartitionId, RaftId), SnapshotTransfer>>,
+    /// Limits the snapshots that this node fetches at the same time.
+    pub(crate) fetch_slots: Semaphore,
     /// The requests of peers that may be handled at the same time, each on a thread.
     pub(crate) handlers: Arc<Semaphore>,
-    /// The partitions whose primary is this node, and that may not be at rest.
-    pub(crate) watched: Outbox,
-    /// The partitions whose primary this node is to be, after a comparison with the other members.
-    pub(crate) unproven: Outbox,
+    /// The partitions whose primary is this node, and that may not be idle.
+    pub(crate) active: Outbox,
+    /// The partitions that must be reconciled before this node acts as their primary.
+    pub(crate) unreconciled: Outbox,
     /// The partitions whose commit index is ahead of their last checkpoint.
     pub(crate) uncheckpointed: Outbox,
     routes: Routes,
-    /// When the log said last that copies do not follow.
-    pub(crate) warned: Mutex<Option<Instant>>,
+    /// When the last warning about lagging replicas was logged.
+    pub(crate) lag_warned_at: Mutex<Option<Instant>>,
     pub(crate) metrics: Metrics,
     pub(crate) tasks: Tasks,
 }
@@ -93,10 +97,10 @@ struct Started<A> {
 }
 
 struct Slot<A> {
-    held: Mutex<Held<A>>,
-    /// Notifies of every access that may have changed the copy.
-    news: Notify,
-    /// The writes that wait for room, in their order. The first one has the permit.
+    local: Mutex<LocalPartition<A>>,
+    /// Signals every access that may have changed the replica.
+    changed: Notify,
+    /// Queues the writes that wait for write budget, first in, first out.
     queue: Semaphore,
 }
 
@@ -107,35 +111,34 @@ pub(crate) struct Encoded {
     pub(crate) is_delete: bool,
 }
 
-struct UnderWay<A> {
-    /// `None`: the writer asked only for the primary, or has its answer.
+struct InFlight<A> {
+    /// `None`: the write uses [`Ack::Primary`], or its result was sent.
     writer: Option<oneshot::Sender<A>>,
     ack: Ack,
     permit: OwnedSemaphorePermit,
 }
 
-/// The copy of one partition on this node.
-pub(crate) struct Held<A> {
-    pub(crate) copy: Copy,
-    /// The version of the last view that the copy has seen.
+/// The replica of one partition on this node, with the engine's bookkeeping for it.
+pub(crate) struct LocalPartition<A> {
+    pub(crate) replica: ReplicaState,
+    /// The version of the last view that the replica has seen.
     version: u64,
-    /// How many copies in sync the cluster asks for.
     min_in_sync: u32,
-    /// The number of copies, in sync or not.
+    /// The number of members, in sync or not.
     members: u32,
-    /// The operations that this primary has taken and not finished yet.
-    waiting: BTreeMap<u64, UnderWay<A>>,
-    /// A position that contained every acknowledged write at this time.
-    pub(crate) newest: Option<(Instant, Position)>,
+    /// The operations that this primary has accepted and not completed yet, by sequence number.
+    in_flight: BTreeMap<u64, InFlight<A>>,
+    /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
+    pub(crate) cached_read_index: Option<(Instant, Position)>,
     /// Whether the data is incomplete, because a snapshot is being restored.
-    pub(crate) is_partial: bool,
+    pub(crate) is_restoring: bool,
     /// The size of the last entries from the primary, if the disk had no space for them. Otherwise 0.
     pub(crate) refused_bytes: usize,
-    /// Whether the partition is in [`Engine::watched`].
-    pub(crate) is_watched: bool,
+    /// Whether the partition is in [`Engine::active`].
+    pub(crate) is_active: bool,
     /// Whether the partition is in [`Engine::uncheckpointed`].
     pub(crate) awaits_checkpoint: bool,
-    /// Whether writes wait for a silent peer.
+    /// Whether writes wait for an unresponsive peer.
     pub(crate) is_stalled: bool,
 }
 
@@ -150,62 +153,62 @@ impl<S: Store> Engine<S> {
             disk,
             started: OnceLock::new(),
             starting: Notify::new(),
-            flowing: WriteBudget::default(),
+            responsive: WriteBudget::default(),
             stalled: WriteBudget::default(),
-            copies: AtomicUsize::new(0),
+            replica_count: AtomicUsize::new(0),
             outboxes: Mutex::default(),
-            sendings: Mutex::default(),
-            turns: Semaphore::new(TURNS),
-            handlers: Arc::new(Semaphore::new(HANDLERS as usize)),
-            watched: Outbox::default(),
-            unproven: Outbox::default(),
+            transfers: Mutex::default(),
+            fetch_slots: Semaphore::new(FETCHES_MAX),
+            handlers: Arc::new(Semaphore::new(HANDLERS_MAX as usize)),
+            active: Outbox::default(),
+            unreconciled: Outbox::default(),
             uncheckpointed: Outbox::default(),
             routes: Routes::default(),
-            warned: Mutex::default(),
+            lag_warned_at: Mutex::default(),
             metrics: Metrics::new(),
             tasks: Tasks::new(),
         }
     }
 
-    /// Begins to work for `node`, which has just started, with the copies that were on the disk. Empties all other
+    /// Attaches the engine to `node`, which has just started, with the `replicas` from the WAL. Empties all other
     /// partitions of the store.
     pub(crate) fn begin(
         &self,
         node: ClusterKit,
-        mut copies: BTreeMap<PartitionId, Stored>,
+        mut replicas: BTreeMap<PartitionId, Recovered>,
     ) -> Result<(), StoreError> {
         let partitions = node.topology().partitions();
-        for partition in partitions.filter(|it| !copies.contains_key(it)) {
+        for partition in partitions.filter(|it| !replicas.contains_key(it)) {
             self.store.clear(partition)?;
         }
-        let mut copy = |number| match self.disk {
+        let mut recover = |number| match self.disk {
             Some(_) => {
-                let stored = copies.remove(&PartitionId(number));
+                let stored = replicas.remove(&PartitionId(number));
                 let stored = stored.unwrap_or_default();
-                let mut copy = Copy::on_disk(stored.position, stored.entries);
-                copy.begins_at(stored.time);
-                copy.has_applied(stored.applied.unwrap_or(stored.position));
-                copy.set_quorum(stored.quorum);
-                copy.restore_checkpoint(stored.checkpoint);
-                copy
+                let mut replica = ReplicaState::from_wal(stored.position, stored.entries);
+                replica.advance_time(stored.time);
+                replica.set_applied(stored.applied.unwrap_or(stored.position));
+                replica.set_quorum(stored.quorum);
+                replica.restore_checkpoint(stored.checkpoint);
+                replica
             }
-            None => Copy::default(),
+            None => ReplicaState::default(),
         };
         let slot = |number| Slot {
-            held: Mutex::new(Held {
-                copy: copy(number),
+            local: Mutex::new(LocalPartition {
+                replica: recover(number),
                 version: 0,
                 min_in_sync: 1,
                 members: 1,
-                waiting: BTreeMap::new(),
-                newest: None,
-                is_partial: false,
+                in_flight: BTreeMap::new(),
+                cached_read_index: None,
+                is_restoring: false,
                 refused_bytes: 0,
-                is_watched: false,
+                is_active: false,
                 awaits_checkpoint: false,
                 is_stalled: false,
             }),
-            news: Notify::new(),
+            changed: Notify::new(),
             queue: Semaphore::new(1),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
@@ -241,7 +244,7 @@ impl<S: Store> Engine<S> {
         (0..count).map(PartitionId::from_index)
     }
 
-    /// Returns the primary of `partition`, as the log of the cluster says now.
+    /// Returns the primary of `partition` in the current cluster state.
     pub(crate) fn primary(&self, partition: PartitionId) -> Option<RaftId> {
         let view = self.running().log_view();
         view.state.partition(partition)?.primary
@@ -254,61 +257,64 @@ impl<S: Store> Engine<S> {
         (me.incarnation == node.incarnation()).then_some(me.raft_id)
     }
 
-    /// Returns whether only other nodes have copies of `partition`, as the log of the cluster says now.
+    /// Returns whether the current cluster state places `partition` only on other nodes.
     pub(crate) fn is_elsewhere(&self, partition: PartitionId) -> bool {
         let (node, view) = (self.running(), self.running().log_view());
         let me = view.state.node_by_id(node.node_id().as_str());
         let record = view.state.partition(partition).zip(me);
-        record.is_some_and(|(it, me)| !it.is_unplaced() && !Record::of(it, me.raft_id).takes_part)
+        record.is_some_and(|(it, me)| {
+            !it.is_unplaced() && !Assignment::of(it, me.raft_id).is_assigned
+        })
     }
 
-    /// Gives `work` the copy of `partition` with its newest record. Afterwards applies what is committed, and sends what
-    /// other copies lack. Returns `None` if there is no such partition, or before the node has started.
-    pub(crate) fn with<T>(
+    /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards applies committed
+    /// entries, and schedules WAL writes and replication. Returns `None` if there is no such partition, or before the
+    /// node has started.
+    pub(crate) fn update<T>(
         self: &Arc<Self>,
         partition: PartitionId,
-        work: impl FnOnce(&mut Held<S::Answer>) -> T,
+        work: impl FnOnce(&mut LocalPartition<S::Answer>) -> T,
     ) -> Option<T> {
         let Started { node, slots } = self.started.get()?;
         let slot = slots.get(partition.index())?;
         let view = node.log_view();
-        let mut held = slot.held.lock().unwrap_or_else(PoisonError::into_inner);
-        let (took_part, quorum) = (held.copy.takes_part(), held.copy.quorum());
-        held.observe(node, partition, &view);
-        held.copy.on_node = match (took_part, held.copy.takes_part()) {
-            (false, true) => self.copies.fetch_add(1, Ordering::Relaxed) + 1,
-            (true, false) => self.copies.fetch_sub(1, Ordering::Relaxed) - 1,
-            _ => self.copies.load(Ordering::Relaxed),
+        let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
+        let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
+        local.observe(node, partition, &view);
+        local.replica.replicas_on_node = match (was_assigned, local.replica.is_assigned()) {
+            (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
+            (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
+            _ => self.replica_count.load(Ordering::Relaxed),
         };
-        let done = work(&mut held);
-        self.apply_committed(partition, &mut held);
+        let done = work(&mut local);
+        self.apply_committed(partition, &mut local);
         if let Some(disk) = &self.disk {
-            let present = held.copy.quorum();
-            let change = (present != quorum).then_some(Change::Quorum(partition, present));
-            disk.submit(partition, &mut held.copy, change);
+            let current = local.replica.quorum();
+            let change = (current != quorum).then_some(Change::Quorum(partition, current));
+            disk.submit(partition, &mut local.replica, change);
         }
-        if held.copy.is_primary() && !held.is_watched {
-            held.is_watched = true;
-            self.watched.add([partition]);
+        if local.replica.is_primary() && !local.is_active {
+            local.is_active = true;
+            self.active.add([partition]);
         }
-        if !held.awaits_checkpoint && held.copy.needs_checkpoint() {
-            held.awaits_checkpoint = true;
+        if !local.awaits_checkpoint && local.replica.needs_checkpoint() {
+            local.awaits_checkpoint = true;
             self.uncheckpointed.add([partition]);
         }
-        let others: Vec<RaftId> = held.copy.lacking().collect();
-        let must_compare = held.copy.must_compare();
-        drop(held);
-        if must_compare {
-            self.unproven.add([partition]);
+        let followers: Vec<RaftId> = local.replica.followers_to_send().collect();
+        let needs_reconciliation = local.replica.needs_reconciliation();
+        drop(local);
+        if needs_reconciliation {
+            self.unreconciled.add([partition]);
         }
-        slot.news.notify_waiters();
-        for other in others {
-            self.outbox(other).add([partition]);
+        slot.changed.notify_waiters();
+        for follower in followers {
+            self.outbox(follower).add([partition]);
         }
         Some(done)
     }
 
-    /// Waits until everything that the copies have is durable.
+    /// Waits until everything that was submitted to the WAL is durable.
     pub(crate) async fn flushed(&self) -> Result<(), StoreError> {
         match &self.disk {
             Some(disk) => disk.flushed().await.map_err(|error| (*error).into()),
@@ -316,47 +322,44 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Gives `work` the copy of `partition` as it is.
+    /// Calls `work` with the replica of `partition`, without the steps of [`Self::update`].
     pub(crate) fn peek<T>(
         &self,
         partition: PartitionId,
-        work: impl FnOnce(&mut Held<S::Answer>) -> T,
+        work: impl FnOnce(&mut LocalPartition<S::Answer>) -> T,
     ) -> Option<T> {
-        let held = &self.slot(partition)?.held;
+        let local = &self.slot(partition)?.local;
         Some(work(
-            &mut held.lock().unwrap_or_else(PoisonError::into_inner),
+            &mut local.lock().unwrap_or_else(PoisonError::into_inner),
         ))
     }
 
-    /// As [`Self::peek`], but does nothing while another thread uses the copy.
-    pub(crate) fn try_peek(&self, partition: PartitionId, work: impl FnOnce(&mut Held<S::Answer>)) {
-        match self.slot(partition).map(|slot| slot.held.try_lock()) {
-            Some(Ok(mut held)) => work(&mut held),
-            Some(Err(TryLockError::Poisoned(held))) => work(&mut held.into_inner()),
+    /// As [`Self::peek`], but does nothing while another thread uses the replica.
+    pub(crate) fn try_peek(
+        &self,
+        partition: PartitionId,
+        work: impl FnOnce(&mut LocalPartition<S::Answer>),
+    ) {
+        match self.slot(partition).map(|slot| slot.local.try_lock()) {
+            Some(Ok(mut local)) => work(&mut local),
+            Some(Err(TryLockError::Poisoned(local))) => work(&mut local.into_inner()),
             Some(Err(TryLockError::WouldBlock)) | None => {}
         }
     }
 
-    const fn budget(&self, is_stalled: bool) -> &WriteBudget {
-        match is_stalled {
-            true => &self.stalled,
-            false => &self.flowing,
-        }
-    }
-
-    /// Shows each copy its record when the log of the cluster has changed it.
-    pub(crate) async fn watch_records(self: Arc<Self>) {
+    /// Updates each replica whose record in the cluster state has changed.
+    pub(crate) async fn watch_assignments(self: Arc<Self>) {
         let node = self.running().clone();
         let mut view = node.log_view();
         for partition in self.partitions() {
-            self.with(partition, |_| ());
+            self.update(partition, |_| ());
         }
         loop {
             let next = node.log_changed(view.version).await;
-            let (known, present) = (view.state.partitions(), next.state.partitions());
-            for (partition, is, was) in present.unshared(known) {
+            let (known, current) = (view.state.partitions(), next.state.partitions());
+            for (partition, is, was) in current.unshared(known) {
                 if is != was {
-                    self.with(partition, |_| ());
+                    self.update(partition, |_| ());
                 }
             }
             let rule = |it: &View| {
@@ -366,24 +369,24 @@ impl<S: Store> Engine<S> {
                 )
             };
             if rule(&next) != rule(&view) {
-                self.partitions().for_each(|it| _ = self.with(it, |_| ()));
+                self.partitions().for_each(|it| _ = self.update(it, |_| ()));
             }
             view = next;
         }
     }
 
-    fn apply_committed(&self, partition: PartitionId, held: &mut Held<S::Answer>) {
-        while let Some((position, Entry(_, time, op))) = held.copy.next_to_apply() {
+    fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition<S::Answer>) {
+        while let Some((position, Entry(_, time, op))) = local.replica.next_to_apply() {
             let Some(op) = op else { continue };
-            // A copy may have gone down since the operation was taken. With too few left, the outcome is unknown.
-            let waiting = held.waiting.get_mut(&position.seq);
+            // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
+            let waiting = local.in_flight.get_mut(&position.seq);
             let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
-            let waiting = waiting.filter(|(_, ack)| held.copy.copies() >= held.needs(*ack));
+            let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
             let op = match codec::decode("operation", &op) {
                 Ok(op) => op,
-                // All copies run this code, so all of them skip it.
+                // Every replica runs this code, so all of them skip it.
                 Err(error) => {
-                    tracing::error!(%partition, %position, %error, "skipped an operation that cannot be read");
+                    tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
                     continue;
                 }
             };
@@ -393,233 +396,43 @@ impl<S: Store> Engine<S> {
                 Ok(answer) => drop(waiting.map(|(writer, _)| writer.send(answer))),
                 Err(_) => tracing::error!(
                     %partition, %position,
-                    "the program panicked when it applied an operation: what it had changed by then stays, on every copy"
+                    "the application panicked in apply; its partial changes stay on every replica"
                 ),
             }
         }
-        while let Some(first) = held.waiting.first_entry()
-            && *first.key() <= held.copy.finished()
+        while let Some(first) = local.in_flight.first_entry()
+            && *first.key() <= local.replica.completed_seq()
         {
             first.remove();
         }
         let has_failed = || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
-        if !held.waiting.is_empty() && (!held.copy.is_primary() || has_failed()) {
-            held.waiting.clear();
+        if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
+            local.in_flight.clear();
         }
     }
 
-    /// Waits until `condition` returns a value for the copy of `partition`, for at most `limit`.
+    /// Waits until `condition` returns a value for the replica of `partition`, for at most `timeout`.
     pub(crate) async fn wait_for<T>(
         self: &Arc<Self>,
         partition: PartitionId,
-        limit: Duration,
-        mut condition: impl FnMut(&mut Held<S::Answer>) -> Option<T>,
+        timeout: Duration,
+        mut condition: impl FnMut(&mut LocalPartition<S::Answer>) -> Option<T>,
     ) -> Option<T> {
         let slot = self.slot(partition)?;
         let waiting = async {
             loop {
-                let news = slot.news.notified();
-                tokio::pin!(news);
-                news.as_mut().enable();
-                // This access is no news itself.
+                let changed = slot.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                // Not `update`, which would wake all waiters again.
                 let found = self.peek(partition, &mut condition).flatten();
                 if found.is_some() {
                     return found;
                 }
-                news.await;
+                changed.await;
             }
         };
-        tokio::time::timeout(limit, waiting).await.ok()?
-    }
-
-    fn admit(&self, op: &Encoded) -> Admission {
-        let bytes = size_of::<Entry>() + op.bytes.len();
-        let disk = self.disk.as_ref();
-        disk.map_or(Admission::Accept, |it| {
-            it.space().admit(bytes, op.is_delete)
-        })
-    }
-
-    /// Waits while a compaction may make room for `op`.
-    async fn wait_for_space(&self, op: &Encoded) {
-        let Some(disk) = &self.disk else { return };
-        let mut measured = disk.measured.notified();
-        if self.admit(op) == Admission::Wait {
-            disk.wake();
-        }
-        while self.admit(op) == Admission::Wait {
-            measured.await;
-            measured = disk.measured.notified();
-        }
-    }
-
-    /// Adds an operation as the primary of `epoch`. Returns where its answer will arrive. Without `room`, takes
-    /// some if the node has it at once.
-    fn take(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-        op: &Encoded,
-        ack: Ack,
-        room: Option<OwnedSemaphorePermit>,
-    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let (wall, view) = (self.running().wall(), self.running().log_view());
-        let (waiting, answer) = oneshot::channel();
-        let taken = self.with(partition, |held| {
-            if !held.copy.is_primary_in(epoch) {
-                let reason = NoToken::NotPrimary { partition };
-                return Err(Error::NotPrimary { partition, reason });
-            }
-            let waits_as = match ack {
-                Ack::Primary if held.copy.is_held_back() => Ack::All,
-                ack => ack,
-            };
-            let (have, need) = (held.copy.copies(), held.needs(waits_as));
-            if have < need {
-                return Err(Error::TooFewCopies {
-                    partition,
-                    have,
-                    need,
-                });
-            }
-            let (full, others) = view.state.full_replicas(partition);
-            if !op.is_delete && full > 0 && others < need.max(held.min_in_sync) {
-                return Err(Error::DiskFull { partition });
-            }
-            match self.admit(op) {
-                Admission::Accept => {}
-                Admission::Wait => return Err(Error::Busy { partition }),
-                Admission::Refuse => return Err(Error::DiskFull { partition }),
-            }
-            let permit = self.budget(held.is_stalled).try_acquire(&op.bytes, room);
-            let permit = permit.filter(|_| held.has_room());
-            let permit = permit.ok_or(Error::Busy { partition })?;
-            let position = held.copy.push(Some(op.bytes.clone()), wall);
-            match ack {
-                Ack::All => {}
-                Ack::Quorum => held.copy.wait_for_majority(),
-                Ack::Primary => held.copy.accept_loss(),
-            }
-            let writer = (ack != Ack::Primary).then_some(waiting);
-            held.waiting.insert(
-                position.seq,
-                UnderWay {
-                    writer,
-                    ack,
-                    permit,
-                },
-            );
-            Ok(position)
-        });
-        let reason = NoToken::NotPrimary { partition };
-        let position = taken.unwrap_or(Err(Error::NotPrimary { partition, reason }))?;
-        Ok((position, answer))
-    }
-
-    /// Adds an operation as the primary of `epoch`, after the comparison with other copies if one is due. Waits for room.
-    async fn add(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-        op: Encoded,
-        ack: Ack,
-    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let mut taken = self.take(partition, epoch, &op, ack, None);
-        // Another thread may have ended the comparison since the refusal.
-        let is_due =
-            |held: &mut Held<_>| held.copy.must_compare() || held.copy.is_primary_in(epoch);
-        if matches!(taken, Err(Error::NotPrimary { .. }))
-            && self.peek(partition, is_due) == Some(true)
-        {
-            Box::pin(self.established(partition, epoch)).await?;
-            taken = self.take(partition, epoch, &op, ack, None);
-        }
-        if let (Err(Error::Busy { .. }), Some(slot)) = (&taken, self.slot(partition)) {
-            let waiting = async {
-                let _first = slot.queue.acquire().await;
-                while matches!(taken, Err(Error::Busy { .. })) {
-                    self.wait_for_space(&op).await;
-                    let is_stalled = self.wait_for(partition, WAIT_MAX, |held| {
-                        let may_go_on = held.has_room() || !held.copy.is_primary_in(epoch);
-                        may_go_on.then_some(held.is_stalled)
-                    });
-                    let budget = self.budget(is_stalled.await == Some(true));
-                    // Only now, so that one full partition does not take the room of the others.
-                    let room = budget.acquire(&op.bytes).await;
-                    taken = self.take(partition, epoch, &op, ack, room);
-                }
-            };
-            // At the limit, the answer is still `Busy`.
-            let waited = Box::pin(tokio::time::timeout(WAIT_MAX, waiting)).await;
-            if let (Err(_), Some(disk)) = (waited, &self.disk)
-                && self.admit(&op) != Admission::Accept
-            {
-                disk.space().refused();
-                return Err(Error::DiskFull { partition });
-            }
-        }
-        taken
-    }
-
-    /// Adds an operation as the primary of `epoch`, and waits until it is applied.
-    pub(crate) async fn submit(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-        op: Encoded,
-        ack: Ack,
-    ) -> Result<Written<S::Answer>, Error> {
-        let (position, answer) = self.add(partition, epoch, op, ack).await?;
-        match tokio::time::timeout(WAIT_MAX, answer).await {
-            Ok(Ok(answer)) => Ok(Written::new(position, answer)),
-            _ => Err(Error::Unknown {
-                partition,
-                position,
-            }),
-        }
-    }
-
-    /// Adds an operation as the primary of `epoch`, and waits until this node has it.
-    pub(crate) async fn submit_here(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-        op: Encoded,
-    ) -> Result<Position, Error> {
-        let (position, _) = self.add(partition, epoch, op, Ack::Primary).await?;
-        let kept = self.wait_for(partition, WAIT_MAX, |held| {
-            let is_primary = held.copy.is_primary_in(epoch);
-            (!is_primary || held.copy.has(position)).then_some(is_primary)
-        });
-        match kept.await {
-            Some(true) => Ok(position),
-            _ => Err(Error::Unknown {
-                partition,
-                position,
-            }),
-        }
-    }
-
-    /// Waits until this node has everything that was acknowledged before, as the primary of `epoch`, and knows what became
-    /// of the operations whose writers have stopped waiting.
-    pub(crate) async fn established(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-    ) -> Result<Position, Error> {
-        // The node may not have seen the record yet.
-        self.with(partition, |_| ());
-        let mut doubtful = None;
-        let newest = self.wait_for(partition, WAIT_MAX, |held| {
-            let copy = &held.copy;
-            let is_ready = copy.is_primary_in(epoch) && copy.is_established() && {
-                let present = held.doubtful();
-                copy.applied().seq >= present.min(*doubtful.get_or_insert(present))
-            };
-            // Another node may have become the primary.
-            (is_ready || copy.epoch() > epoch).then(|| is_ready.then(|| copy.applied()))
-        });
-        newest.await.flatten().ok_or(Error::TooOld { partition })
+        tokio::time::timeout(timeout, waiting).await.ok()?
     }
 
     /// Waits until this node is the primary of `partition`.
@@ -637,13 +450,13 @@ impl<S: Store> Engine<S> {
     }
 
     /// Sends `request` to the member `to`.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         to: RaftId,
         request: &Request,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Response, String> {
-        self.routes.send(self.running(), to, request, limit).await
+        self.routes.send(self.running(), to, request, timeout).await
     }
 
     /// Keeps the routes to the other members working.
@@ -651,70 +464,68 @@ impl<S: Store> Engine<S> {
         self.routes.maintain(self.running()).await;
     }
 
-    /// Records the `result` of a write that began at `begun`, and returns it.
-    pub(crate) fn recorded<T>(&self, begun: Instant, result: Result<T, Error>) -> Result<T, Error> {
-        let took = self.now().saturating_since(begun);
-        self.metrics.record_write(result.as_ref().err(), took);
-        result
-    }
-
     pub(crate) fn now(&self) -> Instant {
         self.running().now()
     }
 }
 
-impl<A> Held<A> {
-    /// Returns how many copies must be in sync when a write is taken, and when it is acknowledged.
+impl<A> LocalPartition<A> {
+    /// Returns the ISR size that a write needs when it is accepted, and again when it is acknowledged.
     fn needs(&self, ack: Ack) -> u32 {
         ack.needs(self.min_in_sync, self.members)
     }
 
     /// Returns the shares of the write budget that the operations in flight hold.
     pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
-        self.waiting.values_mut().map(|it| &mut it.permit)
+        self.in_flight.values_mut().map(|it| &mut it.permit)
     }
 
-    /// Returns whether a further operation may be under way.
+    /// Returns whether another operation may be in flight.
     fn has_room(&self) -> bool {
-        self.copy.has_under_way_at_most(UNDER_WAY_MAX_BYTES)
+        self.replica.has_in_flight_at_most(IN_FLIGHT_MAX_BYTES)
     }
 
-    /// Returns the last operation under way whose writer has stopped waiting: after a timeout, after [`Ack::Primary`], or
-    /// because a job was dropped. A read without it would tell the writer that it was not written. Below
+    /// Returns the last operation in flight whose writer has stopped waiting: after a timeout, after [`Ack::Primary`],
+    /// or because a job was cancelled. A read without it would tell the writer that it was not written. Below
     /// `min_in_sync`, reads do not wait for the operations that are held back.
-    fn doubtful(&self) -> u64 {
-        let ends = |it: &UnderWay<A>| it.ack == Ack::Primary || !self.copy.is_below_minimum();
-        let mut waiting = self.waiting.iter().rev().filter(|(_, it)| ends(it));
-        let doubtful = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
-        doubtful.map_or(0, |(seq, _)| *seq)
+    fn last_abandoned(&self) -> u64 {
+        let will_complete =
+            |it: &InFlight<A>| it.ack == Ack::Primary || !self.replica.is_below_minimum();
+        let mut waiting = self
+            .in_flight
+            .iter()
+            .rev()
+            .filter(|(_, it)| will_complete(it));
+        let last_abandoned = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
+        last_abandoned.map_or(0, |(seq, _)| *seq)
     }
 
-    /// Returns the last position that a read must have applied, if this copy is an established primary.
-    pub(crate) fn newest_acknowledged(&self) -> Option<Position> {
-        let applied = self.copy.applied();
-        let seq = applied.seq.max(self.doubtful());
-        self.copy
+    /// Returns the last position that a read must have applied, if this replica is an established primary.
+    pub(crate) fn read_index(&self) -> Option<Position> {
+        let applied = self.replica.applied();
+        let seq = applied.seq.max(self.last_abandoned());
+        self.replica
             .is_established()
             .then_some(Position { seq, ..applied })
     }
 
-    /// Shows the copy the newest record of its partition.
+    /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.
     fn observe(&mut self, node: &ClusterKit, partition: PartitionId, view: &View) {
         if self.version >= view.version {
             return;
         }
         self.version = view.version;
         let me = view.state.node_by_id(node.node_id().as_str());
-        // Before its start is in the log, this process takes part in nothing.
+        // This process has no assignments until the cluster state knows its incarnation.
         let me = me.filter(|me| me.incarnation == node.incarnation());
         let record = view.state.partition(partition).zip(me);
         let is_below_minimum = record.is_some_and(|(it, _)| view.state.is_below_min_in_sync(it));
-        let record = record.map(|(record, me)| Record::of(record, me.raft_id));
-        let mut record = record.unwrap_or_default();
-        record.is_below_minimum = is_below_minimum && view.state.enforces_min_in_sync();
-        self.members = u32::try_from(record.members).unwrap_or(u32::MAX);
-        record.shrinks = self.members > view.state.config().replication_factor;
+        let assignment = record.map(|(record, me)| Assignment::of(record, me.raft_id));
+        let mut assignment = assignment.unwrap_or_default();
+        assignment.is_below_minimum = is_below_minimum && view.state.enforces_min_in_sync();
+        self.members = u32::try_from(assignment.members).unwrap_or(u32::MAX);
+        assignment.is_shrinking = self.members > view.state.config().replication_factor;
         self.min_in_sync = view.state.config().min_in_sync;
-        self.copy.take_record(record, node.wall());
+        self.replica.set_assignment(assignment, node.wall());
     }
 }

@@ -1,7 +1,7 @@
 //! Deletes orphans: replicas of partitions that moved away while this node was down or cut off.
 //!
-//! The cluster asks only live nodes to delete a replica (`catch_up` has that hook), so a node that returns compares what it
-//! has with the replicated state.
+//! The cluster asks only live nodes to delete a replica (see `hooks`), so a node that returns compares what it has with
+//! the cluster state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use clusterkit::{PartitionId, View};
 use futures_util::future::join_all;
 
-use crate::engine::catch_up::Fetched;
-use crate::engine::{Engine, Held};
+use crate::engine::catch_up::FetchedSnapshot;
+use crate::engine::{Engine, LocalPartition};
 use crate::position::Position;
 use crate::store::Store;
 
@@ -52,8 +52,9 @@ impl<S: Store> Engine<S> {
     }
 
     fn has_data(&self, partition: PartitionId) -> bool {
-        let has_data =
-            |held: &mut Held<_>| held.is_partial || held.copy.ends().1 != Position::default();
+        let has_data = |local: &mut LocalPartition<_>| {
+            local.is_restoring || local.replica.last() != Position::default()
+        };
         self.peek(partition, has_data) == Some(true)
     }
 
@@ -61,7 +62,7 @@ impl<S: Store> Engine<S> {
     async fn delete(self: &Arc<Self>, orphans: &[PartitionId]) -> bool {
         let deletions = orphans.iter().map(|&partition| {
             // Checked again under the lock of the replica: the partition may have come back.
-            self.replace(partition, Fetched::default(), move |_| {
+            self.install_snapshot(partition, FetchedSnapshot::default(), move |_| {
                 self.has_moved_away(&self.running().log_view(), partition)
             })
         });

@@ -1,4 +1,4 @@
-//! [`Tasks`]: the tasks of one replica. They end with it.
+//! [`Tasks`]: the background tasks and threads of one node. They end with it.
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -32,7 +32,7 @@ impl Tasks {
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        // Tasks that have ended are only counted here.
+        // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
         tasks.spawn_on(task, &self.runtime);
     }
@@ -51,9 +51,9 @@ impl Tasks {
     }
 }
 
-/// Runs `work`, which may block, on a thread of its own. Dropping the future ends the work where it waits next, and
-/// blocks until then.
-pub(crate) async fn run_apart<T: Send + 'static>(
+/// Runs `work`, which may block, on a dedicated thread. Dropping the future cancels the work at its next await point,
+/// and blocks until then.
+pub(crate) async fn run_on_thread<T: Send + 'static>(
     execution: Execution,
     work: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<T> {
@@ -71,17 +71,17 @@ pub(crate) async fn run_apart<T: Send + 'static>(
     let (runtime, working) = (Handle::current(), working.with_current_subscriber());
     let thread = thread::Builder::new().name("clusterkit-disk".into());
     let thread = Some(thread.spawn(move || runtime.block_on(working))?);
-    let mut apart = Apart { result, thread };
+    let mut worker = Worker { result, thread };
     let panicked = |_| io::Error::other("the thread panicked");
-    (&mut apart.result).await.map_err(panicked)
+    (&mut worker.result).await.map_err(panicked)
 }
 
-struct Apart<T> {
+struct Worker<T> {
     result: oneshot::Receiver<T>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl<T> Drop for Apart<T> {
+impl<T> Drop for Worker<T> {
     fn drop(&mut self) {
         self.result.close();
         // Afterwards, the same process can open the files again.

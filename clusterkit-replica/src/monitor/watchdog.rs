@@ -1,4 +1,5 @@
-//! Reports to the cluster when the WAL or the application's store hangs (`calls`), and when the disk is full (`space`).
+//! Reports to the cluster when the WAL or the application's store hangs (`calls`), and when the disk is full
+//! (`persist::space`).
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 

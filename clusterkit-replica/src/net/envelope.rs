@@ -1,4 +1,4 @@
-//! The messages between the copies of a partition.
+//! The requests and responses between nodes. Their encoding is pinned by golden files: see `protocol::formats`.
 
 use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
@@ -13,9 +13,9 @@ pub(crate) const PROTOCOL: &str = "replica-1";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Operations of several partitions.
+    /// Entries for the followers of several partitions.
     Append(Vec<Append>),
-    /// A node wants to follow the primary.
+    /// A replica outside the ISR asks the primary to replicate to it.
     Follow {
         partition: PartitionId,
         stage: StageId,
@@ -24,19 +24,19 @@ pub(crate) enum Request {
         /// The last position in its log.
         last: Position,
     },
-    /// A node asks for the next part of all data; 0 is the first one. Without a stage, it compares its copy.
+    /// Requests a chunk of a snapshot; 0 is the first one. Without a stage, the snapshot is for reconciliation.
     Copy {
         partition: PartitionId,
         stage: Option<StageId>,
         part: u32,
     },
-    /// The primary of each epoch compares its copy, and asks for the last position in the log.
+    /// A reconciling primary requests the last log position of these partitions, each with its epoch.
     Compare(Vec<(PartitionId, Epoch)>),
-    /// The primary asks for the entries after a position.
+    /// Requests the entries after a position.
     After(PartitionId, Position),
-    /// A node asks for a position that every present read must have applied.
+    /// Requests the primary's read index: the position that a current read must have applied.
     Newest(PartitionId),
-    /// After a comparison, the primary asks which of these copies have lost nothing.
+    /// A reconciling primary asks which of these replicas have lost no entries.
     Intact(Vec<PartitionId>),
     /// An encoded request for a member that the sender does not reach.
     Relay { to: RaftId, request: Bytes },
@@ -46,28 +46,28 @@ pub(crate) enum Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// One answer for each [`Append`].
+    /// One reply for each [`Append`].
     Appended(Vec<Reply>),
     /// The node follows the primary of this epoch.
     Following(Epoch),
-    /// A part of the data as of `position`.
+    /// A chunk of the snapshot at `position`.
     Part {
         position: Position,
-        /// No later operation has an earlier time.
+        /// The lower bound for the timestamps of later entries.
         #[serde(default)]
         time: UnixMillis,
         bytes: Bytes,
-        /// Whether a page of the snapshot ends with this part.
+        /// Whether a page of the snapshot ends with this chunk.
         ends_page: bool,
         is_last: bool,
     },
     Newest(Position),
-    /// One answer for each partition. `None`: the copy has seen a later primary.
+    /// The last position for each partition. `None`: the replica has seen a later epoch.
     Compared(Vec<Option<Position>>),
     /// The next entries, or `None` if the log does not have the position.
     Entries(Option<Vec<Entry>>),
     NotFollowed(NotFollowed),
-    /// The node has too much to do now.
+    /// The node cannot serve the request now; the sender retries.
     Busy,
     Intact(Vec<PartitionId>),
 }

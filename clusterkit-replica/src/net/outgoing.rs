@@ -1,4 +1,5 @@
-//! What this node has for other nodes: operations ([`Outbox`]) and the data of copies ([`Sending`]).
+//! Pending outgoing work: the partitions with entries for a peer ([`Outbox`]), and snapshots being sent
+//! ([`SnapshotTransfer`]).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,11 +11,12 @@ use tokio::sync::Notify;
 
 use crate::position::Position;
 
-/// The partitions that have something for one node.
+/// A round-robin queue of partitions without duplicates: those with a request for one peer, or with work for one of the
+/// engine's background tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     due: Mutex<Due>,
-    news: Notify,
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -22,8 +24,8 @@ struct Due {
     partitions: BTreeSet<PartitionId>,
     /// The next partition to take, so that all get their turn.
     next: PartitionId,
-    /// Since when the node has not answered.
-    silent_since: Option<Instant>,
+    /// Since when the peer has not responded.
+    unresponsive_since: Option<Instant>,
 }
 
 impl Outbox {
@@ -36,14 +38,14 @@ impl Outbox {
         let before = due.partitions.len();
         due.partitions.extend(partitions);
         if before == 0 && !due.partitions.is_empty() {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 
     /// Waits until there are partitions. Only one task may wait.
     pub(crate) async fn filled(&self) {
         while self.due().partitions.is_empty() {
-            self.news.notified().await;
+            self.changed.notified().await;
         }
     }
 
@@ -60,36 +62,36 @@ impl Outbox {
         taken
     }
 
-    /// Takes the news that a request was sent at `now`.
-    pub(crate) fn asked(&self, now: Instant) {
-        self.due().silent_since.get_or_insert(now);
+    /// Records that a request was sent at `now`.
+    pub(crate) fn record_request(&self, now: Instant) {
+        self.due().unresponsive_since.get_or_insert(now);
     }
 
-    /// Takes the news that the node has answered about `partitions`. They were added again if they lacked this answer,
-    /// so they are removed: the caller adds those that still have something for the node.
-    pub(crate) fn answered(&self, partitions: impl Iterator<Item = PartitionId>) {
+    /// Records that the peer has responded for `partitions`. They may have been queued again while the request was in
+    /// flight, so they are removed: the caller adds those that still have something to send.
+    pub(crate) fn record_response(&self, partitions: impl Iterator<Item = PartitionId>) {
         let mut due = self.due();
-        due.silent_since = None;
+        due.unresponsive_since = None;
         for partition in partitions {
             due.partitions.remove(&partition);
         }
     }
 
-    /// Returns since when the node has not answered.
-    pub(crate) fn silent_since(&self) -> Option<Instant> {
-        self.due().silent_since
+    /// Returns since when the peer has not responded.
+    pub(crate) fn unresponsive_since(&self) -> Option<Instant> {
+        self.due().unresponsive_since
     }
 }
 
-/// Data that another node is copying.
+/// A snapshot that another node is fetching.
 #[derive(Debug)]
-pub(crate) struct Sending {
+pub(crate) struct SnapshotTransfer {
     pub(crate) stage: Option<StageId>,
     pub(crate) position: Position,
     pub(crate) time: UnixMillis,
-    /// When the node asked last.
-    pub(crate) asked_at: Instant,
-    /// The parts that are not sent yet, and whether a page of the snapshot ends with each.
-    pub(crate) parts: VecDeque<(Bytes, bool)>,
+    /// When the node last requested a chunk.
+    pub(crate) requested_at: Instant,
+    /// The unsent chunks, and whether a page of the snapshot ends with each.
+    pub(crate) chunks: VecDeque<(Bytes, bool)>,
     pub(crate) next: u32,
 }

@@ -1,10 +1,11 @@
 //! Sends requests to other members: directly, or through a third member while the link is broken.
 //!
 //! Two replicas that cannot reach each other may both be needed: for `min_in_sync`, or because only one of them has an
-//! operation that a majority acknowledged. Both are up as long as the Raft leader reaches them, so a path exists. A request
-//! that fails or is slow starts a search for one. The direct link is preferred, and probed until it works again.
+//! operation that a quorum acknowledged. Both are up as long as the Raft leader reaches them, so a path exists. A
+//! request that fails or is slow starts a search for one. The direct link is preferred, and probed until it works
+//! again.
 //!
-//! The target believes the relay about who the sender is. A member is trusted with the data anyway.
+//! The target trusts the relay about who the sender is. A member is trusted with the data anyway.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,13 +20,13 @@ use tokio::sync::watch;
 use crate::net::envelope::{PROTOCOL, Request, Response};
 
 /// How long a request may take before its route is probed.
-const DOUBT_AFTER: Duration = Duration::from_millis(400);
+const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
 /// How long a probe may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause between two rounds of probes.
-const PROBE_PAUSE: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many members are tried as relays in one round.
 const CANDIDATES: usize = 3;
@@ -39,7 +40,7 @@ pub(crate) struct Routes {
     /// The relay for each member that is not reached directly.
     relays: watch::Sender<BTreeMap<RaftId, RaftId>>,
     /// The members whose routes are to be probed.
-    doubted: watch::Sender<BTreeSet<RaftId>>,
+    suspected: watch::Sender<BTreeSet<RaftId>>,
 }
 
 impl Routes {
@@ -54,31 +55,36 @@ impl Routes {
         let relay = self.relays.borrow().get(&to).copied();
         let response = send(node, to, relay, encode(request)?, timeout);
         let rerouted = async {
-            tokio::time::sleep(DOUBT_AFTER).await;
-            self.doubt(to);
+            tokio::time::sleep(SUSPECT_AFTER).await;
+            self.suspect(to);
             let mut relays = self.relays.subscribe();
             // The sender lives as long as `self`.
             drop(relays.wait_for(|it| it.get(&to) != relay.as_ref()).await);
         };
         let response = tokio::select! {
             biased;
-            response = response => response.inspect_err(|_| self.doubt(to))?,
+            response = response => response.inspect_err(|_| self.suspect(to))?,
             () = rerouted => return Err("the route has changed".into()),
         };
         codec::decode(PROTOCOL, &response).map_err(|error| error.to_string())
     }
 
-    fn doubt(&self, member: RaftId) {
-        self.doubted.send_if_modified(|it| it.insert(member));
+    fn suspect(&self, member: RaftId) {
+        self.suspected.send_if_modified(|it| it.insert(member));
     }
 
-    /// Probes the routes that are in doubt, and those through relays.
+    /// Probes the suspected routes, and those through relays.
     pub(crate) async fn maintain(&self, node: &ClusterKit) {
         for round in 0.. {
-            drop(self.doubted.subscribe().wait_for(|it| !it.is_empty()).await);
-            let doubted = self.doubted.send_replace(BTreeSet::new());
-            join_all(doubted.into_iter().map(|to| self.probe(node, to, round))).await;
-            tokio::time::sleep(PROBE_PAUSE).await;
+            drop(
+                self.suspected
+                    .subscribe()
+                    .wait_for(|it| !it.is_empty())
+                    .await,
+            );
+            let suspected = self.suspected.send_replace(BTreeSet::new());
+            join_all(suspected.into_iter().map(|to| self.probe(node, to, round))).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -99,7 +105,7 @@ impl Routes {
             send(node, to, relay, probe, PROBE_TIMEOUT).await.is_ok()
         };
         let mut relay = None;
-        // Earlier builds do not relay.
+        // Builds below this feature level do not relay.
         if view.state.is_live(to) && view.state.feature_level() >= ELIGIBLE_REPLICAS {
             let relayed = join_all(candidates.iter().map(|&it| works(Some(it))));
             let (is_direct, relayed) = join(works(None), relayed).await;
@@ -107,7 +113,7 @@ impl Routes {
             relay = first.map(|at| candidates[at]);
         }
         if relay.is_some() {
-            self.doubt(to);
+            self.suspect(to);
         }
         if relay == known {
             return;

@@ -1,6 +1,6 @@
-//! Sends operations to other nodes: one request at a time to each, with what all partitions have for it.
+//! Sends entries to followers: one request in flight for each peer, batched over all partitions.
 //!
-//! What gathers while a request is under way goes with the next one. So batches need no timer.
+//! Entries that accumulate while a request is in flight go with the next one, so batching needs no timer.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -18,20 +18,20 @@ use crate::store::Store;
 /// The size of a request, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The most partitions in one request. A node answers it soon, also when it becomes a copy of thousands at once.
+/// The most partitions in one request, so that a peer responds in time even when it gets thousands of replicas at once.
 const BATCH_PARTITIONS: usize = 256;
 
-/// The time between two warnings about copies that do not follow.
-const WARN_PAUSE: Duration = Duration::from_secs(30);
+/// The time between two warnings about lagging replicas.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a node may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The pause before a request that failed is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The backoff before a failed request is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How often copies learn what is committed if there are no further operations.
-const TELL_EVERY: Duration = Duration::from_millis(20);
+/// How often followers are sent the commit index when there are no new entries.
+const TICK: Duration = Duration::from_millis(20);
 
 impl<S: Store> Engine<S> {
     /// Returns the outbox for `node`, whose task runs from the first call on.
@@ -58,8 +58,8 @@ impl<S: Store> Engine<S> {
                     outbox.add([partition]);
                     continue;
                 }
-                let next = self.peek(partition, |held| {
-                    held.copy.next_append(partition, node, room)
+                let next = self.peek(partition, |local| {
+                    local.replica.next_append(partition, node, room)
                 });
                 if let Some(append) = next.flatten() {
                     room = room.saturating_sub(append.size());
@@ -70,99 +70,107 @@ impl<S: Store> Engine<S> {
             if batch.is_empty() {
                 continue;
             }
-            outbox.asked(self.now());
-            let answer = self.ask(node, &Request::Append(batch), ANSWER_LIMIT).await;
-            let replies = match answer {
+            outbox.record_request(self.now());
+            let response = self
+                .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
+                .await;
+            let replies = match response {
                 Ok(Response::Appended(replies)) if replies.len() == sent.len() => replies,
                 other => {
-                    tracing::debug!(%node, ?other, "could not send operations");
+                    tracing::debug!(%node, ?other, "could not send entries");
                     outbox.add(due);
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                     continue;
                 }
             };
-            outbox.answered(sent.iter().map(|(partition, _)| *partition));
+            outbox.record_response(sent.iter().map(|(partition, _)| *partition));
             let now = self.now();
-            let mut useless = Vec::new();
-            let mut waits = false;
+            let mut need_snapshot = Vec::new();
+            let mut backs_off = false;
             for ((partition, sent), reply) in sent.into_iter().zip(replies) {
-                waits |= matches!(reply, Reply::Later | Reply::Refused);
-                let goes_on = self.with(partition, |held| {
-                    let epoch = held.copy.epoch();
-                    let goes_on = held.copy.handle_reply(node, sent, reply, now);
-                    (!goes_on).then_some((partition, epoch, node))
+                backs_off |= matches!(reply, Reply::Later | Reply::Refused);
+                let stranded = self.update(partition, |local| {
+                    let epoch = local.replica.epoch();
+                    let can_continue = local.replica.handle_reply(node, sent, reply, now);
+                    (!can_continue).then_some((partition, epoch, node))
                 });
-                useless.extend(goes_on.flatten());
+                need_snapshot.extend(stranded.flatten());
             }
-            for (partition, epoch, node) in &useless {
-                tracing::debug!(%partition, %epoch, %node, "this copy has other operations, or too few");
+            for (partition, epoch, node) in &need_snapshot {
+                tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
             }
-            self.report(useless);
-            if waits {
-                tokio::time::sleep(RETRY_PAUSE).await;
+            self.report_lagging(need_snapshot);
+            if backs_off {
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
     }
 
-    /// Tells the other copies what is committed, and the cluster which copies do not follow.
-    pub(crate) async fn look_after(self: Arc<Self>) {
+    /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to the control plane.
+    pub(crate) async fn tick_primaries(self: Arc<Self>) {
         loop {
-            self.watched.filled().await;
-            tokio::time::sleep(TELL_EVERY).await;
+            self.active.filled().await;
+            tokio::time::sleep(TICK).await;
             let now = self.now();
-            let silent_since = self.silent_since();
-            let mut stuck = Vec::new();
-            for partition in self.watched.take(usize::MAX) {
-                let found = self.peek(partition, |held| {
-                    held.copy.trim(now);
-                    let copies = held.copy.stuck(&silent_since, now).into_iter();
-                    stuck.extend(copies.map(|(epoch, node)| (partition, epoch, node)));
-                    held.is_watched = !held.copy.is_at_rest();
-                    if held.is_watched {
-                        self.watched.add([partition]);
+            let unresponsive_since = self.unresponsive_since();
+            let mut lagging = Vec::new();
+            for partition in self.active.take(usize::MAX) {
+                let found = self.peek(partition, |local| {
+                    local.replica.trim(now);
+                    let replicas = local
+                        .replica
+                        .take_lagging(&unresponsive_since, now)
+                        .into_iter();
+                    lagging.extend(replicas.map(|(epoch, node)| (partition, epoch, node)));
+                    local.is_active = !local.replica.is_idle();
+                    if local.is_active {
+                        self.active.add([partition]);
                     }
-                    held.copy.untold().collect::<Vec<_>>()
+                    local.replica.followers_to_notify().collect::<Vec<_>>()
                 });
                 for node in found.into_iter().flatten() {
                     self.outbox(node).add([partition]);
                 }
             }
-            for (partition, epoch, node) in &stuck {
-                let is_silent = silent_since.contains_key(node);
-                tracing::debug!(%partition, %epoch, %node, is_silent, "this copy takes no operations");
+            for (partition, epoch, node) in &lagging {
+                let is_silent = unresponsive_since.contains_key(node);
+                tracing::debug!(%partition, %epoch, %node, is_silent, "replica accepts no entries");
             }
-            self.report(stuck);
+            self.report_lagging(lagging);
         }
     }
 
-    /// Returns the nodes that do not answer, and since when.
-    pub(crate) fn silent_since(&self) -> BTreeMap<RaftId, Instant> {
+    /// Returns the peers with an outstanding request, and since when they have not responded.
+    pub(crate) fn unresponsive_since(&self) -> BTreeMap<RaftId, Instant> {
         let outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let silent = outboxes.iter();
-        silent
-            .filter_map(|(node, outbox)| Some((*node, outbox.silent_since()?)))
+        let peers = outboxes.iter();
+        peers
+            .filter_map(|(node, outbox)| Some((*node, outbox.unresponsive_since()?)))
             .collect()
     }
 
-    /// Reports copies to the cluster that cannot follow this primary.
-    fn report(self: &Arc<Self>, copies: Vec<(PartitionId, clusterkit::Epoch, RaftId)>) {
-        if copies.is_empty() {
+    /// Asks the control plane to remove `replicas` from the ISR.
+    fn report_lagging(self: &Arc<Self>, replicas: Vec<(PartitionId, clusterkit::Epoch, RaftId)>) {
+        if replicas.is_empty() {
             return;
         }
         let now = self.now();
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned.is_none_or(|at| now.saturating_since(at) >= WARN_PAUSE) {
-            *warned = Some(now);
+        let mut lag_warned_at = self
+            .lag_warned_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if lag_warned_at.is_none_or(|at| now.saturating_since(at) >= WARN_INTERVAL) {
+            *lag_warned_at = Some(now);
             tracing::warn!(
-                copies = copies.len(),
-                "some copies do not take operations: going on without them"
+                copies = replicas.len(),
+                "replicas are not accepting entries; asking to remove them from the ISR"
             );
         }
-        drop(warned);
+        drop(lag_warned_at);
         let engine = Arc::clone(self);
         self.tasks.spawn(async move {
-            if let Err(error) = engine.running().report_unreached(copies).await {
-                tracing::debug!(%error, "could not report the copies yet");
+            if let Err(error) = engine.running().report_unreached(replicas).await {
+                tracing::debug!(%error, "could not report lagging replicas yet");
             }
         });
     }

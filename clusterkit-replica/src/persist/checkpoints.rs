@@ -1,24 +1,24 @@
-//! Appends the commit index of each replica to the WAL, a moment after it has advanced. `copy/minimum` says what for.
+//! Appends the commit index of each replica to the WAL, shortly after it has advanced. `protocol::minimum` says why.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::engine::Engine;
-use crate::persist::writer::Change;
+use crate::persist::record::Change;
 use crate::store::Store;
 
 /// The time between two rounds of checkpoints. Each round is one WAL record.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause before the declaration is proposed again.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The backoff before the declaration is proposed again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 impl<S: Store> Engine<S> {
     /// Tells the cluster that `min_in_sync` is enforced, and then keeps the checkpoints current.
     pub(crate) async fn keep_checkpoints(self: Arc<Self>) {
         while let Err(error) = self.running().enforce_min_in_sync().await {
             tracing::debug!(%error, "could not declare yet that min_in_sync is enforced");
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
         loop {
             self.uncheckpointed.filled().await;
@@ -27,20 +27,20 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    /// Gives the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
+    /// Submits the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
     pub(crate) fn write_checkpoints(&self) {
         let is_readable = self.running().log_view().state.enforces_min_in_sync();
         let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
             return;
         };
         for partition in self.uncheckpointed.take(usize::MAX) {
-            self.peek(partition, |held| {
-                held.awaits_checkpoint = false;
-                if let Some(checkpoint) = held.copy.take_checkpoint() {
+            self.peek(partition, |local| {
+                local.awaits_checkpoint = false;
+                if let Some(checkpoint) = local.replica.take_checkpoint() {
                     // The entries that the checkpoint names come first.
-                    disk.submit(partition, &mut held.copy, None);
+                    disk.submit(partition, &mut local.replica, None);
                     let change = Change::Checkpoint(partition, checkpoint);
-                    disk.submit(partition, &mut held.copy, Some(change));
+                    disk.submit(partition, &mut local.replica, Some(change));
                 }
             });
         }

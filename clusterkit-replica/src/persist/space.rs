@@ -1,8 +1,9 @@
-//! [`Space`]: decides when the WAL is compacted, and when writes are refused for lack of disk space. Sans-IO; `disk` drives it.
+//! [`Space`]: decides when the WAL is compacted, and when writes are refused for lack of disk space. Sans-IO; `writer`
+//! drives it.
 //!
-//! A compaction writes all live data into a second file, so that much space must stay available, and a reserve for the Raft
-//! store and for deletes. What is available beyond both is the *headroom*. A write takes twice its size from it: once in the
-//! WAL, and once as possibly live data. Only a compaction shows how much data is live.
+//! A compaction writes all live data into a second file, so that much space must stay available, and a reserve for the
+//! Raft store and for deletes. What is available beyond both is the *headroom*. A write takes twice its size from it:
+//! once in the WAL, and once as possibly live data. Only a compaction shows how much data is live.
 //!
 //! A compaction starts before the headroom is used up. The disk is *full* when little headroom is left after one.
 
@@ -26,7 +27,8 @@ const FLOOR_BYTES: i64 = 32 << 10;
 /// The available space of a disk that does not report it.
 const UNLIMITED: i64 = 1 << 60;
 
-/// How many ticks of the watchdog a disk counts as full after a refusal, and the backoff after a failed compaction: 5 s.
+/// How many ticks of the watchdog a disk counts as full after a refusal, and the backoff after a failed compaction:
+/// 5 s.
 const HOLD_TICKS: u32 = 20;
 
 /// The shortest pause between two compactions on a full disk, in ticks: 1 s.
@@ -206,14 +208,14 @@ impl Space {
         Admission::Refuse
     }
 
-    /// Returns whether this replica takes entries from its primary. It uses half of the reserve for those that are sent
-    /// before the primary knows of the full disk. If it `is_needed`, the primary takes only deletes.
+    /// Returns whether this replica accepts entries from its primary. It uses half of the reserve for those that are
+    /// sent before the primary knows of the full disk. If it `is_needed`, the primary accepts only deletes.
     pub(crate) fn accepts_entries(&self, bytes: usize, is_needed: bool) -> bool {
         let fits = 2 * signed(bytes) <= self.headroom() + self.reserve() / 2;
         bytes == 0 || ((fits || is_needed) && self.can_write(bytes))
     }
 
-    /// Returns whether this replica takes a snapshot of `partition` from its primary. Most of the reserve is open to one that
+    /// Returns whether this replica accepts a snapshot of `partition`. Most of the reserve is open to one that
     /// `is_needed` or makes the partition smaller: otherwise a replica that has missed deletes could never catch up.
     pub(crate) fn accepts_snapshot(
         &mut self,
@@ -275,7 +277,7 @@ impl Space {
     }
 }
 
-/// Returns whether `partition` has too few in-sync replicas with space to go on without one whose disk is full.
+/// Returns whether `partition` has too few in-sync replicas with space to continue without one whose disk is full.
 pub(crate) fn needs_full_replicas(state: &ClusterState, partition: PartitionId) -> bool {
     state.full_replicas(partition).1 < state.config().min_in_sync
 }

@@ -1,14 +1,15 @@
-//! [`Journal`]: one file of records, each of which is durable when [`Journal::add`] returns.
+//! [`Wal`]: the write-ahead log, an append-only file of checksummed records. A record is durable when [`Wal::append`]
+//! returns. `record` defines what the records contain.
 //!
-//! The file only grows. To make it smaller, its user writes what is still needed into a second file, which then takes its
-//! place. Until then, all new records go into both.
+//! For a compaction, the caller writes what is still needed to a second file, which then replaces the first. Until
+//! then, new records go to both.
 //!
-//! After the last record the file has zeros, because a file whose length stays the same is synced sooner. They also show
-//! which damage comes from a crash: the sectors of the last record that were not written are zeros. Other damage is an
-//! error.
+//! The file is preallocated with zeros after the last record, because an fsync is faster if the length does not change.
+//! The zeros also identify a torn write: the sectors of the last record that a crash left unwritten are zeros. Any
+//! other damage is corruption, and an error.
 //!
-//! A ballast file takes up some space while there is plenty. It is deleted when the disk is full, so that the node can still
-//! start and delete data.
+//! A ballast file takes up some space while there is plenty. It is deleted when the disk is full, so that the node can
+//! still start and delete data.
 
 use std::fmt::Display;
 use std::io;
@@ -26,11 +27,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The name of the file.
 pub(crate) const FILE: &str = "replica.log";
 
-/// The name of the second file.
-const NEXT: &str = "replica.log.new";
+/// The name of the compacted file while it is being written.
+const COMPACTED: &str = "replica.log.new";
 
-/// The name of the file of earlier builds, which this one cannot read.
-const FORMER: &str = "replica.redb";
+/// The file in which older builds kept the partitions. This build cannot read it.
+const LEGACY_FILE: &str = "replica.redb";
 
 /// The name of the ballast file.
 const BALLAST: &str = "replica.ballast";
@@ -38,37 +39,37 @@ const BALLAST: &str = "replica.ballast";
 /// Its size, in bytes.
 const BALLAST_BYTES: u32 = 4 << 20;
 
-/// With fewer available bytes, the ballast is deleted and no zeros are written.
+/// With fewer available bytes, the ballast is deleted and nothing is preallocated.
 const SCARCE_BYTES: u64 = 1 << 20;
 
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
 
-/// The first bytes of the file, before the number of its format.
-const MARK: &[u8; 31] = b"records of clusterkit-replica\n\0";
+/// The first bytes of the file, before the format version.
+const MAGIC: &[u8; 31] = b"records of clusterkit-replica\n\0";
 
 /// The newest format that this build reads and writes.
 const FORMAT: u8 = 1;
 
-/// The size of a [`Head`]. Records begin at multiples of it, so a head never lies in two sectors.
-const HEAD: usize = 32;
+/// The size of a [`Header`]. Records are aligned to it, so a header never spans two sectors.
+const HEADER_BYTES: usize = 32;
 
 /// The size of the smallest piece that a disk writes.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
-/// How many zeros are written at once, in bytes.
-const ZEROS: usize = 256 << 10;
+/// How much is preallocated at once, in bytes.
+const PREALLOCATE_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
-pub(crate) struct Journal {
+pub(crate) struct Wal {
     directory: Arc<dyn Directory>,
     files: Mutex<Option<Files>>,
 }
 
 #[derive(Debug)]
 struct Files {
-    present: Tail,
-    /// The file that is to take the place of the present one.
+    current: Tail,
+    /// The compacted file that is to replace the current one.
     next: Option<Tail>,
     /// Whether the ballast exists, or could not be written.
     has_ballast: bool,
@@ -83,63 +84,64 @@ struct Tail {
     file: Box<dyn DiskFile>,
     number: u64,
     end: u64,
-    /// Where the zeros end.
+    /// Where the preallocated zeros end.
     length: u64,
 }
 
-/// What stands before the bytes of a record.
+/// The header of a record.
 #[derive(Clone, Copy, Debug)]
-struct Head {
+struct Header {
     /// The number of the record in its file, from 1 on.
     number: u64,
     length: u64,
-    /// The checksum of the bytes.
-    sum: u64,
+    /// The checksum of the payload.
+    checksum: u64,
 }
 
-impl Head {
+impl Header {
     fn of(number: u64, record: &[u8]) -> Self {
         Self {
             number,
             length: record.len() as u64,
-            sum: xxh3_64_with_seed(record, number),
+            checksum: xxh3_64_with_seed(record, number),
         }
     }
 
-    fn bytes(self) -> [u8; HEAD] {
-        let mut bytes = [0; HEAD];
-        for (place, value) in bytes
-            .chunks_exact_mut(8)
-            .zip([self.number, self.length, self.sum])
+    fn bytes(self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
+        for (field, value) in
+            bytes
+                .chunks_exact_mut(8)
+                .zip([self.number, self.length, self.checksum])
         {
-            place.copy_from_slice(&value.to_le_bytes());
+            field.copy_from_slice(&value.to_le_bytes());
         }
         let check = xxh3_64_with_seed(&bytes[..24], 0);
         bytes[24..].copy_from_slice(&check.to_le_bytes());
         bytes
     }
 
-    /// Returns the head in `bytes`, or `None` if there is none.
+    /// Parses the header in `bytes`. Returns `None` if it is not valid.
     fn read(bytes: &[u8]) -> Option<Self> {
         let value = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let (number, length, sum) = (value(0)?, value(8)?, value(16)?);
-        let head = Self {
+        let (number, length, checksum) = (value(0)?, value(8)?, value(16)?);
+        let header = Self {
             number,
             length,
-            sum,
+            checksum,
         };
-        (number > 0 && head.bytes() == bytes.get(..HEAD)?).then_some(head)
+        (number > 0 && header.bytes() == bytes.get(..HEADER_BYTES)?).then_some(header)
     }
 }
 
 impl Tail {
-    /// Creates the second file.
+    /// Creates the file for a compaction.
     fn create(directory: &dyn Directory) -> io::Result<Self> {
-        let file = directory.create(NEXT)?;
-        let mut mark = MARK.to_vec();
-        mark.push(FORMAT);
-        file.write(0, &mark)?;
-        let end = mark.len() as u64;
+        let file = directory.create(COMPACTED)?;
+        let mut magic = MAGIC.to_vec();
+        magic.push(FORMAT);
+        file.write(0, &magic)?;
+        let end = magic.len() as u64;
         Ok(Self {
             file,
             number: 1,
@@ -148,21 +150,21 @@ impl Tail {
         })
     }
 
-    /// Lets the second file take the place of the present one.
+    /// Atomically replaces the current file by this one.
     fn publish(&self, directory: &dyn Directory) -> io::Result<()> {
         self.file.sync()?;
-        directory.rename(NEXT, FILE)?;
+        directory.rename(COMPACTED, FILE)?;
         directory.sync()
     }
 
-    fn add(&mut self, record: &[u8], with_zeros: bool) -> io::Result<()> {
-        let mut bytes = Head::of(self.number, record).bytes().to_vec();
+    fn append(&mut self, record: &[u8], preallocate: bool) -> io::Result<()> {
+        let mut bytes = Header::of(self.number, record).bytes().to_vec();
         bytes.extend(record);
-        bytes.resize(bytes.len().next_multiple_of(HEAD), 0);
+        bytes.resize(bytes.len().next_multiple_of(HEADER_BYTES), 0);
         let end = self.end + bytes.len() as u64;
-        if end > self.length && with_zeros {
-            self.file.write(end, &vec![0; ZEROS])?;
-            self.length = end + ZEROS as u64;
+        if end > self.length && preallocate {
+            self.file.write(end, &vec![0; PREALLOCATE_BYTES])?;
+            self.length = end + PREALLOCATE_BYTES as u64;
         }
         self.file.write(self.end, &bytes)?;
         (self.number, self.end) = (self.number + 1, end);
@@ -179,27 +181,28 @@ impl Tail {
 
     /// Returns the next record, or `None` if there is no whole one.
     fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut head = [0; HEAD];
-        let Some(left) = self.length.checked_sub(self.end + HEAD as u64) else {
+        let mut header = [0; HEADER_BYTES];
+        let Some(left) = self.length.checked_sub(self.end + HEADER_BYTES as u64) else {
             return Ok(None);
         };
-        self.file.read(self.end, &mut head)?;
-        let head = Head::read(&head).filter(|head| head.number == self.number);
-        let Some(head) = head.filter(|head| head.length <= left) else {
+        self.file.read(self.end, &mut header)?;
+        let header = Header::read(&header).filter(|header| header.number == self.number);
+        let Some(header) = header.filter(|header| header.length <= left) else {
             return Ok(None);
         };
-        let mut record = vec![0; usize::try_from(head.length).map_err(io::Error::other)?];
-        self.file.read(self.end + HEAD as u64, &mut record)?;
-        if Head::of(self.number, &record).sum != head.sum {
+        let mut record = vec![0; usize::try_from(header.length).map_err(io::Error::other)?];
+        self.file
+            .read(self.end + HEADER_BYTES as u64, &mut record)?;
+        if Header::of(self.number, &record).checksum != header.checksum {
             return Ok(None);
         }
         self.number += 1;
-        self.end += (HEAD as u64 + head.length).next_multiple_of(HEAD as u64);
+        self.end += (HEADER_BYTES as u64 + header.length).next_multiple_of(HEADER_BYTES as u64);
         Ok(Some(record))
     }
 
-    /// Returns whether the bytes after the last whole record can be what a crash left of the next one.
-    fn ends_with_crash(&self) -> io::Result<bool> {
+    /// Returns whether the bytes after the last whole record can be a torn write of the next one.
+    fn has_torn_tail(&self) -> io::Result<bool> {
         let read = |at: u64, max: u64| {
             let length = max.min(self.length.saturating_sub(at));
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
@@ -208,32 +211,33 @@ impl Tail {
             }
             io::Result::Ok(bytes)
         };
-        for at in (self.end..self.length).step_by(ZEROS) {
-            let bytes = read(at, ZEROS as u64)?;
-            let mut heads = bytes.chunks_exact(HEAD).filter_map(Head::read);
-            if heads.any(|head| head.number > self.number) {
+        for at in (self.end..self.length).step_by(PREALLOCATE_BYTES) {
+            let bytes = read(at, PREALLOCATE_BYTES as u64)?;
+            let mut headers = bytes.chunks_exact(HEADER_BYTES).filter_map(Header::read);
+            if headers.any(|header| header.number > self.number) {
                 return Ok(false);
             }
         }
-        let head = Head::read(&read(self.end, HEAD as u64)?);
-        let length = head.map_or(0, |head| head.length) + HEAD as u64;
+        let header = Header::read(&read(self.end, HEADER_BYTES as u64)?);
+        let length = header.map_or(0, |header| header.length) + HEADER_BYTES as u64;
         let record = read(self.end, length)?;
         let length = usize::try_from(length).map_err(io::Error::other)?;
         if record.len() < length {
             return Ok(true);
         }
-        let first = SECTOR - usize::try_from(self.end % SECTOR as u64).map_err(io::Error::other)?;
+        let first = SECTOR_BYTES
+            - usize::try_from(self.end % SECTOR_BYTES as u64).map_err(io::Error::other)?;
         let (first, others) = record.split_at(first.min(length));
-        let mut sectors = iter::once(first).chain(others.chunks(SECTOR));
+        let mut sectors = iter::once(first).chain(others.chunks(SECTOR_BYTES));
         Ok(sectors.any(|sector| sector.iter().all(|byte| *byte == 0)))
     }
 }
 
-impl Journal {
-    /// Opens the file in `directory`, and shows `take` its records. Creates both if they are missing.
+impl Wal {
+    /// Opens the WAL in `directory`, and calls `replay` with each record. Creates the directory and the file if needed.
     pub(crate) fn open(
         directory: &Arc<dyn Directory>,
-        mut take: impl FnMut(&[u8]) -> Result<(), String>,
+        mut replay: impl FnMut(&[u8]) -> Result<(), String>,
     ) -> Result<Self, StorageError> {
         let path = directory.path().join(FILE);
         let failed = |source| StorageError::of_file(&path, source);
@@ -249,8 +253,8 @@ impl Journal {
             return Err(error);
         }
         let lock = lock(&**directory, LOCK)?;
-        // A process that did not complete it may have left the disk full.
-        directory.remove(NEXT).map_err(failed)?;
+        // An interrupted compaction may have left the disk full.
+        directory.remove(COMPACTED).map_err(failed)?;
         let is_scarce = matches!(directory.available_space(), Ok(Some(..SCARCE_BYTES)));
         let ballast = directory.open(BALLAST).ok().flatten();
         let has_ballast =
@@ -258,11 +262,11 @@ impl Journal {
         if !has_ballast {
             directory.remove(BALLAST).map_err(failed)?;
         }
-        let present = match directory.open(FILE).map_err(failed)? {
-            None if directory.open(FORMER).map_err(failed)?.is_some() => {
+        let current = match directory.open(FILE).map_err(failed)? {
+            None if directory.open(LEGACY_FILE).map_err(failed)?.is_some() => {
                 return Err(failed(io::Error::other(format!(
-                    "an earlier build kept the partitions in {FORMER}, which this build cannot read: if other nodes \
-                     that run have all copies, move {FORMER} aside, and this node copies them"
+                    "an earlier build kept the partitions in {LEGACY_FILE}, which this build cannot read: if other nodes \
+                     that run have all partitions, move {LEGACY_FILE} aside, and this node catches up from them"
                 ))));
             }
             None => {
@@ -272,12 +276,12 @@ impl Journal {
             }
             Some(file) => {
                 let length = file.len().map_err(failed)?;
-                let mut mark = [0; MARK.len() + 1];
-                let whole = length >= mark.len() as u64;
+                let mut magic = [0; MAGIC.len() + 1];
+                let whole = length >= magic.len() as u64;
                 if whole {
-                    file.read(0, &mut mark).map_err(failed)?;
+                    file.read(0, &mut magic).map_err(failed)?;
                 }
-                match mark.strip_prefix(MARK) {
+                match magic.strip_prefix(MAGIC) {
                     Some([FORMAT]) => {}
                     Some([found]) if *found > FORMAT => {
                         let (found, known) = (*found, FORMAT);
@@ -286,27 +290,28 @@ impl Journal {
                     }
                     _ => {
                         return Err(damaged(String::from(
-                            "it does not begin as a file of records",
+                            "the WAL header is missing or invalid",
                         )));
                     }
                 }
                 let mut tail = Tail {
                     file,
                     number: 1,
-                    end: mark.len() as u64,
+                    end: magic.len() as u64,
                     length,
                 };
                 while let Some(record) = tail.read().map_err(failed)? {
-                    // Its checksum is right: another build has written it, which can still read it.
-                    take(&record).map_err(|error| failed(io::Error::other(error)))?;
+                    // The checksum is valid, so this is no corruption: another build wrote the record, and can read it.
+                    replay(&record).map_err(|error| failed(io::Error::other(error)))?;
                 }
-                if !tail.ends_with_crash().map_err(failed)? {
+                if !tail.has_torn_tail().map_err(failed)? {
                     return Err(damaged(format!(
                         "checksum of record {} does not match",
                         tail.number
                     )));
                 }
-                // The next record needs zeros after it. A process that was killed may have left records that it did not sync.
+                // The next record needs zeros after it. A process that was killed may have left records that it did not
+                // sync.
                 tail.truncate().map_err(failed)?;
                 // The process that renamed the file may have stopped before this sync.
                 directory.sync().map_err(failed)?;
@@ -314,7 +319,7 @@ impl Journal {
             }
         };
         let files = Files {
-            present,
+            current,
             next: None,
             has_ballast,
             is_scarce,
@@ -335,43 +340,44 @@ impl Journal {
         }
     }
 
-    /// As [`Self::try_add`], but a full disk is an error.
-    pub(crate) fn add(&self, record: &[u8], for_next: &[u8]) -> Result<(), StorageError> {
+    /// As [`Self::try_append`], but a full disk is an error.
+    pub(crate) fn append(&self, record: &[u8], for_next: &[u8]) -> Result<(), StorageError> {
         let full = || StorageError::of_file(&self.path(), io::ErrorKind::StorageFull.into());
-        self.try_add(record, for_next)?
+        self.try_append(record, for_next)?
             .then_some(())
             .ok_or_else(full)
     }
 
-    /// Adds `record` to the present file, and `for_next` to the second one if there is one. An empty record is not written.
+    /// Appends `record` to the current file and fsyncs it. During a compaction, also appends `for_next` to the
+    /// compacted file. An empty `record` is not written.
     ///
-    /// Returns false if the disk is full. Nothing was added then, and there is no second file any more.
-    pub(crate) fn try_add(&self, record: &[u8], for_next: &[u8]) -> Result<bool, StorageError> {
+    /// Returns false if the disk is full. Nothing was appended then, and any compaction is cancelled.
+    pub(crate) fn try_append(&self, record: &[u8], for_next: &[u8]) -> Result<bool, StorageError> {
         self.with(|files| {
             if let Some(next) = &mut files.next {
-                let mut added = next.add(for_next, !files.is_scarce);
+                let mut added = next.append(for_next, !files.is_scarce);
                 if for_next.len() > record.len() {
-                    // Not all at once at the end, when everything waits for it.
+                    // Spread the fsync work: at the end of the compaction, all writes would wait for it.
                     added = added.and_then(|()| next.file.sync());
                 }
                 if let Err(error) = added {
-                    self.drop_next(files, &error)?;
+                    self.abort_compaction(files, &error)?;
                 }
             }
             if record.is_empty() {
                 return Ok(true);
             }
-            for with_zeros in [!files.is_scarce, false] {
-                match files.present.add(record, with_zeros) {
+            for preallocate in [!files.is_scarce, false] {
+                match files.current.append(record, preallocate) {
                     // A failed fsync is final, also on a full disk.
-                    Ok(()) => return files.present.file.sync().map(|()| true),
+                    Ok(()) => return files.current.file.sync().map(|()| true),
                     Err(error) if is_full(&error) => {
                         if files.next.is_some() {
-                            self.drop_next(files, &error)?;
+                            self.abort_compaction(files, &error)?;
                         }
                         self.directory.remove(BALLAST)?;
                         files.has_ballast = false;
-                        files.present.truncate()?;
+                        files.current.truncate()?;
                     }
                     Err(error) => return Err(error),
                 }
@@ -380,7 +386,8 @@ impl Journal {
         })
     }
 
-    /// Returns the available space on the disk, if it is known. Before that, writes or deletes the ballast if that is due.
+    /// Returns the available space on the disk, if it is known. Before that, writes or deletes the ballast if that is
+    /// due.
     pub(crate) fn available_space(&self) -> Result<Option<u64>, StorageError> {
         let available = || self.directory.available_space().ok().flatten();
         self.with(|files| {
@@ -390,7 +397,7 @@ impl Journal {
             files.is_scarce = bytes < SCARCE_BYTES;
             if files.has_ballast && files.is_scarce {
                 self.directory.remove(BALLAST)?;
-            } else if !files.has_ballast && bytes > 3 * u64::from(BALLAST_BYTES) + files.present.end
+            } else if !files.has_ballast && bytes > 3 * u64::from(BALLAST_BYTES) + files.current.end
             {
                 if let Err(error) = self.directory.reserve(BALLAST, BALLAST_BYTES as usize) {
                     tracing::warn!(%error, "could not write {BALLAST}");
@@ -403,47 +410,47 @@ impl Journal {
         })
     }
 
-    /// Returns whether there is a second file.
-    pub(crate) fn has_next(&self) -> bool {
+    /// Returns whether a compaction is in progress.
+    pub(crate) fn is_compacting(&self) -> bool {
         let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         files.as_ref().is_some_and(|files| files.next.is_some())
     }
 
-    /// Begins a second file with `record`.
-    pub(crate) fn begin_next(&self, record: &[u8]) -> Result<(), StorageError> {
+    /// Starts a compacted file with `record`.
+    pub(crate) fn begin_compaction(&self, record: &[u8]) -> Result<(), StorageError> {
         self.with(|files| {
             let next = Tail::create(&*self.directory);
-            let begun = next.and_then(|next| files.next.insert(next).add(record, false));
-            begun.or_else(|error| self.drop_next(files, &error))
+            let begun = next.and_then(|next| files.next.insert(next).append(record, false));
+            begun.or_else(|error| self.abort_compaction(files, &error))
         })
     }
 
-    /// Deletes the second file, which cannot be completed because of `error`.
-    pub(crate) fn cancel_next(&self, error: &dyn Display) -> Result<(), StorageError> {
-        self.with(|files| self.drop_next(files, error))
+    /// Deletes the compacted file, which cannot be completed because of `error`.
+    pub(crate) fn cancel_compaction(&self, error: &dyn Display) -> Result<(), StorageError> {
+        self.with(|files| self.abort_compaction(files, error))
     }
 
-    fn drop_next(&self, files: &mut Files, error: &dyn Display) -> io::Result<()> {
-        tracing::warn!(%error, "WAL compaction failed; it is retried later");
+    fn abort_compaction(&self, files: &mut Files, error: &dyn Display) -> io::Result<()> {
+        tracing::warn!(%error, "WAL compaction failed; retrying later");
         files.next = None;
-        self.directory.remove(NEXT).map(drop)
+        self.directory.remove(COMPACTED).map(drop)
     }
 
-    /// Lets the second file take the place of the present one.
-    pub(crate) fn finish_next(&self) -> Result<(), StorageError> {
+    /// Replaces the current file by the compacted one.
+    pub(crate) fn finish_compaction(&self) -> Result<(), StorageError> {
         self.with(|files| {
             if let Some(next) = files.next.take() {
                 next.publish(&*self.directory)?;
-                files.present = next;
+                files.current = next;
             }
             Ok(())
         })
     }
 
-    /// Returns the size of the records in the present file, in bytes.
+    /// Returns the size of the records in the current file, in bytes.
     pub(crate) fn size(&self) -> u64 {
         let files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
-        files.as_ref().map_or(0, |files| files.present.end)
+        files.as_ref().map_or(0, |files| files.current.end)
     }
 
     /// Returns the time that the caller must still wait for the last operations: see
@@ -482,22 +489,22 @@ mod tests {
 
     use super::*;
 
-    struct Place(tempfile::TempDir, Arc<dyn Directory>);
+    struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
 
-    impl Place {
+    impl Fixture {
         fn new() -> Self {
             let temporary = tempfile::tempdir().unwrap();
             let directory = Arc::new(OsDirectory::new(temporary.path()));
             Self(temporary, directory)
         }
 
-        fn open(&self) -> Result<(Journal, Vec<Vec<u8>>), StorageError> {
+        fn open(&self) -> Result<(Wal, Vec<Vec<u8>>), StorageError> {
             let mut records = Vec::new();
-            let journal = Journal::open(&self.1, |record| {
+            let wal = Wal::open(&self.1, |record| {
                 records.push(record.to_vec());
                 Ok(())
             })?;
-            Ok((journal, records))
+            Ok((wal, records))
         }
 
         /// Returns the content of the file without the zeros at its end.
@@ -513,35 +520,35 @@ mod tests {
         }
     }
 
-    /// Records without zeros, of lengths around those of heads and sectors.
+    /// Records without zeros, with lengths around those of headers and sectors.
     fn records() -> Vec<Vec<u8>> {
         let lengths = [1, 31, 32, 33, 400, 512, 700, 5_000];
         lengths.map(|length| vec![7; length]).to_vec()
     }
 
-    fn written() -> Place {
-        let place = Place::new();
-        let (journal, found) = place.open().unwrap();
+    fn written() -> Fixture {
+        let fixture = Fixture::new();
+        let (wal, found) = fixture.open().unwrap();
         assert!(found.is_empty());
         for record in records() {
-            journal.add(&record, &[]).unwrap();
+            wal.append(&record, &[]).unwrap();
         }
-        place
+        fixture
     }
 
     #[test]
     fn records_are_found_again() {
-        let place = written();
-        let (journal, found) = place.open().unwrap();
+        let fixture = written();
+        let (wal, found) = fixture.open().unwrap();
         assert_eq!(found, records());
-        assert!(matches!(place.open(), Err(StorageError::Locked { .. })));
-        journal.add(b"one more", &[]).unwrap();
-        journal.close();
+        assert!(matches!(fixture.open(), Err(StorageError::Locked { .. })));
+        wal.append(b"one more", &[]).unwrap();
+        wal.close();
         assert!(matches!(
-            journal.add(b"late", &[]),
+            wal.append(b"late", &[]),
             Err(StorageError::Closed { .. })
         ));
-        let (_journal, found) = place.open().unwrap();
+        let (_journal, found) = fixture.open().unwrap();
         assert_eq!(found.last().unwrap(), b"one more");
         assert_eq!(found.len(), records().len() + 1);
     }
@@ -550,24 +557,24 @@ mod tests {
     fn a_crash_loses_only_the_record_that_was_being_written() {
         let content = written().content();
         let before = records().len() - 1;
-        let start = content.len() - 5_000 - HEAD;
+        let start = content.len() - 5_000 - HEADER_BYTES;
         // Any sector may be missing, and the file may be shorter.
-        let sectors = (start / SECTOR * SECTOR..content.len()).step_by(SECTOR);
+        let sectors = (start / SECTOR_BYTES * SECTOR_BYTES..content.len()).step_by(SECTOR_BYTES);
         let cuts = sectors.clone().map(|at| content[..at.max(start)].to_vec());
         let holes = sectors.map(|at| {
             let mut content = content.clone();
-            let end = (at + SECTOR).min(content.len());
+            let end = (at + SECTOR_BYTES).min(content.len());
             content[at.max(start)..end].fill(0);
             content
         });
         for left in cuts.chain(holes) {
-            let place = Place::new();
-            place.put(&left);
-            let (journal, found) = place.open().unwrap();
+            let fixture = Fixture::new();
+            fixture.put(&left);
+            let (wal, found) = fixture.open().unwrap();
             assert_eq!(found, records()[..before]);
-            journal.add(b"after the crash", &[]).unwrap();
-            drop(journal);
-            let (_journal, found) = place.open().unwrap();
+            wal.append(b"after the crash", &[]).unwrap();
+            drop(wal);
+            let (_journal, found) = fixture.open().unwrap();
             assert_eq!(
                 (found.len(), &*found[before]),
                 (before + 1, &b"after the crash"[..])
@@ -578,10 +585,10 @@ mod tests {
     #[test]
     fn other_damage_is_an_error() {
         let whole = written().content();
-        let place = Place::new();
+        let fixture = Fixture::new();
         let is_damaged = |content: &[u8]| {
-            place.put(content);
-            match place.open() {
+            fixture.put(content);
+            match fixture.open() {
                 Err(StorageError::Corrupted { .. }) => true,
                 // The bytes between two records mean nothing.
                 found => {
@@ -591,56 +598,59 @@ mod tests {
             }
         };
         assert!(!is_damaged(&whole));
-        let places: Vec<usize> = (0..whole.len()).step_by(13).collect();
-        let damaged = places.iter().filter(|at| {
+        let offsets: Vec<usize> = (0..whole.len()).step_by(13).collect();
+        let damaged = offsets.iter().filter(|at| {
             let mut content = whole.clone();
             content[**at] ^= 4;
             is_damaged(&content)
         });
-        assert!(damaged.count() > places.len() * 9 / 10);
+        assert!(damaged.count() > offsets.len() * 9 / 10);
         // A sector in the middle is lost.
         let mut content = whole.clone();
-        content[SECTOR..2 * SECTOR].fill(0);
+        content[SECTOR_BYTES..2 * SECTOR_BYTES].fill(0);
         assert!(is_damaged(&content));
         assert!(is_damaged(b"short"));
         let mut newer = whole;
-        newer[MARK.len()] = FORMAT + 1;
-        place.put(&newer);
+        newer[MAGIC.len()] = FORMAT + 1;
+        fixture.put(&newer);
         assert!(matches!(
-            place.open(),
+            fixture.open(),
             Err(StorageError::NewerFormat { found: 2, .. })
         ));
     }
 
-    /// Adds records, and replaces the file meanwhile. `found` gets what was acknowledged.
-    fn write_anew(directory: &Arc<dyn Directory>, found: &mut Vec<u8>) -> Result<(), StorageError> {
-        let journal = Journal::open(directory, |record| {
+    /// Appends records during a compaction. `found` gets what was acknowledged.
+    fn append_and_compact(
+        directory: &Arc<dyn Directory>,
+        found: &mut Vec<u8>,
+    ) -> Result<(), StorageError> {
+        let wal = Wal::open(directory, |record| {
             found.push(record[0]);
             Ok(())
         })?;
-        let mut add = |journal: &Journal, number: u8| {
-            journal.add(&[number; 600], &[number; 600])?;
+        let mut append = |wal: &Wal, number: u8| {
+            wal.append(&[number; 600], &[number; 600])?;
             found.push(number);
             Ok::<_, StorageError>(())
         };
-        add(&journal, 1)?;
-        add(&journal, 2)?;
-        journal.begin_next(&[1; 600])?;
-        journal.add(&[], &[2; 900])?;
-        add(&journal, 3)?;
-        journal.finish_next()?;
-        add(&journal, 4)
+        append(&wal, 1)?;
+        append(&wal, 2)?;
+        wal.begin_compaction(&[1; 600])?;
+        wal.append(&[], &[2; 900])?;
+        append(&wal, 3)?;
+        wal.finish_compaction()?;
+        append(&wal, 4)
     }
 
     #[test]
     fn the_data_of_an_earlier_build_is_not_taken_for_an_empty_disk() {
         let directory = SimDisk::new("disk", Rng::new(1)).directory();
-        drop(directory.create(FORMER).unwrap());
-        let refused = Journal::open(&directory, |_| Ok(())).unwrap_err();
+        drop(directory.create(LEGACY_FILE).unwrap());
+        let refused = Wal::open(&directory, |_| Ok(())).unwrap_err();
         let refused = clusterkit::describe(&refused);
         assert!(refused.contains("move replica.redb aside"), "{refused}");
-        directory.remove(FORMER).unwrap();
-        Journal::open(&directory, |_| Ok(())).unwrap();
+        directory.remove(LEGACY_FILE).unwrap();
+        Wal::open(&directory, |_| Ok(())).unwrap();
     }
 
     #[test]
@@ -652,12 +662,12 @@ mod tests {
                 let directory = disk.directory();
                 let mut sure = Vec::new();
                 disk.crash_after(crashes);
-                let ended = write_anew(&directory, &mut sure);
+                let ended = append_and_compact(&directory, &mut sure);
                 let died = disk.is_dead();
                 assert!(ended.is_ok() || died, "{ended:?}");
                 disk.crash(unsynced);
                 let mut found = Vec::new();
-                let opened = Journal::open(&disk.directory(), |record| {
+                let opened = Wal::open(&disk.directory(), |record| {
                     found.push(record[0]);
                     Ok(())
                 });
@@ -678,14 +688,14 @@ mod tests {
     #[test]
     fn a_record_that_finds_no_space_leaves_no_trace() {
         let disk = SimDisk::new("disk", Rng::new(1));
-        let journal = Journal::open(&disk.directory(), |_| Ok(())).unwrap();
-        journal.add(&[1; 600], &[]).unwrap();
+        let wal = Wal::open(&disk.directory(), |_| Ok(())).unwrap();
+        wal.append(&[1; 600], &[]).unwrap();
         disk.full(Some(disk.used_bytes() + 10_000));
-        assert!(!journal.try_add(&[2; 400_000], &[]).unwrap());
-        journal.add(&[3; 600], &[]).unwrap();
+        assert!(!wal.try_append(&[2; 400_000], &[]).unwrap());
+        wal.append(&[3; 600], &[]).unwrap();
         disk.crash(Unsynced::Torn);
         let mut found = Vec::new();
-        let opened = Journal::open(&disk.directory(), |record| {
+        let opened = Wal::open(&disk.directory(), |record| {
             found.push(record[0]);
             Ok(())
         });
@@ -694,24 +704,24 @@ mod tests {
     }
 
     #[test]
-    fn a_second_file_takes_the_place_of_the_first_when_it_is_complete() {
-        let place = written();
-        let (journal, _) = place.open().unwrap();
-        let large = journal.size();
-        journal.begin_next(b"first").unwrap();
-        journal.add(b"second", b"second, anew").unwrap();
-        journal.add(&[], b"third").unwrap();
-        journal.close();
-        // The second file was not complete.
-        let (journal, found) = place.open().unwrap();
+    fn the_compacted_file_replaces_the_wal_only_when_it_is_complete() {
+        let fixture = written();
+        let (wal, _) = fixture.open().unwrap();
+        let large = wal.size();
+        wal.begin_compaction(b"first").unwrap();
+        wal.append(b"second", b"second, anew").unwrap();
+        wal.append(&[], b"third").unwrap();
+        wal.close();
+        // The compaction was not complete.
+        let (wal, found) = fixture.open().unwrap();
         assert_eq!(found[records().len()..], [b"second"]);
-        journal.begin_next(b"first").unwrap();
-        journal.add(&[], b"second").unwrap();
-        journal.finish_next().unwrap();
-        assert!(journal.size() < large);
-        journal.add(b"third", &[]).unwrap();
-        drop(journal);
-        let (_journal, found) = place.open().unwrap();
+        wal.begin_compaction(b"first").unwrap();
+        wal.append(&[], b"second").unwrap();
+        wal.finish_compaction().unwrap();
+        assert!(wal.size() < large);
+        wal.append(b"third", &[]).unwrap();
+        drop(wal);
+        let (_journal, found) = fixture.open().unwrap();
         assert_eq!(found, [&b"first"[..], b"second", b"third"]);
     }
 }

@@ -1,16 +1,19 @@
-//! Checks that this build reads what the copies of earlier builds send and store.
+//! Checks that this build reads the messages and WAL records of every feature level.
 
 use std::fmt::Debug;
 use std::path::Path;
 
 use bytes::Bytes;
+use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_raft::testing::check_golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::*;
+use super::log::Entry;
+use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
 use crate::net::envelope::{Request, Response};
-use crate::persist::writer::{Change, Owner};
+use crate::persist::record::{Change, Owner};
+use crate::position::Position;
 
 const P: PartitionId = PartitionId(3);
 const STAGE: StageId = StageId(40);

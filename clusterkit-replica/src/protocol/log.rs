@@ -1,4 +1,4 @@
-//! [`Log`]: the newest operations of one partition, in the order of their primary.
+//! [`Log`]: the in-memory tail of one partition's log. `persist` makes it durable.
 
 use std::collections::VecDeque;
 
@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::position::Position;
 
-/// The size of the log that is kept for copies that come back, in bytes.
+/// The size of the tail that is retained so that a replica can catch up without a snapshot, in bytes.
 const TAIL_BYTES: usize = 64 * 1024;
 
-/// The size of the tails of all copies on a node, in bytes.
+/// The limit for the tails of all replicas on a node, in bytes.
 const TAILS_BYTES: usize = 64 << 20;
 
-/// One operation: its epoch, its time, and its bytes. Each primary begins with an entry without an operation.
+/// A log entry: epoch, timestamp and encoded operation. A no-op entry has no operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry(
     pub(crate) Epoch,
@@ -23,8 +23,20 @@ pub(crate) struct Entry(
 );
 
 impl Entry {
+    pub(crate) const fn epoch(&self) -> Epoch {
+        self.0
+    }
+
+    const fn time(&self) -> UnixMillis {
+        self.1
+    }
+
+    pub(crate) fn op(&self) -> Option<&[u8]> {
+        self.2.as_deref()
+    }
+
     pub(crate) fn size(&self) -> usize {
-        size_of::<Self>() + self.2.as_ref().map_or(0, Bytes::len)
+        size_of::<Self>() + self.op().map_or(0, <[u8]>::len)
     }
 }
 
@@ -34,36 +46,36 @@ pub(crate) struct Log {
     base: Position,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// The last entry that [`Self::unsaved`] has returned.
-    saved: u64,
-    /// No later entry has an earlier time.
+    /// The last entry that [`Self::take_unpersisted`] has returned.
+    submitted: u64,
+    /// The lower bound for the timestamps of later entries.
     time: UnixMillis,
 }
 
 impl Log {
-    /// Returns the log of a copy that has everything up to `base`.
+    /// Returns an empty log that follows a snapshot at `base`.
     pub(crate) fn after(base: Position) -> Self {
         Self {
             base,
-            saved: base.seq,
+            submitted: base.seq,
             ..Self::default()
         }
     }
 
-    /// Returns the entries that were not returned before, and the number of the entry before them.
-    pub(crate) fn unsaved(&mut self) -> Option<(u64, Vec<Entry>)> {
-        let (after, last) = (self.saved, self.last().seq);
-        self.saved = last;
+    /// Returns the entries that were not returned before, and the sequence number before them.
+    pub(crate) fn take_unpersisted(&mut self) -> Option<(u64, Vec<Entry>)> {
+        let (after, last) = (self.submitted, self.last().seq);
+        self.submitted = last;
         (last > after).then(|| (after, self.slice(after, usize::MAX)))
     }
 
-    /// Lets [`Self::unsaved`] return the entries after `seq` again.
-    pub(crate) fn save_again(&mut self, seq: u64) {
-        self.saved = self.saved.min(seq);
+    /// Makes [`Self::take_unpersisted`] return the entries after `seq` again.
+    pub(crate) fn persist_again_after(&mut self, seq: u64) {
+        self.submitted = self.submitted.min(seq);
     }
 
     pub(crate) fn last(&self) -> Position {
-        let epoch = self.entries.back().map_or(self.base.epoch, |entry| entry.0);
+        let epoch = self.entries.back().map_or(self.base.epoch, Entry::epoch);
         let seq = self.base.seq + self.entries.len() as u64;
         Position { epoch, seq }
     }
@@ -79,14 +91,14 @@ impl Log {
         self.entries.iter().skip(from).map(Entry::size).sum()
     }
 
-    /// Returns the time that the next entry has at least.
+    /// Returns the lower bound for the timestamp of the next entry.
     pub(crate) fn time(&self) -> UnixMillis {
-        let last = self.entries.back().map(|entry| entry.1);
+        let last = self.entries.back().map(Entry::time);
         last.unwrap_or_default().max(self.time)
     }
 
-    /// Takes the news that an operation before this log has this time.
-    pub(crate) fn begins_at(&mut self, time: UnixMillis) {
+    /// Records that an entry before this log has the timestamp `time`.
+    pub(crate) fn advance_time(&mut self, time: UnixMillis) {
         self.time = self.time.max(time);
     }
 
@@ -98,12 +110,12 @@ impl Log {
         self.entries.get(self.index(seq)?)
     }
 
-    /// Returns the position `seq`, if the log knows it.
+    /// Returns the position of the entry `seq`, if that is `base` or in the log.
     pub(crate) fn position(&self, seq: u64) -> Option<Position> {
         if seq == self.base.seq {
             return Some(self.base);
         }
-        let epoch = self.entry(seq)?.0;
+        let epoch = self.entry(seq)?.epoch();
         Some(Position { epoch, seq })
     }
 
@@ -113,13 +125,13 @@ impl Log {
     }
 
     /// Removes all entries after `seq`.
-    pub(crate) fn cut_after(&mut self, seq: u64) {
+    pub(crate) fn truncate_after(&mut self, seq: u64) {
         while self.last().seq > seq
             && let Some(entry) = self.entries.pop_back()
         {
             self.bytes -= entry.size();
         }
-        self.save_again(seq);
+        self.persist_again_after(seq);
     }
 
     /// Returns the entries after `seq`, about `max_bytes` long and at least one.
@@ -137,29 +149,29 @@ impl Log {
         slice
     }
 
-    /// Drops old entries up to `seq`, except a tail. The node has `copies` such logs.
-    pub(crate) fn trim(&mut self, seq: u64, copies: usize) {
-        let tail = TAIL_BYTES.min(TAILS_BYTES / copies.max(1));
+    /// Drops the entries up to `seq`, except for a tail. The node has `replicas` such logs.
+    pub(crate) fn trim(&mut self, seq: u64, replicas: usize) {
+        let tail = TAIL_BYTES.min(TAILS_BYTES / replicas.max(1));
         while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
                 return;
             };
             self.bytes -= entry.size();
-            self.begins_at(entry.1);
+            self.advance_time(entry.time());
             let seq = self.base.seq + 1;
             self.base = Position {
-                epoch: entry.0,
+                epoch: entry.epoch(),
                 seq,
             };
         }
     }
 
-    /// Returns the last position that may be the same in another log, which has `other`.
-    pub(crate) fn common(&self, other: Position) -> Option<Position> {
+    /// Returns the last position at which this log may match another one that contains `other`.
+    pub(crate) fn last_possible_match(&self, other: Position) -> Option<Position> {
         let mut seq = other.seq.min(self.last().seq);
         loop {
             let known = self.position(seq)?;
-            // If the same primary ordered both, they are the same up to the shorter one.
+            // Two logs with entries of the same primary match up to the end of the shorter one.
             if known.epoch <= other.epoch {
                 return Some(known);
             }
@@ -175,12 +187,12 @@ mod tests {
     #[test]
     fn the_tails_of_a_node_stay_within_their_limit() {
         let entry = Entry(Epoch(1), UnixMillis(1), Some(vec![0; 100].into()));
-        for (copies, tail) in [(1, 64 << 10), (1_024, 64 << 10), (16_384, 4 << 10)] {
+        for (replicas, tail) in [(1, 64 << 10), (1_024, 64 << 10), (16_384, 4 << 10)] {
             let mut log = Log::default();
             (0..1_000).for_each(|_| log.push(entry.clone()));
-            log.trim(10, copies);
-            assert!(log.entry(11).is_some(), "another copy needs it");
-            log.trim(1_000, copies);
+            log.trim(10, replicas);
+            assert!(log.entry(11).is_some(), "a follower needs it");
+            log.trim(1_000, replicas);
             assert_eq!(log.entries.len(), tail / entry.size());
         }
     }

@@ -3,37 +3,38 @@
 use clusterkit::{Epoch, PartitionId, StageId};
 use serde::{Deserialize, Serialize};
 
-use super::record::Quorum;
+use super::metadata::Quorum;
 use crate::position::Position;
 use crate::protocol::log::Entry;
 
-/// Operations for another copy.
+/// Entries for a follower, like Raft's `AppendEntries`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Append {
     pub(crate) partition: PartitionId,
     pub(crate) epoch: Epoch,
-    /// The position before the entries.
+    /// The position before the entries: Raft's `prevLogTerm` and `prevLogIndex`.
     pub(super) after: Position,
     pub(super) entries: Vec<Entry>,
+    /// The primary's commit index.
     pub(super) commit: u64,
-    /// The stage under which the primary has admitted the copy.
+    /// The stage under which the primary has admitted the follower to the ISR.
     pub(super) admitted: Option<StageId>,
-    /// Sent until the copy keeps it.
+    /// Sent until the follower has stored it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) quorum: Option<Quorum>,
-    /// The stage under which the copy follows. Only the primary uses it.
+    /// The stage under which the follower catches up. Only the primary uses it.
     #[serde(skip)]
     pub(super) follows: Option<StageId>,
 }
 
-/// What the primary remembers about an [`Append`] until the answer arrives.
+/// What the primary remembers about an [`Append`] until the reply arrives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
     pub(super) epoch: Epoch,
     pub(super) commit: u64,
-    pub(super) tells_admission: bool,
+    pub(super) has_admission: bool,
     pub(super) quorum: Option<Quorum>,
-    pub(super) follows: Option<StageId>,
+    pub(super) stage: Option<StageId>,
 }
 
 impl Append {
@@ -41,45 +42,45 @@ impl Append {
         Sent {
             epoch: self.epoch,
             commit: self.commit,
-            tells_admission: self.admitted.is_some(),
+            has_admission: self.admitted.is_some(),
             quorum: self.quorum,
-            follows: self.follows,
+            stage: self.follows,
         }
     }
 
-    /// Returns the size of the operations.
+    /// Returns the size of the entries, in bytes.
     pub(crate) fn size(&self) -> usize {
         self.entries.iter().map(Entry::size).sum()
     }
 }
 
-/// The answer to an [`Append`].
+/// The response to an [`Append`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The copy has the log of the primary up to this number.
+    /// Success: the follower's log matches the primary's up to this sequence number.
     Held(u64),
-    /// As `Held`, and the copy keeps the [`Quorum`] that came with the operations.
+    /// As `Held`, and the follower has stored the [`Quorum`] of the request.
     Keeps(u64),
-    /// The logs differ. They may be the same up to this position.
+    /// Log mismatch, with a hint: the logs may match up to this position.
     Differs(Position),
-    /// The copy has applied operations that the primary does not have, or too few for its log.
+    /// The follower needs a snapshot: it has applied entries that the primary lacks, or the logs share no position.
     Useless,
-    /// The copy has seen a later primary.
+    /// The primary is fenced: the follower has seen a later epoch.
     Refused,
-    /// The copy does not know yet that it belongs to the partition.
+    /// Retry later: the follower does not know its assignment yet, is installing a snapshot, or has no disk space.
     Later,
 }
 
-/// Why a node cannot follow a primary.
+/// The reason why a node rejected a catch-up request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum NotFollowed {
     /// This node is not the primary, or does not know it yet.
     #[error("the node is not the primary")]
     NotPrimary,
-    /// The primary does not know the stage, or a later one.
+    /// The primary knows another stage for the node, or cannot provide a snapshot yet.
     #[error("the primary does not know the stage yet")]
     UnknownStage,
-    /// The log of the primary begins later, or the copy has other operations.
-    #[error("the copy needs all data")]
+    /// The node needs a snapshot: the primary's log starts later, or the logs have diverged.
+    #[error("the replica needs a snapshot")]
     NeedsData,
 }

@@ -1,14 +1,21 @@
-//! Runs the rules on random schedules: real copies, a small control plane, and a network that delays and loses messages.
+//! Runs the protocol on random schedules: real replicas, a small control plane, and a network that delays and loses
+//! messages.
 //!
-//! Every copy must apply the same operations in the same order, whatever fails. A lost acknowledged operation shows as a
-//! different one in its place, or as a log that ends too early. After the last fault, all copies must become the same.
+//! Every replica must apply the same operations in the same order, whatever fails. A lost acknowledged operation shows
+//! as a different one in its place, or as a log that ends too early. After the last fault, all replicas must converge.
 
-use clusterkit_core::planted::{Bug, is_on, plant};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
 use clusterkit_core::partition::{Behind, Joining, Migration, Partition, Stage};
+use clusterkit_core::planted::{Bug, is_on, plant};
+use clusterkit_core::time::Instant;
 
-use super::*;
+use super::log::Entry;
+use super::messages::Sent;
+use super::{Append, Assignment, Checkpoint, Mark, NotFollowed, Quorum, ReplicaState, Reply};
+use crate::position::Position;
 
 mod control;
 
@@ -17,12 +24,12 @@ const WALL: UnixMillis = UnixMillis(1);
 const NODES: usize = 4;
 const STEPS: usize = 900;
 const CALM_EVERY: usize = 300;
-/// Rounds after the last fault in which all copies must become the same.
+/// Rounds after the last fault within which all replicas must converge.
 const ROUNDS: usize = 400;
 
-type Broken = Result<(), String>;
+type Verdict = Result<(), String>;
 
-/// What has changed on a disk.
+/// A WAL record.
 enum Change {
     Log(u64, Vec<Entry>),
     Data(Position, Vec<Entry>),
@@ -43,24 +50,24 @@ struct Disk {
 struct Node {
     runs: bool,
     process: u32,
-    copy: Copy,
-    /// The applied entries: the data of the program.
+    replica: ReplicaState,
+    /// The applied entries: the data of the application.
     data: Vec<Entry>,
     disk: Disk,
     unsaved: Vec<Change>,
     mark: Option<Mark>,
-    /// What the disk was given last.
+    /// The value that was last submitted to the WAL.
     quorum: Option<Quorum>,
-    /// Answers that wait for the disk.
-    answers: Vec<Message>,
-    /// The version of the record that the node has seen. `None`: the start of the process is not in the log yet.
+    /// Replies that wait for the fsync.
+    replies: Vec<Message>,
+    /// The version of the record that the node has seen. `None`: the control plane does not know this process yet.
     seen: Option<usize>,
-    /// Data that the node is copying, as of a position, and the log after it.
-    taken: Option<(Position, Vec<Entry>, Vec<Entry>)>,
+    /// A snapshot that is being installed: its position, its data, and the log after it.
+    snapshot: Option<(Position, Vec<Entry>, Vec<Entry>)>,
     /// The stage and the epoch in which the node follows a primary.
     follows: Option<(StageId, Epoch)>,
-    /// The nodes that have not answered yet, and since when.
-    asked: BTreeMap<RaftId, Instant>,
+    /// The nodes that have not responded yet, and since when.
+    unresponsive_since: BTreeMap<RaftId, Instant>,
     busy: BTreeSet<usize>,
 }
 
@@ -96,16 +103,16 @@ struct World {
     next_op: u64,
     /// The size of an operation. Logs of large ones are trimmed soon.
     op_bytes: usize,
-    /// How many of 100 writes wait only for a majority.
-    for_majority: u32,
+    /// The percentage of writes that use `Ack::Quorum`.
+    quorum_percent: u32,
     /// How many members must be in sync to commit an operation.
     min_in_sync: usize,
     /// Whether the next node that starts while it is behind has lost its disk.
     loses_disk: bool,
-    /// Whether a disk was replaced by an old copy of itself.
+    /// Whether a disk was restored from a backup.
     is_restored: bool,
     /// Whether to print what happens.
-    is_told: bool,
+    is_verbose: bool,
 }
 
 const fn id(node: usize) -> RaftId {
@@ -127,7 +134,7 @@ impl World {
         };
         let node = || Node {
             runs: true,
-            copy: Copy::on_disk(Position::default(), Vec::new()),
+            replica: ReplicaState::from_wal(Position::default(), Vec::new()),
             seen: Some(0),
             ..Node::default()
         };
@@ -142,11 +149,11 @@ impl World {
             order: Vec::new(),
             next_op: 0,
             op_bytes: [8, 20_000][rng.usize(0..2)],
-            for_majority: [0, 90, 100][rng.usize(0..3)],
+            quorum_percent: [0, 90, 100][rng.usize(0..3)],
             min_in_sync: [1, 2][usize::from(seed % 2 == 1)],
             loses_disk: false,
             is_restored: false,
-            is_told: false,
+            is_verbose: false,
             rng,
         };
         for node in 0..NODES {
@@ -164,8 +171,8 @@ impl World {
         self.versions[self.versions.len() - 1].clone()
     }
 
-    fn tell(&self, what: impl FnOnce() -> String) {
-        if self.is_told {
+    fn trace(&self, what: impl FnOnce() -> String) {
+        if self.is_verbose {
             println!("{:?} {}", self.now, what());
         }
     }
@@ -174,18 +181,18 @@ impl World {
         self.rng.u32(0..100) < percent
     }
 
-    // A node. `engine`, `links`, `catch_up` and `compare` do the same.
+    // A node. These methods mirror `engine` and `net::sender`.
 
     /// Shows a node the record in this version.
     fn show(&mut self, node: usize, version: usize) {
-        let mut record = Record::of(&self.versions[version], id(node));
+        let mut record = Assignment::of(&self.versions[version], id(node));
         record.is_below_minimum = record.in_sync < self.min_in_sync;
-        self.tell(|| format!("node {node} sees version {version}"));
+        self.trace(|| format!("node {node} sees version {version}"));
         let it = &mut self.nodes[node];
         it.seen = Some(version);
-        it.copy.take_record(record, WALL);
-        if !it.copy.takes_part() {
-            it.restart_at(Position::default(), Vec::new());
+        it.replica.set_assignment(record, WALL);
+        if !it.replica.is_assigned() {
+            it.reset_to(Position::default(), Vec::new());
         }
     }
 
@@ -200,9 +207,9 @@ impl World {
     }
 
     /// Applies what is committed, and gives new entries to the disk.
-    fn settle(&mut self, node: usize) -> Broken {
+    fn settle(&mut self, node: usize) -> Verdict {
         let it = &mut self.nodes[node];
-        while let Some((position, entry)) = it.copy.next_to_apply() {
+        while let Some((position, entry)) = it.replica.next_to_apply() {
             let at = it.data.len();
             if position.seq != at as u64 + 1 {
                 return Err(format!("node {node} applies {position} after {at} entries"));
@@ -219,17 +226,17 @@ impl World {
             }
             it.data.push(entry);
         }
-        if let Some((after, entries, mark)) = it.copy.unsaved() {
+        if let Some((after, entries, mark)) = it.replica.take_unpersisted() {
             it.unsaved.push(Change::Log(after, entries));
             it.mark = Some(mark);
         }
         it.save_quorum();
         if self.min_in_sync > 1 && self.rng.u32(0..4) == 0 {
-            let checkpoint = it.copy.take_checkpoint();
+            let checkpoint = it.replica.take_checkpoint();
             it.unsaved.extend(checkpoint.map(Change::Checkpoint));
         }
         let is_current = it.seen == Some(self.versions.len() - 1) && !self.is_restored;
-        if is_current && it.copy.is_established() && it.data.len() < self.order.len() {
+        if is_current && it.replica.is_established() && it.data.len() < self.order.len() {
             let mut missing = self.order[it.data.len()..].iter();
             if missing.any(|entry| entry.2.is_some()) {
                 return Err(format!("node {node} serves reads that lack an operation"));
@@ -239,13 +246,13 @@ impl World {
     }
 
     fn write(&mut self, node: usize) {
-        if self.nodes[node].copy.is_primary() {
+        if self.nodes[node].replica.is_primary() {
             self.next_op += 1;
             let mut op = vec![0; self.op_bytes];
             op[..8].copy_from_slice(&self.next_op.to_be_bytes());
-            self.nodes[node].copy.push(Some(op.into()), WALL);
-            if self.chance(self.for_majority) {
-                self.nodes[node].copy.wait_for_majority();
+            self.nodes[node].replica.append(Some(op.into()), WALL);
+            if self.chance(self.quorum_percent) {
+                self.nodes[node].replica.mark_quorum_write();
             }
         }
     }
@@ -256,22 +263,25 @@ impl World {
             it.disk.change(change);
         }
         if let Some(mark) = it.mark.take() {
-            it.copy.handle_stored(mark);
+            it.replica.handle_persisted(mark);
         }
-        self.messages.append(&mut it.answers);
+        self.messages.append(&mut it.replies);
     }
 
     fn send(&mut self, node: usize) {
-        let copy = &self.nodes[node].copy;
-        let due: Vec<RaftId> = copy.lacking().chain(copy.untold()).collect();
+        let replica = &self.nodes[node].replica;
+        let due: Vec<RaftId> = replica
+            .followers_to_send()
+            .chain(replica.followers_to_notify())
+            .collect();
         for to in due {
             let it = &mut self.nodes[node];
             let max_bytes = self.rng.usize(1..4 * self.op_bytes + 100);
             if !it.busy.contains(&number(to))
-                && let Some(append) = it.copy.next_append(P, to, max_bytes)
+                && let Some(append) = it.replica.next_append(P, to, max_bytes)
             {
                 it.busy.insert(number(to));
-                it.asked.entry(to).or_insert(self.now);
+                it.unresponsive_since.entry(to).or_insert(self.now);
                 let process = self.nodes[number(to)].process;
                 self.messages.push(Message {
                     from: (node, self.nodes[node].process),
@@ -282,7 +292,7 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, message: Message) -> Broken {
+    fn deliver(&mut self, message: Message) -> Verdict {
         let Message { from, to, body } = message;
         let it = &mut self.nodes[to.0];
         if !it.runs || it.process != to.1 {
@@ -291,27 +301,27 @@ impl World {
         match body {
             Body::Append(append) => {
                 let sent = append.sent();
-                let reply = match it.taken.is_some() {
+                let reply = match it.snapshot.is_some() {
                     true => Reply::Later,
-                    false => it.copy.handle_append(append),
+                    false => it.replica.handle_append(append),
                 };
-                let answer = Message {
+                let message = Message {
                     from: to,
                     to: from,
                     body: Body::Appended(sent, reply),
                 };
                 match is_on(Bug::HeldBeforeFsync) {
-                    true => self.messages.push(answer),
-                    false => it.answers.push(answer),
+                    true => self.messages.push(message),
+                    false => it.replies.push(message),
                 }
-                self.tell(|| format!("node {} answers node {}: {sent:?} {reply:?}", to.0, from.0));
+                self.trace(|| format!("node {} answers node {}: {sent:?} {reply:?}", to.0, from.0));
                 self.settle(to.0)
             }
             Body::Appended(sent, reply) => {
                 it.busy.remove(&from.0);
-                it.asked.remove(&id(from.0));
-                let epoch = it.copy.epoch();
-                if !it.copy.handle_reply(id(from.0), sent, reply, self.now) {
+                it.unresponsive_since.remove(&id(from.0));
+                let epoch = it.replica.epoch();
+                if !it.replica.handle_reply(id(from.0), sent, reply, self.now) {
                     self.reports
                         .push(Report::Unreached(to.0, epoch, id(from.0)));
                 }
@@ -322,28 +332,28 @@ impl World {
 
     fn report(&mut self, node: usize) {
         let it = &mut self.nodes[node];
-        for (epoch, other) in it.copy.stuck(&it.asked, self.now) {
+        for (epoch, other) in it.replica.take_lagging(&it.unresponsive_since, self.now) {
             self.reports.push(Report::Unreached(node, epoch, other));
         }
     }
 
-    /// Goes on with the copy of a node that is not in sync.
-    fn catch_up(&mut self, node: usize) -> Broken {
+    /// Takes one catch-up step on a node outside the ISR.
+    fn catch_up(&mut self, node: usize) -> Verdict {
         let is_lost = self.chance(10);
         let it = &mut self.nodes[node];
-        if let Some((position, data, log)) = it.taken.take() {
-            it.restart_at(position, data);
-            it.copy.take_over(position, log);
+        if let Some((position, data, log)) = it.snapshot.take() {
+            it.reset_to(position, data);
+            it.replica.merge_entries(position, log);
             return Ok(());
         }
-        let stage = it.copy.record.copying.get(&id(node)).copied();
+        let stage = it.replica.assignment.catching_up.get(&id(node)).copied();
         let (Some(stage), Some(seen)) = (stage, it.seen) else {
             return Ok(());
         };
         if let Some((followed, epoch)) = it.follows
-            && (followed, epoch) == (stage, it.copy.epoch())
+            && (followed, epoch) == (stage, it.replica.epoch())
         {
-            if it.copy.is_admitted(stage, epoch) {
+            if it.replica.is_admitted(stage, epoch) {
                 self.reports.push(Report::Admitted(node, stage, epoch));
             }
             return Ok(());
@@ -354,23 +364,23 @@ impl World {
             return Ok(());
         };
         self.flush(node);
-        let ends = self.nodes[node].copy.ends();
+        let ends = self.nodes[node].replica.applied_and_last();
         let from = &mut self.nodes[primary];
-        let followed = from.copy.follow(id(node), stage, ends);
-        self.tell(|| format!("node {node} with {ends:?} asks node {primary}: {followed:?}"));
+        let followed = from.replica.handle_follow(id(node), stage, ends);
+        self.trace(|| format!("node {node} with {ends:?} asks node {primary}: {followed:?}"));
         let from = &mut self.nodes[primary];
         match followed {
             _ if is_lost => {}
             Ok(epoch) => self.nodes[node].follows = Some((stage, epoch)),
             Err(NotFollowed::NeedsData) => {
-                if let Ok(position) = from.copy.pin(id(node), stage, self.now) {
+                if let Ok(position) = from.replica.pin_log(id(node), stage, self.now) {
                     let data = from.data.clone();
-                    let log = from.copy.after(position, usize::MAX);
+                    let log = from.replica.entries_after(position, usize::MAX);
                     let log = log.filter(|_| position < ends.1).unwrap_or_default();
-                    self.tell(|| {
+                    self.trace(|| {
                         format!("node {node} copies the data of {primary} as of {position}")
                     });
-                    self.nodes[node].taken = Some((position, data, log));
+                    self.nodes[node].snapshot = Some((position, data, log));
                 }
             }
             Err(_) => {}
@@ -378,63 +388,66 @@ impl World {
         self.settle(primary)
     }
 
-    /// Compares the copy of a new primary with those of the other members.
-    fn compare(&mut self, node: usize) -> Broken {
+    /// Reconciles the log of a new primary with those of the other members.
+    fn reconcile(&mut self, node: usize) -> Verdict {
         let it = &self.nodes[node];
-        let (true, Some(seen)) = (it.copy.must_compare(), it.seen) else {
+        let (true, Some(seen)) = (it.replica.needs_reconciliation(), it.seen) else {
             return Ok(());
         };
-        let epoch = it.copy.epoch();
+        let epoch = it.replica.epoch();
         let members: Vec<usize> = self.versions[seen].members().map(number).collect();
         let others: Vec<usize> = members.into_iter().filter(|it| *it != node).collect();
         if self.is_restored && others.iter().any(|it| !self.nodes[*it].runs) {
             return Ok(());
         }
-        let mut newest = (self.nodes[node].copy.ends().1, node);
-        let (mut answered, mut intact) = (0, 0);
+        let mut newest = (self.nodes[node].replica.last(), node);
+        let (mut responded, mut intact) = (0, 0);
         for other in others {
             let is_lost = !self.is_restored && self.chance(30);
             let other_node = &mut self.nodes[other];
             if !other_node.runs || is_lost {
                 continue;
             }
-            let last = match other_node.taken.is_some() {
+            let last = match other_node.snapshot.is_some() {
                 true => Some(Position::default()),
-                false => other_node.copy.compare(epoch),
+                false => other_node.replica.handle_compare(epoch),
             };
             let Some(last) = last else { return Ok(()) };
             newest = newest.max((last, other));
-            answered += 1;
-            intact += usize::from(other_node.taken.is_none() && other_node.copy.is_intact());
+            responded += 1;
+            intact += usize::from(other_node.snapshot.is_none() && other_node.replica.is_intact());
         }
-        if !self.nodes[node].copy.has_heard_enough(answered, intact) {
+        if !self.nodes[node].replica.has_read_quorum(responded, intact) {
             return Ok(());
         }
         let (last, other) = newest;
-        if other != node && last > self.nodes[node].copy.ends().1 {
-            let (applied, mine) = self.nodes[node].copy.ends();
+        if other != node && last > self.nodes[node].replica.last() {
+            let (applied, mine) = self.nodes[node].replica.applied_and_last();
             let source = &self.nodes[other];
             let known = [mine, applied].into_iter();
             let mut known =
-                known.filter_map(|end| Some((end, source.copy.after(end, usize::MAX)?)));
+                known.filter_map(|end| Some((end, source.replica.entries_after(end, usize::MAX)?)));
             let (end, entries) = match known.next() {
                 Some(known) => known,
                 None => {
-                    let (position, data) = (source.copy.applied(), source.data.clone());
-                    let entries = source.copy.after(position, usize::MAX).unwrap_or_default();
-                    self.nodes[node].restart_at(position, data);
+                    let (position, data) = (source.replica.applied(), source.data.clone());
+                    let entries = source
+                        .replica
+                        .entries_after(position, usize::MAX)
+                        .unwrap_or_default();
+                    self.nodes[node].reset_to(position, data);
                     (position, entries)
                 }
             };
-            self.nodes[node].copy.take_over(end, entries);
+            self.nodes[node].replica.merge_entries(end, entries);
         }
-        self.tell(|| format!("node {node} has compared its copy: node {other} has {last}"));
-        self.nodes[node].copy.prove(WALL);
+        self.trace(|| format!("node {node} has compared its copy: node {other} has {last}"));
+        self.nodes[node].replica.finish_reconciliation(WALL);
         self.settle(node)
     }
 
     fn crash(&mut self, node: usize) {
-        self.tell(|| format!("node {node} crashes"));
+        self.trace(|| format!("node {node} crashes"));
         let it = &mut self.nodes[node];
         *it = Node {
             process: it.process + 1,
@@ -450,7 +463,7 @@ impl World {
             self.distrust(node);
         }
         let disk = &self.nodes[node].disk;
-        self.tell(|| {
+        self.trace(|| {
             format!(
                 "node {node} starts after {} with {} entries",
                 disk.position,
@@ -459,13 +472,13 @@ impl World {
         });
         let it = &mut self.nodes[node];
         (it.runs, it.data) = (true, it.disk.data.clone());
-        it.copy = Copy::on_disk(it.disk.position, it.disk.log.clone());
+        it.replica = ReplicaState::from_wal(it.disk.position, it.disk.log.clone());
         it.quorum = it.disk.quorum;
-        it.copy.set_quorum(it.quorum);
-        it.copy.restore_checkpoint(it.disk.checkpoint);
+        it.replica.set_quorum(it.quorum);
+        it.replica.restore_checkpoint(it.disk.checkpoint);
     }
 
-    /// Stops all nodes in good order, and puts an old copy of its disk into one of them.
+    /// Shuts all nodes down gracefully, and restores the disk of one of them from a backup.
     fn restore(&mut self, old: &Disk, node: usize) {
         for other in 0..NODES {
             self.flush(other);
@@ -478,7 +491,7 @@ impl World {
         }
     }
 
-    fn step(&mut self) -> Broken {
+    fn step(&mut self) -> Verdict {
         self.now = self.now + Duration::from_millis(self.rng.u64(0..12));
         let node = self.rng.usize(0..NODES);
         if !self.nodes[node].runs {
@@ -502,7 +515,7 @@ impl World {
                 return self.deliver(message);
             }
             55..=56 if !self.messages.is_empty() => {
-                // The sender gives up. The message may still arrive later.
+                // The sender times out. The message may still arrive later.
                 let next = self.rng.usize(0..self.messages.len());
                 let (from, to) = (self.messages[next].from, self.messages[next].to);
                 self.nodes[from.0].busy.remove(&to.0);
@@ -515,7 +528,7 @@ impl World {
             70..=76 => self.observe(node),
             77..=81 => self.report(node),
             82..=87 => self.catch_up(node)?,
-            88..=90 => self.compare(node)?,
+            88..=90 => self.reconcile(node)?,
             91..=94 if !self.reports.is_empty() => {
                 let next = self.rng.usize(0..self.reports.len());
                 let report = self.reports.swap_remove(next);
@@ -525,7 +538,7 @@ impl World {
             97 if self.chance(40) => self.crash(node),
             // The power fails.
             97 if self.chance(15) => (0..NODES).for_each(|node| self.crash(node)),
-            // A node that is only cut off from the leader goes on.
+            // A node that is only cut off from the Raft leader keeps running.
             98 if self.chance(30) => self.mark_down(node),
             99 => self.mark_up(node, false),
             _ => {}
@@ -534,7 +547,7 @@ impl World {
     }
 
     /// Lets everything happen in order, without further faults. The node `slow` gets no messages.
-    fn round(&mut self, slow: Option<usize>) -> Broken {
+    fn round(&mut self, slow: Option<usize>) -> Verdict {
         self.now = self.now + Duration::from_millis(30);
         for node in 0..NODES {
             if !self.nodes[node].runs {
@@ -544,7 +557,7 @@ impl World {
             self.mark_up(node, is_new);
             self.show(node, self.versions.len() - 1);
             self.nodes[node].busy.clear();
-            self.compare(node)?;
+            self.reconcile(node)?;
             self.catch_up(node)?;
             self.settle(node)?;
             self.send(node);
@@ -564,7 +577,7 @@ impl World {
     }
 
     /// Lets the primary write for a while without faults. The last operations do not reach one of the nodes.
-    fn calm(&mut self) -> Broken {
+    fn calm(&mut self) -> Verdict {
         let (slow, rounds) = (self.rng.usize(0..NODES), self.rng.usize(8..30));
         for left in (0..rounds).rev() {
             if left < 12 {
@@ -582,28 +595,28 @@ impl World {
 
     fn is_healed(&self) -> bool {
         let record = self.record();
-        let is_even = |node: RaftId| {
+        let has_converged = |node: RaftId| {
             let node = &self.nodes[number(node)];
-            node.taken.is_none() && node.data.len() == self.order.len()
+            node.snapshot.is_none() && node.data.len() == self.order.len()
         };
-        let primary = record.primary.map(|it| &self.nodes[number(it)].copy);
-        primary
-            .is_some_and(|it| it.is_primary_in(record.epoch) && it.is_established() && it.is_even())
-            && record.behind.is_empty()
-            && record.members().all(is_even)
+        let primary = record.primary.map(|it| &self.nodes[number(it)].replica);
+        primary.is_some_and(|it| {
+            it.is_primary_in(record.epoch) && it.is_established() && it.is_fully_replicated()
+        }) && record.behind.is_empty()
+            && record.members().all(has_converged)
     }
 }
 
 impl Node {
     fn save_quorum(&mut self) {
-        if self.quorum != self.copy.quorum() {
-            self.quorum = self.copy.quorum();
+        if self.quorum != self.replica.quorum() {
+            self.quorum = self.replica.quorum();
             self.unsaved.push(Change::Quorum(self.quorum));
         }
     }
 
-    fn restart_at(&mut self, position: Position, data: Vec<Entry>) {
-        self.copy.restart_at(position);
+    fn reset_to(&mut self, position: Position, data: Vec<Entry>) {
+        self.replica.reset_to(position);
         self.data = data;
         self.follows = None;
         let data = self.data.clone();
@@ -634,9 +647,9 @@ impl Disk {
     }
 }
 
-fn run(seed: u64, is_told: bool) -> Broken {
+fn run(seed: u64, is_verbose: bool) -> Verdict {
     let mut world = World::new(seed);
-    world.is_told = is_told;
+    world.is_verbose = is_verbose;
     let (restores, victim) = (world.chance(15), world.rng.usize(0..3));
     world.loses_disk = !restores && world.chance(50);
     let mut old = None;
@@ -644,8 +657,8 @@ fn run(seed: u64, is_told: bool) -> Broken {
         if restores && step == STEPS / 3 {
             old = Some(world.nodes[victim].disk.clone());
         }
-        // Faults come so often that few primaries would get as far as to go on without a copy.
-        if world.for_majority > 0 && step % CALM_EVERY == 0 {
+        // Faults are so frequent that few primaries would otherwise get to acknowledge a quorum write early.
+        if world.quorum_percent > 0 && step % CALM_EVERY == 0 {
             world.calm()?;
         }
         world.step()?;

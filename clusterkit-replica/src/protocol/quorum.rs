@@ -1,77 +1,80 @@
-//! The rules for [`Ack::Quorum`](crate::Ack::Quorum): the primary applies and acknowledges an operation when more than half
-//! of the members have it, before it is committed. The cluster may then promote a copy that lacks it.
+//! The rules for [`Ack::Quorum`](crate::Ack::Quorum): the primary applies and acknowledges an operation once more than
+//! half of the members have it, before it is committed. The cluster may then promote an in-sync replica that lacks it.
 //!
-//! 1. The primary first tells the copies in sync how many members may lack such an operation ([`Quorum`]). It goes on
-//!    without a copy only after that copy has stored this number.
-//! 2. A copy with this number becomes primary only after a comparison with one member more than that, itself included, in
-//!    sync or not. One of them has the operation. A copy that may have lost what it once had does not count. If all members
-//!    have answered, the comparison ends, too.
-//! 3. The number changes only while everything that is applied is committed. It is 0 again when the primary needs all copies
-//!    in sync for a majority, and when a later primary has committed an entry.
-//! 4. Logs keep what is not committed, so every copy in sync can get the rest from a log. A node copies only data that is
-//!    committed, with the log up to its own last position. While it does, operations wait until they are committed.
+//! 1. The primary first tells the ISR how many members may lack such an operation: `may_lack` in [`Quorum`]. It
+//!    acknowledges without a follower only after that follower has stored this number.
+//! 2. A replica that has stored it acts as primary only after reconciliation with `may_lack + 1` members, itself
+//!    included, in sync or not. This read quorum intersects the write quorum. A replica that may have lost entries does
+//!    not count. Reconciliation also ends when all members have responded.
+//! 3. `may_lack` changes only while every applied entry is committed. It returns to 0 when a quorum needs the whole
+//!    ISR, and when a later primary has committed an entry.
+//! 4. Logs retain uncommitted entries, so every in-sync replica can get the rest from a log. A node that catches up
+//!    fetches a snapshot of committed data only, and the log up to its own last position. Meanwhile, writes wait until
+//!    they are committed.
 //!
-//! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets fewer
-//! members, operations wait until they are committed.
+//! A new member has everything, so the number of members that lack an operation never rises. Before the partition gets
+//! fewer members, writes wait until they are committed.
 
-use super::Copy;
-use super::record::Quorum;
 use clusterkit_core::planted;
 
-impl Copy {
-    /// Lets the operation that was added last be applied as soon as more than half of the members have it.
-    pub(crate) fn wait_for_majority(&mut self) {
-        if let Some(primacy) = &mut self.primacy {
-            let waiting = primacy.for_majority.get_or_insert_default();
-            waiting.push_back(self.log.last().seq);
+use super::metadata::Quorum;
+use super::state::ReplicaState;
+
+impl ReplicaState {
+    /// Marks the last entry as a write with `Ack::Quorum`, which is applied as soon as a quorum has it.
+    pub(crate) fn mark_quorum_write(&mut self) {
+        if let Some(primary) = &mut self.primary {
+            let writes = primary.quorum_writes.get_or_insert_default();
+            writes.push_back(self.log.last().seq);
         }
         self.revise_quorum();
     }
 
-    /// Returns whether the entry `seq` is applied, and another copy in sync may still need it from this log.
-    pub(crate) fn is_ahead(&self, seq: u64) -> bool {
-        self.takes_part() && self.may_lack() > 0 && self.commit < seq && seq <= self.applied.seq
+    /// Returns whether the entry `seq` is applied, while another in-sync replica may still need it from this log.
+    pub(crate) fn is_applied_uncommitted(&self, seq: u64) -> bool {
+        self.is_assigned() && self.may_lack() > 0 && self.commit < seq && seq <= self.applied.seq
     }
 
-    /// Returns what this copy must keep on its disk.
+    /// Returns the value to persist in the WAL.
     pub(crate) const fn quorum(&self) -> Option<Quorum> {
         self.quorum
     }
 
-    /// Sets what was on the disk.
+    /// Sets the value that the WAL had at startup.
     pub(crate) const fn set_quorum(&mut self, quorum: Option<Quorum>) {
         self.quorum = quorum;
     }
 
-    /// Returns how many members may lack an acknowledged operation, if this copy may be one of them.
+    /// Returns how many members may lack an acknowledged operation, if this replica may be one of them.
     pub(crate) fn may_lack(&self) -> usize {
         self.quorum.map_or(0, |it| it.may_lack)
     }
 
-    /// Returns whether this copy still has every acknowledged operation that it once had.
+    /// Returns whether this replica still has every acknowledged operation that it once had.
     pub(crate) fn is_intact(&self) -> bool {
         planted!(EmptiedCopyCounts => return true);
-        self.record.is_trusted && self.log.last().seq > 0
+        self.assignment.is_trusted && self.log.last().seq > 0
     }
 
-    /// Returns whether a comparison may end after the answers of `answered` other members, `intact` of which are intact.
-    pub(crate) fn has_heard_enough(&self, answered: usize, intact: usize) -> bool {
-        let members = self.record.members;
-        planted!(QuorumAsksInSyncOnly => let members = self.record.complete.len() + 1);
-        intact >= self.may_lack() || answered + 1 >= members
+    /// Returns whether reconciliation may end after `responded` other members have responded, `intact` of them intact.
+    pub(crate) fn has_read_quorum(&self, responded: usize, intact: usize) -> bool {
+        let members = self.assignment.members;
+        planted!(QuorumAsksInSyncOnly => let members = self.assignment.promotable.len() + 1);
+        intact >= self.may_lack() || responded + 1 >= members
     }
 
-    /// Returns how many members this primary wants to go on without.
-    fn wanted(&self) -> usize {
-        let is_used = self.primacy.iter().any(|it| it.for_majority.is_some());
-        let majority = self.record.members / 2 + 1;
-        match is_used && !self.record.shrinks && self.record.complete.len() >= majority {
-            true => self.record.members.saturating_sub(majority),
+    /// Returns the value of `may_lack` that suits the current assignment.
+    fn target_may_lack(&self) -> usize {
+        let assignment = &self.assignment;
+        let is_used = self.primary.iter().any(|it| it.quorum_writes.is_some());
+        let quorum_size = assignment.members / 2 + 1;
+        match is_used && !assignment.is_shrinking && assignment.promotable.len() >= quorum_size {
+            true => assignment.members.saturating_sub(quorum_size),
             false => 0,
         }
     }
 
-    /// Changes the number as rule 3 says.
+    /// Changes `may_lack` as rule 3 says.
     pub(super) fn revise_quorum(&mut self) {
         if let Some(quorum) = &mut self.quorum
             && let Some(committed) = self.log.position(self.commit)
@@ -79,43 +82,46 @@ impl Copy {
         {
             quorum.may_lack = 0;
         }
-        let Some(primacy) = &self.primacy else { return };
-        let may_lack = self.wanted();
-        if may_lack != self.may_lack() && self.commit >= primacy.first.max(self.applied.seq) {
+        let Some(primary) = &self.primary else { return };
+        let may_lack = self.target_may_lack();
+        if may_lack != self.may_lack() && self.commit >= primary.noop_seq.max(self.applied.seq) {
             self.quorum = Some(Quorum {
-                epoch: primacy.epoch,
+                epoch: primary.epoch,
                 version: self.quorum.map_or(0, |it| it.version + 1),
                 may_lack,
             });
         }
     }
 
-    /// Returns what this primary tells its copies.
+    /// Returns the value that this primary sends to its followers.
     pub(super) fn own_quorum(&self) -> Option<Quorum> {
         self.quorum.filter(|it| self.is_primary_in(it.epoch))
     }
 
-    /// Takes what a primary has `told`. Returns whether this copy keeps it.
-    pub(super) fn take_quorum(&mut self, told: Option<Quorum>) -> bool {
-        self.quorum = self.quorum.max(told);
+    /// Handles a value from a primary. Returns whether this replica now stores it.
+    pub(super) fn accept_quorum(&mut self, received: Option<Quorum>) -> bool {
+        self.quorum = self.quorum.max(received);
         self.revise_quorum();
-        told.is_some() && self.quorum == told
+        received.is_some() && self.quorum == received
     }
 
     /// Returns whether this primary may apply the entry `seq`, which it has itself, before it is committed.
-    pub(super) fn has_majority(&self, seq: u64) -> bool {
-        let (Some(primacy), Some(quorum)) = (&self.primacy, self.own_quorum()) else {
+    pub(super) fn has_quorum(&self, seq: u64) -> bool {
+        let (Some(primary), Some(quorum)) = (&self.primary, self.own_quorum()) else {
             return false;
         };
-        let next = primacy.for_majority.as_ref().and_then(|it| it.front());
-        let is_next = next == Some(&seq) && self.commit >= primacy.first;
-        if !is_next || quorum.may_lack != self.wanted() || !self.record.copying.is_empty() {
+        let next = primary.quorum_writes.as_ref().and_then(|it| it.front());
+        let is_next = next == Some(&seq) && self.commit >= primary.noop_seq;
+        if !is_next
+            || quorum.may_lack != self.target_may_lack()
+            || !self.assignment.catching_up.is_empty()
+        {
             return false;
         }
-        let mut lacking = primacy.others.values().filter(|it| it.held < seq);
-        let holders = 1 + primacy.others.len() - lacking.clone().count();
-        let all_aware = lacking.all(|it| it.keeps == Some(quorum));
+        let mut lacking = primary.followers.values().filter(|it| it.match_seq < seq);
+        let holders = 1 + primary.followers.len() - lacking.clone().count();
+        let all_aware = lacking.all(|it| it.quorum_stored == Some(quorum));
         planted!(QuorumSkipsUnawareCopy => let all_aware = true);
-        holders + quorum.may_lack >= self.record.members && all_aware
+        holders + quorum.may_lack >= self.assignment.members && all_aware
     }
 }

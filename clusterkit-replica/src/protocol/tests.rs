@@ -1,36 +1,48 @@
-//! Tests of the replication rules in `copy.rs`: copies exchange messages in memory.
+//! Tests of the replication protocol: replicas exchange messages in memory.
 
-use super::*;
+use std::collections::BTreeMap;
+
+use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit_core::time::Instant;
+
+use super::progress::{LAG_TIMEOUT, PIN_TIMEOUT, RETAINED_MAX_BYTES};
+use super::{Assignment, Checkpoint, NotFollowed, ReplicaState, Reply};
+use crate::position::Position;
 
 const P: PartitionId = PartitionId(0);
 const WALL: UnixMillis = UnixMillis(1);
 
-fn record(epoch: u64, is_primary: bool, complete: &[u64], copying: &[(u64, u64)]) -> Record {
-    let copying = copying.iter();
-    Record {
+fn assignment(
+    epoch: u64,
+    is_primary: bool,
+    promotable: &[u64],
+    catching_up: &[(u64, u64)],
+) -> Assignment {
+    let catching_up = catching_up.iter();
+    Assignment {
         epoch: Epoch(epoch),
         is_primary,
-        takes_part: true,
-        complete: complete.iter().copied().map(RaftId).collect(),
-        copying: copying
+        is_assigned: true,
+        promotable: promotable.iter().copied().map(RaftId).collect(),
+        catching_up: catching_up
             .map(|&(node, stage)| (RaftId(node), StageId(stage)))
             .collect(),
         members: 3,
-        in_sync: complete.len() + 1,
+        in_sync: promotable.len() + 1,
         is_below_minimum: false,
-        shrinks: false,
+        is_shrinking: false,
         is_trusted: true,
     }
 }
 
-fn copy(record: Record) -> Copy {
-    let mut copy = Copy::default();
-    copy.take_record(record, WALL);
-    copy
+fn replica(assignment: Assignment) -> ReplicaState {
+    let mut replica = ReplicaState::default();
+    replica.set_assignment(assignment, WALL);
+    replica
 }
 
-/// Sends what `to`, the copy on `node`, lacks. Returns false if it must copy everything again.
-fn send(from: &mut Copy, to: &mut Copy, node: u64) -> bool {
+/// Replicates to `to`, the follower on `node`. Returns false if it needs a snapshot.
+fn send(from: &mut ReplicaState, to: &mut ReplicaState, node: u64) -> bool {
     let (node, now) = (RaftId(node), Instant::ZERO);
     while let Some(append) = from.next_append(P, node, 1 << 20) {
         let sent = append.sent();
@@ -43,45 +55,45 @@ fn send(from: &mut Copy, to: &mut Copy, node: u64) -> bool {
     true
 }
 
-fn write(copy: &mut Copy, op: &'static [u8]) {
-    copy.push(Some(op.into()), WALL);
+fn write(replica: &mut ReplicaState, op: &'static [u8]) {
+    replica.append(Some(op.into()), WALL);
 }
 
 /// Applies everything committed, and returns the operations.
-fn apply(copy: &mut Copy) -> Vec<bytes::Bytes> {
-    let next = std::iter::from_fn(|| copy.next_to_apply());
+fn apply(replica: &mut ReplicaState) -> Vec<bytes::Bytes> {
+    let next = std::iter::from_fn(|| replica.next_to_apply());
     next.filter_map(|(_, entry)| entry.2).collect()
 }
 
 #[test]
-fn an_operation_is_committed_when_every_copy_in_sync_has_it() {
-    let mut primary = copy(record(1, true, &[2, 3], &[]));
-    let [mut second, mut third] = [(); 2].map(|()| copy(record(1, false, &[], &[])));
+fn an_operation_is_committed_when_the_whole_isr_has_it() {
+    let mut primary = replica(assignment(1, true, &[2, 3], &[]));
+    let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
     write(&mut primary, b"a");
     assert!(send(&mut primary, &mut second, 2));
     assert!(apply(&mut primary).is_empty(), "node 3 does not have it");
     assert!(send(&mut primary, &mut third, 3));
     assert_eq!(apply(&mut primary), ["a"]);
-    // The copies learn it with the next message.
+    // Followers learn the commit index with the next message.
     assert!(send(&mut primary, &mut second, 2));
     assert_eq!(apply(&mut second), ["a"]);
-    // When the cluster counts node 3 as behind, writes go on without it.
+    // Once node 3 has left the ISR, commits no longer wait for it.
     write(&mut primary, b"b");
     assert!(send(&mut primary, &mut second, 2));
     assert!(apply(&mut primary).is_empty());
-    primary.take_record(record(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
     assert_eq!(apply(&mut primary), ["b"]);
 }
 
 #[test]
 fn a_new_primary_removes_operations_that_were_never_committed() {
-    let mut old = copy(record(1, true, &[2, 3], &[]));
-    let [mut second, mut third] = [(); 2].map(|()| copy(record(1, false, &[], &[])));
+    let mut old = replica(assignment(1, true, &[2, 3], &[]));
+    let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
     write(&mut old, b"kept");
     assert!(send(&mut old, &mut second, 2) && send(&mut old, &mut third, 3));
     write(&mut old, b"only on 3");
     assert!(send(&mut old, &mut third, 3));
-    second.take_record(record(2, true, &[3], &[]), WALL);
+    second.set_assignment(assignment(2, true, &[3], &[]), WALL);
     assert!(!second.is_established(), "node 3 may have more");
     write(&mut second, b"next");
     assert!(send(&mut second, &mut third, 3));
@@ -96,15 +108,17 @@ fn a_new_primary_removes_operations_that_were_never_committed() {
 }
 
 #[test]
-fn a_copy_counts_from_its_admission_on() {
+fn a_follower_is_required_from_its_admission_on() {
     let (stage, node) = (StageId(7), RaftId(2));
-    let mut primary = copy(record(1, true, &[], &[(2, 7)]));
-    let mut other = copy(record(1, false, &[], &[]));
+    let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
+    let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     assert_eq!(apply(&mut primary), ["a"], "node 2 is not required yet");
-    let other_stage = primary.follow(node, StageId(6), other.ends());
+    let other_stage = primary.handle_follow(node, StageId(6), other.applied_and_last());
     assert_eq!(other_stage, Err(NotFollowed::UnknownStage));
-    let epoch = primary.follow(node, stage, other.ends()).unwrap();
+    let epoch = primary
+        .handle_follow(node, stage, other.applied_and_last())
+        .unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, epoch));
     write(&mut primary, b"b");
@@ -114,16 +128,16 @@ fn a_copy_counts_from_its_admission_on() {
 }
 
 #[test]
-fn a_copy_that_asks_again_after_its_admission_still_counts() {
+fn a_repeated_follow_request_keeps_the_admission() {
     let (stage, node) = (StageId(7), RaftId(2));
-    let mut primary = copy(record(1, true, &[], &[(2, 7)]));
-    let mut other = copy(record(1, false, &[], &[]));
-    let before = other.ends();
-    let epoch = primary.follow(node, stage, before).unwrap();
+    let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
+    let mut other = replica(assignment(1, false, &[], &[]));
+    let before = other.applied_and_last();
+    let epoch = primary.handle_follow(node, stage, before).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, epoch));
-    // The first answer was lost. The copy may report its admission before it has the next operation.
-    primary.follow(node, stage, before).unwrap();
+    // The first response was lost. The follower may report its admission before it has the next operation.
+    primary.handle_follow(node, stage, before).unwrap();
     write(&mut primary, b"a");
     assert!(apply(&mut primary).is_empty());
     assert!(send(&mut primary, &mut other, 2));
@@ -131,68 +145,73 @@ fn a_copy_that_asks_again_after_its_admission_still_counts() {
 }
 
 #[test]
-fn a_copy_that_has_applied_other_operations_must_copy_everything() {
-    let mut lost = copy(record(1, true, &[], &[]));
+fn a_diverged_follower_needs_a_snapshot() {
+    let mut lost = replica(assignment(1, true, &[], &[]));
     write(&mut lost, b"lost");
     assert_eq!(apply(&mut lost), ["lost"]);
-    let mut primary = copy(record(2, true, &[1], &[]));
-    lost.take_record(record(2, false, &[], &[]), WALL);
+    let mut primary = replica(assignment(2, true, &[1], &[]));
+    lost.set_assignment(assignment(2, false, &[], &[]), WALL);
     assert!(!send(&mut primary, &mut lost, 1));
 }
 
 #[test]
-fn an_operation_counts_when_it_is_on_the_disk() {
-    let mut primary = Copy::on_disk(Position::default(), Vec::new());
-    primary.take_record(record(1, true, &[2], &[]), WALL);
-    primary.prove(WALL);
-    let mut other = copy(record(1, false, &[], &[]));
+fn a_commit_waits_for_the_fsync_of_the_primary() {
+    let mut primary = ReplicaState::from_wal(Position::default(), Vec::new());
+    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
+    primary.finish_reconciliation(WALL);
+    let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
-    let (after, entries, mark) = primary.unsaved().unwrap();
+    let (after, entries, mark) = primary.take_unpersisted().unwrap();
     assert_eq!((after, entries.len()), (0, 2));
-    assert!(primary.unsaved().is_none(), "nothing is written twice");
+    assert!(
+        primary.take_unpersisted().is_none(),
+        "nothing is written twice"
+    );
     assert!(send(&mut primary, &mut other, 2));
     assert!(
         apply(&mut primary).is_empty(),
         "its own disk does not have it"
     );
-    primary.handle_stored(mark);
+    primary.handle_persisted(mark);
     assert_eq!(apply(&mut primary), ["a"]);
 }
 
 #[test]
-fn an_operation_that_was_cut_off_proves_nothing_about_the_next_one() {
-    let mut third = Copy::on_disk(Position::default(), Vec::new());
-    third.take_record(record(1, false, &[], &[]), WALL);
-    let mut old = copy(record(1, true, &[2, 3], &[]));
+fn an_fsync_from_before_a_truncation_is_ignored() {
+    let mut third = ReplicaState::from_wal(Position::default(), Vec::new());
+    third.set_assignment(assignment(1, false, &[], &[]), WALL);
+    let mut old = replica(assignment(1, true, &[2, 3], &[]));
     write(&mut old, b"a");
     assert!(send(&mut old, &mut third, 3));
-    let (.., before) = third.unsaved().unwrap();
-    let mut new = copy(record(2, true, &[3], &[]));
+    let (.., before) = third.take_unpersisted().unwrap();
+    let mut new = replica(assignment(2, true, &[3], &[]));
     assert!(send(&mut new, &mut third, 3));
     // Its first primary writes nothing more. Now it is primary itself, and its disk reports the old log.
-    third.take_record(record(3, true, &[], &[]), WALL);
-    let (.., after) = third.unsaved().unwrap();
-    third.handle_stored(before);
+    third.set_assignment(assignment(3, true, &[], &[]), WALL);
+    let (.., after) = third.take_unpersisted().unwrap();
+    third.handle_persisted(before);
     assert!(!third.is_established() && apply(&mut third).is_empty());
-    third.handle_stored(after);
+    third.handle_persisted(after);
     assert_eq!(apply(&mut third).len(), 0);
     assert!(third.is_established());
 }
 
 #[test]
-fn a_copy_that_restarts_continues_after_its_log() {
+fn a_follower_that_restarts_continues_after_its_log() {
     let (stage, node) = (StageId(7), RaftId(2));
-    let mut primary = copy(record(1, true, &[2], &[]));
-    let mut other = Copy::on_disk(Position::default(), Vec::new());
-    other.take_record(record(1, false, &[], &[]), WALL);
+    let mut primary = replica(assignment(1, true, &[2], &[]));
+    let mut other = ReplicaState::from_wal(Position::default(), Vec::new());
+    other.set_assignment(assignment(1, false, &[], &[]), WALL);
     write(&mut primary, b"a");
     assert!(send(&mut primary, &mut other, 2));
-    let (_, entries, _) = other.unsaved().unwrap();
-    let mut restarted = Copy::on_disk(Position::default(), entries);
-    restarted.take_record(record(1, false, &[], &[]), WALL);
-    primary.take_record(record(1, true, &[], &[(2, 7)]), WALL);
+    let (_, entries, _) = other.take_unpersisted().unwrap();
+    let mut restarted = ReplicaState::from_wal(Position::default(), entries);
+    restarted.set_assignment(assignment(1, false, &[], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]), WALL);
     write(&mut primary, b"b");
-    primary.follow(node, stage, restarted.ends()).unwrap();
+    primary
+        .handle_follow(node, stage, restarted.applied_and_last())
+        .unwrap();
     let append = primary.next_append(P, node, 1 << 20);
     assert_eq!(
         append.unwrap().entries.len(),
@@ -201,58 +220,60 @@ fn a_copy_that_restarts_continues_after_its_log() {
     );
     assert!(send(&mut primary, &mut restarted, 2));
     assert_eq!(apply(&mut restarted), ["a"], "the disk lacks the other one");
-    let (.., mark) = restarted.unsaved().unwrap();
-    restarted.handle_stored(mark);
+    let (.., mark) = restarted.take_unpersisted().unwrap();
+    restarted.handle_persisted(mark);
     assert_eq!(apply(&mut restarted), ["b"]);
 }
 
 #[test]
-fn an_old_copy_from_a_disk_takes_over_the_newest_log_before_it_leads() {
-    let mut first = copy(record(1, true, &[2], &[]));
-    let mut second = Copy::on_disk(Position::default(), Vec::new());
-    second.take_record(record(1, false, &[], &[]), WALL);
+fn a_stale_replica_adopts_the_newest_log_before_it_acts_as_primary() {
+    let mut first = replica(assignment(1, true, &[2], &[]));
+    let mut second = ReplicaState::from_wal(Position::default(), Vec::new());
+    second.set_assignment(assignment(1, false, &[], &[]), WALL);
     write(&mut first, b"a");
     assert!(send(&mut first, &mut second, 2));
-    let (_, old, _) = second.unsaved().unwrap();
+    let (_, old, _) = second.take_unpersisted().unwrap();
     write(&mut first, b"b");
     assert!(send(&mut first, &mut second, 2));
     assert_eq!(apply(&mut first), ["a", "b"]);
 
-    // All nodes restart. The disk of the second one has an old log, and the cluster makes this node the primary.
-    let mut second = Copy::on_disk(Position::default(), old);
-    second.take_record(record(2, true, &[], &[(1, 7)]), WALL);
-    assert!(second.must_compare() && !second.is_primary());
-    let last = first.compare(Epoch(2)).unwrap();
-    let (_, mine) = second.ends();
+    // All nodes restart. The second one has an old WAL, and is named primary.
+    let mut second = ReplicaState::from_wal(Position::default(), old);
+    second.set_assignment(assignment(2, true, &[], &[(1, 7)]), WALL);
+    assert!(second.needs_reconciliation() && !second.is_primary());
+    let last = first.handle_compare(Epoch(2)).unwrap();
+    let (_, mine) = second.applied_and_last();
     assert!(last > mine);
-    let newer = first.after(mine, 1 << 20).unwrap();
-    second.take_over(mine, newer);
-    second.prove(WALL);
+    let newer = first.entries_after(mine, 1 << 20).unwrap();
+    second.merge_entries(mine, newer);
+    second.finish_reconciliation(WALL);
     assert!(second.is_primary());
-    let (.., mark) = second.unsaved().unwrap();
-    second.handle_stored(mark);
+    let (.., mark) = second.take_unpersisted().unwrap();
+    second.handle_persisted(mark);
     assert_eq!(apply(&mut second), ["a", "b"]);
-    // The first one does not obey an earlier primary any more.
-    assert_eq!(first.compare(Epoch(1)), None);
+    // Earlier primaries are now fenced on the first one.
+    assert_eq!(first.handle_compare(Epoch(1)), None);
 }
 
 #[test]
-fn a_late_answer_about_an_earlier_stage_does_not_end_the_next_one() {
+fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
     let (node, now) = (RaftId(2), Instant::ZERO);
-    let mut primary = copy(record(1, true, &[], &[(2, 7)]));
-    let mut other = copy(record(1, false, &[], &[]));
-    let follow = |primary: &mut Copy, other: &Copy, stage| {
-        primary.follow(node, StageId(stage), other.ends()).unwrap();
+    let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
+    let mut other = replica(assignment(1, false, &[], &[]));
+    let follow = |primary: &mut ReplicaState, other: &ReplicaState, stage| {
+        primary
+            .handle_follow(node, StageId(stage), other.applied_and_last())
+            .unwrap();
     };
     follow(&mut primary, &other, 7);
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), Epoch(1)));
-    // The answer to this admission is on its way while the copy is reported and begins again.
+    // The reply to this admission is in flight while the follower is reported as lagging and gets a new stage.
     follow(&mut primary, &other, 7);
     let late = primary.next_append(P, node, 1 << 20).unwrap();
     let (sent, reply) = (late.sent(), other.handle_append(late));
-    assert!(sent.tells_admission);
-    primary.take_record(record(1, true, &[], &[(2, 8)]), WALL);
+    assert!(sent.has_admission);
+    primary.set_assignment(assignment(1, true, &[], &[(2, 8)]), WALL);
     follow(&mut primary, &other, 8);
     assert!(primary.handle_reply(node, sent, reply, now));
     assert!(send(&mut primary, &mut other, 2));
@@ -260,17 +281,19 @@ fn a_late_answer_about_an_earlier_stage_does_not_end_the_next_one() {
 }
 
 #[test]
-fn a_late_answer_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
+fn a_late_reply_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     let (node, now) = (RaftId(2), Instant::ZERO);
-    let mut primary = copy(record(1, true, &[2], &[]));
-    let mut other = copy(record(1, false, &[], &[]));
+    let mut primary = replica(assignment(1, true, &[2], &[]));
+    let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     let append = primary.next_append(P, node, 1 << 20).unwrap();
     let (sent, reply) = (append.sent(), other.handle_append(append));
-    // Node 2 restarts without its data, and follows again before the answer is read.
-    let mut other = copy(record(1, false, &[], &[]));
-    primary.take_record(record(1, true, &[], &[(2, 7)]), WALL);
-    let epoch = primary.follow(node, StageId(7), other.ends()).unwrap();
+    // Node 2 restarts without its data, and follows again before the reply is read.
+    let mut other = replica(assignment(1, false, &[], &[]));
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]), WALL);
+    let epoch = primary
+        .handle_follow(node, StageId(7), other.applied_and_last())
+        .unwrap();
     assert!(primary.handle_reply(node, sent, reply, now));
     let next = primary.next_append(P, node, 1 << 20).unwrap();
     assert_eq!((next.entries.len(), next.admitted), (2, None));
@@ -280,99 +303,105 @@ fn a_late_answer_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
 }
 
 #[test]
-fn time_does_not_run_backwards_on_a_copy_that_has_only_data() {
+fn time_does_not_run_backwards_after_a_snapshot() {
     let later = UnixMillis(500);
-    let mut fresh = Copy::default();
-    fresh.begins_at(later);
-    fresh.take_record(record(2, true, &[], &[]), WALL);
+    let mut fresh = ReplicaState::default();
+    fresh.advance_time(later);
+    fresh.set_assignment(assignment(2, true, &[], &[]), WALL);
     write(&mut fresh, b"a");
     let times = std::iter::from_fn(|| fresh.next_to_apply()).map(|(_, entry)| entry.1);
     assert_eq!(times.collect::<Vec<_>>(), [later, later]);
 }
 
 #[test]
-fn the_log_is_kept_for_a_copy_that_goes_on_asking_but_not_beyond_its_limit() {
+fn the_log_stays_pinned_during_a_snapshot_transfer_but_not_beyond_its_limit() {
     static MEBIBYTE: [u8; 1 << 20] = [0; 1 << 20];
     let can_follow = |asks: bool, mebibytes: usize| {
         let (stage, node) = (StageId(7), RaftId(2));
-        let mut primary = copy(record(1, true, &[], &[(2, 7)]));
+        let mut primary = replica(assignment(1, true, &[], &[(2, 7)]));
         apply(&mut primary);
-        let at = primary.pin(node, stage, Instant::ZERO).unwrap();
+        let at = primary.pin_log(node, stage, Instant::ZERO).unwrap();
         (0..mebibytes).for_each(|_| write(&mut primary, &MEBIBYTE));
         apply(&mut primary);
         if asks {
-            primary.pin_longer(node, Instant::ZERO + PINNED / 2);
+            primary.extend_pin(node, Instant::ZERO + PIN_TIMEOUT / 2);
         }
-        primary.trim(Instant::ZERO + PINNED);
-        primary.follow(node, stage, (at, at)).is_ok()
+        primary.trim(Instant::ZERO + PIN_TIMEOUT);
+        primary.handle_follow(node, stage, (at, at)).is_ok()
     };
     assert!(can_follow(true, 2));
     assert!(!can_follow(false, 2));
-    assert!(!can_follow(true, (KEPT_BYTES >> 20) + 1));
+    assert!(!can_follow(true, (RETAINED_MAX_BYTES >> 20) + 1));
 }
 
 #[test]
-fn a_node_copies_no_data_that_may_lack_acknowledged_operations() {
-    let mut primary = copy(record(2, true, &[3], &[(2, 7)]));
-    let pin = |primary: &mut Copy| primary.pin(RaftId(2), StageId(7), Instant::ZERO);
+fn a_node_gets_no_snapshot_that_may_lack_acknowledged_operations() {
+    let mut primary = replica(assignment(2, true, &[3], &[(2, 7)]));
+    let pin = |primary: &mut ReplicaState| primary.pin_log(RaftId(2), StageId(7), Instant::ZERO);
     assert!(pin(&mut primary).is_err(), "nothing is committed yet");
-    let mut third = copy(record(2, false, &[], &[]));
+    let mut third = replica(assignment(2, false, &[], &[]));
     assert!(send(&mut primary, &mut third, 3) && apply(&mut primary).is_empty());
     assert_eq!(pin(&mut primary), Ok(primary.applied()));
 }
 
 #[test]
-fn a_majority_is_not_enough_before_the_partition_gets_fewer_members() {
-    let mut primary = copy(record(1, true, &[2, 3], &[]));
-    let [mut second, mut third] = [(); 2].map(|()| copy(record(1, false, &[], &[])));
-    let mut write_without_third = |primary: &mut Copy, op| {
+fn a_quorum_is_not_enough_before_the_partition_gets_fewer_members() {
+    let mut primary = replica(assignment(1, true, &[2, 3], &[]));
+    let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
+    let mut write_without_third = |primary: &mut ReplicaState, op| {
         assert!(send(primary, &mut third, 3));
         write(primary, op);
-        primary.wait_for_majority();
+        primary.mark_quorum_write();
         assert!(send(primary, &mut second, 2));
         apply(primary)
     };
     assert!(write_without_third(&mut primary, b"a").is_empty());
     assert_eq!(write_without_third(&mut primary, b"b"), ["a", "b"]);
-    let mut fewer = record(1, true, &[2, 3], &[]);
-    fewer.shrinks = true;
-    primary.take_record(fewer, WALL);
+    let mut fewer = assignment(1, true, &[2, 3], &[]);
+    fewer.is_shrinking = true;
+    primary.set_assignment(fewer, WALL);
     assert!(write_without_third(&mut primary, b"c").is_empty());
 }
 
-/// Returns the record of a primary that is the only replica in sync, where two are needed.
-fn alone(epoch: u64, copying: &[(u64, u64)]) -> Record {
-    Record {
+/// Returns the assignment of a primary that is alone in the ISR, where two are needed.
+fn alone(epoch: u64, catching_up: &[(u64, u64)]) -> Assignment {
+    Assignment {
         is_below_minimum: true,
-        ..record(epoch, true, &[], copying)
+        ..assignment(epoch, true, &[], catching_up)
     }
 }
 
-/// Returns the primary of a restarted process, whose WAL has what `copy` would have written to it.
-fn restarted(copy: &mut Copy, checkpoint: Option<Checkpoint>, record: Record) -> Copy {
-    let entries = copy.after(Position::default(), usize::MAX).unwrap();
-    let mut next = Copy::on_disk(Position::default(), entries);
+/// Returns the primary of a restarted process, whose WAL has what `replica` would have written to it.
+fn restarted(
+    replica: &mut ReplicaState,
+    checkpoint: Option<Checkpoint>,
+    assignment: Assignment,
+) -> ReplicaState {
+    let entries = replica
+        .entries_after(Position::default(), usize::MAX)
+        .unwrap();
+    let mut next = ReplicaState::from_wal(Position::default(), entries);
     next.restore_checkpoint(checkpoint);
-    next.take_record(record, WALL);
-    next.prove(WALL);
+    next.set_assignment(assignment, WALL);
+    next.finish_reconciliation(WALL);
     flush(&mut next);
     next
 }
 
-fn flush(copy: &mut Copy) {
-    let (.., mark) = copy.unsaved().unwrap();
-    copy.handle_stored(mark);
+fn flush(replica: &mut ReplicaState) {
+    let (.., mark) = replica.take_unpersisted().unwrap();
+    replica.handle_persisted(mark);
 }
 
 /// Returns a primary that has committed "old", and has lost its replica while "new" was in flight.
-fn holding_back() -> (Copy, Copy) {
-    let mut primary = copy(record(1, true, &[2], &[]));
-    let mut other = copy(record(1, false, &[], &[]));
+fn holding_back() -> (ReplicaState, ReplicaState) {
+    let mut primary = replica(assignment(1, true, &[2], &[]));
+    let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"old");
     assert!(send(&mut primary, &mut other, 2));
     assert_eq!(apply(&mut primary), ["old"]);
     write(&mut primary, b"new");
-    primary.take_record(alone(1, &[(2, 7)]), WALL);
+    primary.set_assignment(alone(1, &[(2, 7)]), WALL);
     (primary, other)
 }
 
@@ -380,21 +409,26 @@ fn holding_back() -> (Copy, Copy) {
 fn the_commit_index_waits_below_min_in_sync_and_committed_data_stays_readable() {
     let (mut primary, mut other) = holding_back();
     assert!(apply(&mut primary).is_empty() && primary.is_established());
-    assert!(primary.is_even(), "a handover does not wait for the ISR");
-    primary.follow(RaftId(2), StageId(7), other.ends()).unwrap();
+    assert!(
+        primary.is_fully_replicated(),
+        "a handover does not wait for the ISR"
+    );
+    primary
+        .handle_follow(RaftId(2), StageId(7), other.applied_and_last())
+        .unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), Epoch(1)));
     assert!(apply(&mut primary).is_empty(), "not in the ISR yet");
-    primary.take_record(record(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
     assert!(send(&mut primary, &mut other, 2));
     assert_eq!(apply(&mut primary), ["new"]);
 }
 
 #[test]
 fn an_operation_that_may_be_lost_is_committed_below_min_in_sync() {
-    let mut primary = copy(alone(1, &[]));
+    let mut primary = replica(alone(1, &[]));
     write(&mut primary, b"cached");
-    primary.accept_loss();
+    primary.mark_primary_write();
     assert_eq!(apply(&mut primary), ["cached"]);
     assert!(!primary.is_held_back());
 }
@@ -410,7 +444,7 @@ fn the_last_replica_serves_reads_after_a_restart_only_if_it_knows_what_was_ackno
     assert_eq!(apply(&mut sure), ["old"]);
     assert!(sure.is_established());
     // Once the ISR has grown, "new" may be acknowledged, and the checkpoint must not say otherwise.
-    primary.take_record(record(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
     let mut outdated = restarted(&mut primary, checkpoint, alone(2, &[]));
     assert_eq!(apply(&mut outdated), ["old"]);
     assert!(!outdated.is_established());
@@ -419,15 +453,18 @@ fn the_last_replica_serves_reads_after_a_restart_only_if_it_knows_what_was_ackno
 #[test]
 fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
     let (node, stage) = (RaftId(2), StageId(7));
-    let mut primary = copy(record(2, true, &[3], &[(2, 7)]));
-    let silent = BTreeMap::from([(RaftId(3), Instant::ZERO)]);
-    let now = Instant::ZERO + PATIENCE;
-    assert_eq!(primary.stuck(&silent, now), [(Epoch(2), RaftId(3))]);
-    let at = primary.pin(node, stage, now).unwrap();
-    let mut other = copy(record(2, false, &[], &[]));
-    primary.follow(node, stage, (at, at)).unwrap();
+    let mut primary = replica(assignment(2, true, &[3], &[(2, 7)]));
+    let unresponsive = BTreeMap::from([(RaftId(3), Instant::ZERO)]);
+    let now = Instant::ZERO + LAG_TIMEOUT;
+    assert_eq!(
+        primary.take_lagging(&unresponsive, now),
+        [(Epoch(2), RaftId(3))]
+    );
+    let at = primary.pin_log(node, stage, now).unwrap();
+    let mut other = replica(assignment(2, false, &[], &[]));
+    primary.handle_follow(node, stage, (at, at)).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, Epoch(2)));
-    primary.take_record(record(2, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(2, true, &[2], &[]), WALL);
     assert!(apply(&mut primary).is_empty() && primary.is_established());
 }

@@ -47,7 +47,7 @@ async fn a_restart_keeps_the_data() {
 }
 
 #[tokio::test]
-async fn the_file_does_not_grow_when_records_are_replaced() {
+async fn the_wal_does_not_grow_when_records_are_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(directory.path()).await;
     let names = |round: u32| (0..4_u32).map(move |key| (key, format!("{round}").repeat(200_000)));
@@ -69,7 +69,7 @@ async fn the_file_does_not_grow_when_records_are_replaced() {
     node.shutdown().await;
 }
 
-/// An operation of another type, as after a change of the program.
+/// An operation of another type, as after a change of the application.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Changed;
 
@@ -81,7 +81,7 @@ impl State for Changed {
 }
 
 #[tokio::test]
-async fn a_program_that_cannot_read_its_data_does_not_start_and_changes_nothing() {
+async fn an_application_that_cannot_read_its_data_does_not_start_and_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let node = start(directory.path()).await;
     let partition = node.partition(b"a");
@@ -95,7 +95,7 @@ async fn a_program_that_cannot_read_its_data_does_not_start_and_changes_nothing(
         panic!("{refused:?}");
     };
     let reason = std::error::Error::source(&error).unwrap().to_string();
-    let expected = format!("the program cannot read its data of partition {partition}");
+    let expected = format!("the application cannot read its data of partition {partition}");
     assert!(reason.starts_with(&expected), "{reason}");
     let node = start(directory.path()).await;
     let read = node.read(partition, Fresh::Latest, |names| names.0.get(&1).cloned());

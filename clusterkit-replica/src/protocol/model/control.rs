@@ -11,7 +11,7 @@ impl World {
     }
 
     fn add_version(&mut self, record: Partition) {
-        self.tell(|| format!("version {}: {record:?}", self.versions.len()));
+        self.trace(|| format!("version {}: {record:?}", self.versions.len()));
         self.versions.push(record);
     }
 

@@ -1,5 +1,5 @@
-//! What a copy must know about its partition: from the cluster ([`Record`]), from its primary ([`Quorum`]), and from its last run
-//! ([`Checkpoint`]).
+//! What a replica knows about its partition besides the log: from the control plane ([`Assignment`]), from its primary
+//! ([`Quorum`]), and from its last run ([`Checkpoint`]).
 
 use std::collections::BTreeMap;
 
@@ -9,58 +9,58 @@ use serde::{Deserialize, Serialize};
 
 use crate::position::Position;
 
-/// What the log of the cluster says about the partition.
+/// The partition's record in the cluster state, as seen from one node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Record {
+pub(crate) struct Assignment {
     pub(crate) epoch: Epoch,
     /// Whether this node is the primary.
     pub(crate) is_primary: bool,
-    /// Whether this node has a copy, or makes one.
-    pub(crate) takes_part: bool,
-    /// The other copies that may be promoted: members in sync, and joining nodes that have reported.
-    pub(super) complete: Vec<RaftId>,
-    /// The nodes that copy, each with its stage.
-    pub(super) copying: BTreeMap<RaftId, StageId>,
+    /// Whether this node is a member, or is joining.
+    pub(crate) is_assigned: bool,
+    /// The other replicas that may be promoted: the ISR, and joining nodes that have reported that they are in sync.
+    pub(super) promotable: Vec<RaftId>,
+    /// The joining nodes and the members that catch up, each with its stage.
+    pub(super) catching_up: BTreeMap<RaftId, StageId>,
     /// The number of members, in sync or not.
     pub(crate) members: usize,
-    /// The number of members that are in sync.
+    /// The size of the ISR.
     pub(super) in_sync: usize,
-    /// Whether these are too few to commit an operation.
+    /// Whether the ISR is too small to commit an operation.
     pub(crate) is_below_minimum: bool,
     /// Whether there are more members than the replication factor asks for.
-    pub(crate) shrinks: bool,
-    /// Whether this node is a member whose disk was neither lost nor replaced by an old copy.
+    pub(crate) is_shrinking: bool,
+    /// Whether this node is a member whose disk was neither lost nor restored from a backup.
     pub(super) is_trusted: bool,
 }
 
-impl Record {
+impl Assignment {
     pub(crate) fn of(partition: &Partition, me: RaftId) -> Self {
         let joining = partition.joining().iter();
         let synced = joining.clone().filter(|joining| joining.synced);
-        let complete = partition
+        let promotable = partition
             .in_sync()
             .chain(synced.map(|joining| joining.node));
         let joining = joining.map(|joining| (joining.node, joining.stage));
         let behind = partition.behind.iter();
         let behind = behind.filter_map(|behind| Some((behind.node, behind.stage?)));
-        let copying: BTreeMap<RaftId, StageId> = joining.chain(behind).collect();
+        let catching_up: BTreeMap<RaftId, StageId> = joining.chain(behind).collect();
         let mut distrusted = partition.behind.iter().filter(|it| it.since == Epoch(0));
         Self {
             epoch: partition.epoch,
             is_primary: partition.primary == Some(me),
-            takes_part: partition.is_member(me) || copying.contains_key(&me),
-            complete: complete.filter(|node| *node != me).collect(),
-            copying,
+            is_assigned: partition.is_member(me) || catching_up.contains_key(&me),
+            promotable: promotable.filter(|node| *node != me).collect(),
+            catching_up,
             members: partition.members().count(),
             in_sync: partition.in_sync().count(),
             is_below_minimum: false,
-            shrinks: false,
+            is_shrinking: false,
             is_trusted: partition.is_member(me) && distrusted.all(|it| it.node != me),
         }
     }
 }
 
-/// What a primary has told its copies about the operations that it acknowledges without some of them. Later ones are greater.
+/// What a primary announces before it acknowledges quorum writes: see `quorum`. Later values compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Quorum {
     pub(super) epoch: Epoch,
@@ -69,7 +69,7 @@ pub(crate) struct Quorum {
     pub(super) may_lack: usize,
 }
 
-/// The commit index of a replica, for its next start.
+/// The commit index of a replica, persisted for its next start: see `minimum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     pub(super) committed: Position,

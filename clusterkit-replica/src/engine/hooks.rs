@@ -1,0 +1,117 @@
+//! Starts the node with hooks that turn its partition changes into catch-up, deletion and handover.
+
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use clusterkit::{
+    ChangeStage, ClusterKit, Event, EventsMissed, HealthChange, HookKind, HookResult, NodeJoined,
+    NodeLeft, NodeRejoined, Options, PartitionChange, PartitionLost, RebalanceCompleted,
+    RebalanceStarted, StartError, Subscriber,
+};
+
+use crate::engine::catch_up::FetchedSnapshot;
+use crate::engine::handlers::{RequestHandler, STOPPED};
+use crate::engine::{Engine, WAIT_TIMEOUT};
+use crate::net::envelope::PROTOCOL;
+use crate::store::Store;
+
+impl<S: Store> Engine<S> {
+    /// Starts the node on which this engine runs.
+    pub(crate) async fn start_node(
+        self: &Arc<Self>,
+        options: Options,
+    ) -> Result<ClusterKit, StartError> {
+        // The engine owns the node. With a strong handle in the node, the store would never be dropped.
+        let engine = Arc::downgrade(self);
+        let options = options
+            .default_min_in_sync(|replicas| if replicas >= 3 { 2 } else { 1 })
+            .wrap_hooks(|application| ReplicationHooks {
+                engine,
+                application,
+            })
+            .answer(PROTOCOL, RequestHandler(Arc::downgrade(self)));
+        ClusterKit::start(options).await
+    }
+}
+
+/// Handles the partition changes of this node, and forwards every hook to the application's subscriber.
+struct ReplicationHooks<S: Store> {
+    engine: Weak<Engine<S>>,
+    application: Arc<dyn Subscriber>,
+}
+
+impl<S: Store> ReplicationHooks<S> {
+    async fn handle_change(&self, change: &PartitionChange) -> HookResult {
+        let engine = &self.engine.upgrade().ok_or(STOPPED)?;
+        engine.node().await;
+        match change.stage {
+            ChangeStage::Syncing => {
+                let copying = change.later()?;
+                engine.tasks.spawn(Arc::clone(engine).catch_up(copying));
+            }
+            ChangeStage::Cleanup | ChangeStage::Reverted => {
+                let emptied =
+                    engine.install_snapshot(change.partition, FetchedSnapshot::default(), |_| true);
+                emptied.await?;
+            }
+            // Writes have ended before this call, but the followers may still lack those with `Ack::Primary`.
+            ChangeStage::Releasing => {
+                let replicated = engine.wait_for(change.partition, WAIT_TIMEOUT, |local| {
+                    local.replica.is_fully_replicated().then_some(())
+                });
+                replicated.await.ok_or("the followers still lack entries")?;
+            }
+            ChangeStage::Switched => {}
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl<S: Store> Subscriber for ReplicationHooks<S> {
+    fn handles(&self, hook: HookKind) -> bool {
+        hook == HookKind::PartitionChange || self.application.handles(hook)
+    }
+
+    async fn on_partition_change(&self, change: PartitionChange) -> HookResult {
+        if change.local {
+            self.handle_change(&change).await?;
+        }
+        match self.application.handles(HookKind::PartitionChange) {
+            true => self.application.on_partition_change(change).await,
+            false => Ok(()),
+        }
+    }
+
+    async fn on_node_join(&self, joined: Event<NodeJoined>) -> HookResult {
+        self.application.on_node_join(joined).await
+    }
+
+    async fn on_node_rejoin(&self, rejoined: Event<NodeRejoined>) -> HookResult {
+        self.application.on_node_rejoin(rejoined).await
+    }
+
+    async fn on_node_leave(&self, left: Event<NodeLeft>) -> HookResult {
+        self.application.on_node_leave(left).await
+    }
+
+    async fn on_rebalance_start(&self, started: Event<RebalanceStarted>) -> HookResult {
+        self.application.on_rebalance_start(started).await
+    }
+
+    async fn on_rebalance_complete(&self, completed: Event<RebalanceCompleted>) -> HookResult {
+        self.application.on_rebalance_complete(completed).await
+    }
+
+    async fn on_health_change(&self, change: Event<HealthChange>) -> HookResult {
+        self.application.on_health_change(change).await
+    }
+
+    async fn on_partition_lost(&self, lost: Event<PartitionLost>) -> HookResult {
+        self.application.on_partition_lost(lost).await
+    }
+
+    async fn on_events_missed(&self, missed: EventsMissed) -> HookResult {
+        self.application.on_events_missed(missed).await
+    }
+}

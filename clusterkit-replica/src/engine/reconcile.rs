@@ -1,0 +1,267 @@
+//! Reconciliation: before this node acts as primary, it adopts the newest log among the members of the partition.
+//!
+//! Its disk may have been restored from a backup. If all nodes were stopped, the cluster cannot tell, and may name this
+//! node primary. Rule 7 of `protocol` says when reconciliation is due. It is also due after a primary that acknowledged
+//! quorum writes: see `protocol::quorum`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{Epoch, PartitionId, RaftId, View};
+use futures_util::future::join_all;
+
+use crate::engine::{Engine, LocalPartition};
+use crate::net::envelope::{Request, Response};
+use crate::position::Position;
+use crate::protocol::ReplicaState;
+use crate::protocol::log::Entry;
+use crate::store::{Store, StoreError};
+
+/// How long after startup the partitions of this node wait for members that do not respond yet.
+const STARTUP_GRACE: Duration = Duration::from_secs(3);
+
+/// The timeout of one request to a member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time between two warnings about partitions without a read quorum.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The backoff before members are asked again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+const CHANGED: &str = "a replica or the primary has changed meanwhile";
+
+/// The reconciliation of a partition whose primary this node is to be.
+struct Reconciliation {
+    partition: PartitionId,
+    epoch: Epoch,
+    /// The other members that are live.
+    live: BTreeSet<RaftId>,
+    /// Whether another member is down, and expected back.
+    is_awaited: bool,
+    /// Whether members may lack acknowledged operations although they are in sync.
+    needs_read_quorum: bool,
+}
+
+/// The state of another member's log.
+#[derive(Clone, Copy)]
+struct LogStatus {
+    last: Position,
+    is_intact: bool,
+}
+
+impl Reconciliation {
+    /// Returns whether `replica` still waits for this reconciliation.
+    fn is_due(&self, replica: &ReplicaState) -> bool {
+        replica.needs_reconciliation() && replica.epoch() == self.epoch
+    }
+
+    fn of(
+        partition: PartitionId,
+        view: &View,
+        me: Option<RaftId>,
+        needs_read_quorum: bool,
+    ) -> Option<Self> {
+        let record = view.state.partition(partition)?;
+        let others = record.members().filter(|node| Some(*node) != me);
+        let others = others.filter_map(|node| view.state.node(node));
+        let (live, down): (Vec<_>, Vec<_>) = others.partition(|node| node.status.is_live());
+        Some(Self {
+            partition,
+            epoch: record.epoch,
+            live: live.iter().map(|node| node.raft_id).collect(),
+            is_awaited: down.iter().any(|node| !node.evicted),
+            needs_read_quorum,
+        })
+    }
+}
+
+impl<S: Store> Engine<S> {
+    /// Reconciles partitions whenever that is due.
+    pub(crate) async fn reconcile_logs(self: Arc<Self>) {
+        let (mut deadline, mut warn_at) = (None, None);
+        loop {
+            self.unreconciled.filled().await;
+            let due = self.unreconciled.take(usize::MAX);
+            let deadline = *deadline.get_or_insert_with(|| self.now() + STARTUP_GRACE);
+            let view = self.running().log_view();
+            let me = view.state.node_by_id(self.running().node_id().as_str());
+            let me = me.map(|me| me.raft_id);
+            let due = due.into_iter().filter_map(|partition| {
+                let may_lack = self.peek(partition, |local| {
+                    local
+                        .replica
+                        .needs_reconciliation()
+                        .then(|| local.replica.may_lack())
+                });
+                Reconciliation::of(partition, &view, me, may_lack?? > 0)
+            });
+            let due: Vec<Reconciliation> = due.collect();
+            let responses = self.query_members(&due).await;
+            let (mut pending, mut without_quorum) = (Vec::new(), Vec::new());
+            for reconciliation in due {
+                let partition = reconciliation.partition;
+                let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
+                let found: Vec<(LogStatus, RaftId)> =
+                    reconciliation.live.iter().filter_map(response).collect();
+                let intact = found.iter().filter(|(it, _)| it.is_intact).count();
+                let is_enough = self.peek(partition, |local| {
+                    reconciliation.is_due(&local.replica)
+                        && local.replica.has_read_quorum(found.len(), intact)
+                });
+                let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
+                // Wait for a member that is down only if no other one is live.
+                let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
+                if is_enough != Some(true) {
+                    without_quorum.push(partition);
+                } else if (found.len() < reconciliation.live.len() || is_alone)
+                    && self.now() < deadline
+                {
+                    pending.push(partition);
+                } else if let Err(error) = self.reconcile(&reconciliation, newest).await {
+                    tracing::debug!(%partition, %error, "could not adopt the newest log yet");
+                    pending.push(partition);
+                }
+            }
+            if without_quorum.is_empty() {
+                warn_at = None;
+            } else if self.now() >= *warn_at.get_or_insert_with(|| self.now() + STARTUP_GRACE) {
+                warn_at = Some(self.now() + WARN_INTERVAL);
+                tracing::warn!(
+                    partitions = without_quorum.len(), first = %without_quorum[0],
+                    "partitions are unavailable, because their last writes may be only on unreachable nodes: \
+                     start these nodes, or remove them to continue without those writes"
+                );
+            }
+            pending.extend(without_quorum);
+            if !pending.is_empty() {
+                self.unreconciled.add(pending);
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            }
+        }
+    }
+
+    /// Asks each member once for the last positions of its logs.
+    async fn query_members(
+        &self,
+        due: &[Reconciliation],
+    ) -> BTreeMap<(PartitionId, RaftId), LogStatus> {
+        let mut by_node: BTreeMap<RaftId, Vec<(PartitionId, Epoch)>> = BTreeMap::new();
+        for reconciliation in due {
+            for &node in &reconciliation.live {
+                let partitions = by_node.entry(node).or_default();
+                partitions.push((reconciliation.partition, reconciliation.epoch));
+            }
+        }
+        let requests = by_node.into_iter().map(async |(node, partitions)| {
+            let request = Request::Compare(partitions.clone());
+            let responses = match self.request(node, &request, REQUEST_TIMEOUT).await {
+                Ok(Response::Compared(responses)) => responses,
+                other => {
+                    tracing::debug!(%node, ?other, "could not compare logs yet");
+                    Vec::new()
+                }
+            };
+            let to_check = due
+                .iter()
+                .filter(|it| it.needs_read_quorum && it.live.contains(&node));
+            let to_check: Vec<PartitionId> = to_check.map(|it| it.partition).collect();
+            let mut intact = BTreeSet::new();
+            if !to_check.is_empty()
+                && !responses.is_empty()
+                && let Ok(Response::Intact(found)) = self
+                    .request(node, &Request::Intact(to_check), REQUEST_TIMEOUT)
+                    .await
+            {
+                intact.extend(found);
+            }
+            let responses = partitions.into_iter().zip(responses);
+            let responses = responses.filter_map(|((partition, _), last)| {
+                let (last, is_intact) = (last?, intact.contains(&partition));
+                Some(((partition, node), LogStatus { last, is_intact }))
+            });
+            responses.collect::<Vec<_>>()
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Adopts the `newest` log of the other members, and then lets this node act as primary.
+    async fn reconcile(
+        self: &Arc<Self>,
+        reconciliation: &Reconciliation,
+        newest: Option<(Position, RaftId)>,
+    ) -> Result<(), StoreError> {
+        let partition = reconciliation.partition;
+        let has_all = |local: &LocalPartition<_>| {
+            !local.is_restoring && newest.is_none_or(|(last, _)| last <= local.replica.last())
+        };
+        if let Some((last, node)) = newest
+            && self.peek(partition, |local| has_all(local)) == Some(false)
+        {
+            // Often only operations that were never acknowledged.
+            tracing::debug!(%partition, %node, "fetching entries that this replica lacks");
+            self.adopt_log(reconciliation, (last, node)).await?;
+        }
+        let wall = self.running().wall();
+        let finished = self.update(partition, |local| {
+            (reconciliation.is_due(&local.replica) && has_all(local))
+                .then(|| local.replica.finish_reconciliation(wall))
+        });
+        Ok(finished.flatten().ok_or(CHANGED)?)
+    }
+
+    /// Adopts the log of `node`, which ends at `last`.
+    async fn adopt_log(
+        self: &Arc<Self>,
+        reconciliation: &Reconciliation,
+        (last, node): (Position, RaftId),
+    ) -> Result<(), StoreError> {
+        let partition = reconciliation.partition;
+        let positions = self.peek(partition, |local| {
+            (!local.is_restoring).then(|| local.replica.applied_and_last())
+        });
+        // The positions that both logs may have, the best one first.
+        let shared = positions.flatten().map(|(applied, last)| [last, applied]);
+        for after in shared.into_iter().flatten() {
+            if let Some(entries) = self.fetch_log(partition, after, (last, node)).await? {
+                let merged = self.update(partition, |local| {
+                    let is_due = reconciliation.is_due(&local.replica);
+                    is_due.then(|| local.replica.merge_entries(after, entries))?
+                });
+                return Ok(merged.flatten().map(drop).ok_or(CHANGED)?);
+            }
+        }
+        // The local replica stays as it is until everything has arrived: `node` may fail, or delete its own.
+        let mut data = self.fetch_snapshot(node, partition, None).await?;
+        let entries = self.fetch_log(partition, data.position, (last, node));
+        data.entries = entries.await?.ok_or(CHANGED)?;
+        self.install_snapshot(partition, data, |replica| reconciliation.is_due(replica))
+            .await
+    }
+
+    /// Returns the entries of `node` from `after` up to `last` at least, or `None` if its log does not have them.
+    pub(crate) async fn fetch_log(
+        &self,
+        partition: PartitionId,
+        mut after: Position,
+        (last, node): (Position, RaftId),
+    ) -> Result<Option<Vec<Entry>>, StoreError> {
+        let mut all = Vec::new();
+        while after < last {
+            let request = Request::After(partition, after);
+            let Response::Entries(Some(entries)) =
+                self.request(node, &request, REQUEST_TIMEOUT).await?
+            else {
+                return Ok(None);
+            };
+            let Some(&Entry(epoch, ..)) = entries.last() else {
+                return Ok(None);
+            };
+            let seq = after.seq + entries.len() as u64;
+            after = Position { epoch, seq };
+            all.extend(entries);
+        }
+        Ok(Some(all))
+    }
+}

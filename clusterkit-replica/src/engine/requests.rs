@@ -1,0 +1,229 @@
+//! The application's requests on a primary: the write path with its admission control, and the read barrier.
+
+use std::sync::Arc;
+
+use clusterkit::{Epoch, NoToken, PartitionId};
+use clusterkit_core::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::ack::Ack;
+use crate::engine::budget::WriteBudget;
+use crate::engine::{Encoded, Engine, InFlight, LocalPartition, WAIT_TIMEOUT};
+use crate::error::Error;
+use crate::persist::space::Admission;
+use crate::position::{Position, Written};
+use crate::protocol::log::Entry;
+use crate::store::Store;
+
+impl<S: Store> Engine<S> {
+    /// Appends an operation as the primary of `epoch`, and waits until it is applied.
+    pub(crate) async fn submit(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+        op: Encoded,
+        ack: Ack,
+    ) -> Result<Written<S::Answer>, Error> {
+        let (position, answer) = self.append(partition, epoch, op, ack).await?;
+        match tokio::time::timeout(WAIT_TIMEOUT, answer).await {
+            Ok(Ok(answer)) => Ok(Written::new(position, answer)),
+            _ => Err(Error::Unknown {
+                partition,
+                position,
+            }),
+        }
+    }
+
+    /// Appends an operation as the primary of `epoch`, and waits until it is durable on this node.
+    pub(crate) async fn submit_to_primary(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+        op: Encoded,
+    ) -> Result<Position, Error> {
+        let (position, _) = self.append(partition, epoch, op, Ack::Primary).await?;
+        let durable = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+            let is_primary = local.replica.is_primary_in(epoch);
+            (!is_primary || local.replica.is_durable(position)).then_some(is_primary)
+        });
+        match durable.await {
+            Some(true) => Ok(position),
+            _ => Err(Error::Unknown {
+                partition,
+                position,
+            }),
+        }
+    }
+
+    /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
+    /// outcome of those whose writers have stopped waiting. Returns the applied position.
+    pub(crate) async fn read_barrier(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+    ) -> Result<Position, Error> {
+        // The replica may not have seen its assignment yet.
+        self.update(partition, |_| ());
+        let mut last_abandoned = None;
+        let newest = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+            let replica = &local.replica;
+            let is_ready = replica.is_primary_in(epoch) && replica.is_established() && {
+                let current = local.last_abandoned();
+                replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
+            };
+            // Another node may have become the primary.
+            (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
+        });
+        newest.await.flatten().ok_or(Error::TooOld { partition })
+    }
+
+    /// Appends an operation as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
+    async fn append(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+        op: Encoded,
+        ack: Ack,
+    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
+        let mut appended = self.try_append(partition, epoch, &op, ack, None);
+        // Another thread may have finished the reconciliation since the rejection.
+        let is_due = |local: &mut LocalPartition<_>| {
+            local.replica.needs_reconciliation() || local.replica.is_primary_in(epoch)
+        };
+        if matches!(appended, Err(Error::NotPrimary { .. }))
+            && self.peek(partition, is_due) == Some(true)
+        {
+            Box::pin(self.read_barrier(partition, epoch)).await?;
+            appended = self.try_append(partition, epoch, &op, ack, None);
+        }
+        if let (Err(Error::Busy { .. }), Some(slot)) = (&appended, self.slot(partition)) {
+            let waiting = async {
+                let _first = slot.queue.acquire().await;
+                while matches!(appended, Err(Error::Busy { .. })) {
+                    self.wait_for_space(&op).await;
+                    let is_stalled = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+                        let may_proceed = local.has_room() || !local.replica.is_primary_in(epoch);
+                        may_proceed.then_some(local.is_stalled)
+                    });
+                    let budget = self.budget(is_stalled.await == Some(true));
+                    // Only now, so that one full partition does not take the budget of the others.
+                    let reserved = budget.acquire(&op.bytes).await;
+                    appended = self.try_append(partition, epoch, &op, ack, reserved);
+                }
+            };
+            // After a timeout, the result is still `Busy`.
+            let waited = Box::pin(tokio::time::timeout(WAIT_TIMEOUT, waiting)).await;
+            if let (Err(_), Some(disk)) = (waited, &self.disk)
+                && self.admit(&op) != Admission::Accept
+            {
+                disk.space().refused();
+                return Err(Error::DiskFull { partition });
+            }
+        }
+        appended
+    }
+
+    /// Appends an operation as the primary of `epoch`, without waiting. Returns its position and the receiver of its
+    /// result. Without a permit in `reserved`, takes one from the write budget.
+    fn try_append(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+        op: &Encoded,
+        ack: Ack,
+        reserved: Option<OwnedSemaphorePermit>,
+    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
+        let (wall, view) = (self.running().wall(), self.running().log_view());
+        let (sender, answer) = oneshot::channel();
+        let appended = self.update(partition, |local| {
+            if !local.replica.is_primary_in(epoch) {
+                let reason = NoToken::NotPrimary { partition };
+                return Err(Error::NotPrimary { partition, reason });
+            }
+            let waits_as = match ack {
+                Ack::Primary if local.replica.is_held_back() => Ack::All,
+                ack => ack,
+            };
+            let (have, need) = (local.replica.isr_size(), local.needs(waits_as));
+            if have < need {
+                return Err(Error::TooFewCopies {
+                    partition,
+                    have,
+                    need,
+                });
+            }
+            let (full, others) = view.state.full_replicas(partition);
+            if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
+                return Err(Error::DiskFull { partition });
+            }
+            match self.admit(op) {
+                Admission::Accept => {}
+                Admission::Wait => return Err(Error::Busy { partition }),
+                Admission::Refuse => return Err(Error::DiskFull { partition }),
+            }
+            let permit = self
+                .budget(local.is_stalled)
+                .try_acquire(&op.bytes, reserved);
+            let permit = permit.filter(|_| local.has_room());
+            let permit = permit.ok_or(Error::Busy { partition })?;
+            let position = local.replica.append(Some(op.bytes.clone()), wall);
+            match ack {
+                Ack::All => {}
+                Ack::Quorum => local.replica.mark_quorum_write(),
+                Ack::Primary => local.replica.mark_primary_write(),
+            }
+            let writer = (ack != Ack::Primary).then_some(sender);
+            local.in_flight.insert(
+                position.seq,
+                InFlight {
+                    writer,
+                    ack,
+                    permit,
+                },
+            );
+            Ok(position)
+        });
+        let reason = NoToken::NotPrimary { partition };
+        let position = appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))?;
+        Ok((position, answer))
+    }
+
+    fn admit(&self, op: &Encoded) -> Admission {
+        let bytes = size_of::<Entry>() + op.bytes.len();
+        let disk = self.disk.as_ref();
+        disk.map_or(Admission::Accept, |it| {
+            it.space().admit(bytes, op.is_delete)
+        })
+    }
+
+    /// Waits while a compaction may make room for `op`.
+    async fn wait_for_space(&self, op: &Encoded) {
+        let Some(disk) = &self.disk else { return };
+        let mut measured = disk.measured.notified();
+        if self.admit(op) == Admission::Wait {
+            disk.wake();
+        }
+        while self.admit(op) == Admission::Wait {
+            measured.await;
+            measured = disk.measured.notified();
+        }
+    }
+
+    const fn budget(&self, is_stalled: bool) -> &WriteBudget {
+        match is_stalled {
+            true => &self.stalled,
+            false => &self.responsive,
+        }
+    }
+
+    /// Records the `result` of a write that began at `begun`, and returns it.
+    pub(crate) fn record_write<T>(
+        &self,
+        begun: Instant,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        let took = self.now().saturating_since(begun);
+        self.metrics.record_write(result.as_ref().err(), took);
+        result
+    }
+}

@@ -1,0 +1,159 @@
+//! Becoming primary, appending operations, and the commit rule. `progress` sends the entries to the followers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use clusterkit::{Epoch, RaftId, UnixMillis};
+use clusterkit_core::planted;
+
+use super::log::Entry;
+use super::metadata::Assignment;
+use super::state::{PrimaryState, Progress, ReplicaState};
+use crate::position::Position;
+
+impl ReplicaState {
+    /// The commit rule: an entry is committed once every required replica has it, and also has the no-op entry of this
+    /// primary.
+    pub(super) fn advance_commit(&mut self) {
+        let Some(primary) = &self.primary else { return };
+        let replicated = self.replicated_seq(primary);
+        if primary.has_appended(replicated) {
+            self.commit = self.commit.max(self.committable(replicated));
+        }
+        if let Some(primary) = &mut self.primary {
+            primary.forget_committed(self.commit);
+        }
+        self.revise_quorum();
+    }
+
+    /// Returns the last entry that every required replica has, this one included.
+    fn replicated_seq(&self, primary: &PrimaryState) -> u64 {
+        primary
+            .followers
+            .iter()
+            .filter(|(node, progress)| self.is_required(**node, progress))
+            .map(|(_, progress)| progress.match_seq)
+            .fold(self.durable_seq(), u64::min)
+    }
+
+    /// Returns whether a commit must wait for the replica on `node`: it is in the ISR, or admitted to it.
+    fn is_required(&self, node: RaftId, progress: &Progress) -> bool {
+        planted!(AckBeforeCopies => return false);
+        planted!(AckBeforeReported if progress.reported_at.is_some() => return false);
+        planted!(AdmitLate => return self.assignment.promotable.contains(&node));
+        progress.is_admitted || self.assignment.promotable.contains(&node)
+    }
+
+    /// Appends an operation as the primary, or a no-op entry for `None`.
+    pub(crate) fn append(&mut self, op: Option<Bytes>, wall: UnixMillis) -> Position {
+        let time = self.log.time().max(wall);
+        self.log.push(Entry(self.assignment.epoch, time, op));
+        self.advance_commit();
+        self.log.last()
+    }
+
+    /// Applies the current assignment from the control plane, which may promote or demote this replica.
+    pub(crate) fn set_assignment(&mut self, assignment: Assignment, wall: UnixMillis) {
+        let epoch = assignment.epoch;
+        let was_established = self.is_established();
+        let commits_resume = self.is_held_back() && !assignment.is_below_minimum;
+        self.max_epoch = self.max_epoch.max(epoch);
+        self.assignment = assignment;
+        if !self.assignment.is_primary || self.max_epoch > epoch || self.may_be_stale {
+            self.primary = None;
+            return;
+        }
+        if !self.is_primary_in(epoch) {
+            self.become_primary(was_established, wall);
+        } else if commits_resume && let Some(primary) = &mut self.primary {
+            // Rule 4 of `minimum`.
+            primary.noop_seq = self.log.last().seq + 1;
+            self.append(None, wall);
+        }
+        if let Some(primary) = &mut self.primary {
+            primary.update_followers(&self.assignment);
+        }
+        self.advance_commit();
+    }
+
+    /// Starts the epoch of the assignment with a no-op entry.
+    fn become_primary(&mut self, was_established: bool, wall: UnixMillis) {
+        // A primary that only gets a new epoch still knows what it has acknowledged.
+        let (inherited_seq, may_be_lost) = match self.primary.take() {
+            Some(previous) if was_established => (self.applied.seq, previous.may_be_lost),
+            _ => (self.acknowledged_until(), BTreeSet::new()),
+        };
+        self.primary = Some(PrimaryState {
+            epoch: self.assignment.epoch,
+            noop_seq: self.log.last().seq + 1,
+            inherited_seq,
+            may_be_lost,
+            followers: BTreeMap::new(),
+            pins: BTreeMap::new(),
+            quorum_writes: None,
+        });
+        self.append(None, wall);
+    }
+
+    pub(crate) const fn is_primary(&self) -> bool {
+        self.primary.is_some()
+    }
+
+    pub(crate) fn is_primary_in(&self, epoch: Epoch) -> bool {
+        self.primary
+            .as_ref()
+            .is_some_and(|primary| primary.epoch == epoch)
+    }
+
+    /// Returns whether this is a primary that has applied every write ever acknowledged, so that it may serve reads.
+    pub(crate) fn is_established(&self) -> bool {
+        let Some(primary) = &self.primary else {
+            return false;
+        };
+        let needed = match self.is_below_minimum() {
+            true => primary.inherited_seq,
+            false => primary.noop_seq,
+        };
+        self.applied.seq >= needed
+    }
+
+    /// Returns whether every required replica has the whole log of this primary. True on a follower.
+    pub(crate) fn is_fully_replicated(&self) -> bool {
+        self.primary
+            .as_ref()
+            .is_none_or(|primary| self.replicated_seq(primary) >= self.log.last().seq)
+    }
+}
+
+impl PrimaryState {
+    /// Returns whether this primary appended the entry `seq` itself. As in Raft, entries of earlier epochs
+    /// are committed only with such an entry.
+    fn has_appended(&self, seq: u64) -> bool {
+        planted!(CommitEarlierEpochByCount => return true);
+        seq >= self.noop_seq
+    }
+
+    fn forget_committed(&mut self, commit: u64) {
+        while self.may_be_lost.first().is_some_and(|seq| *seq <= commit) {
+            self.may_be_lost.pop_first();
+        }
+    }
+
+    /// Tracks every promotable replica, and those that still catch up under their current stage.
+    fn update_followers(&mut self, assignment: &Assignment) {
+        for &node in &assignment.promotable {
+            let progress = self.followers.entry(node).or_insert_with(|| Progress {
+                next_seq: self.noop_seq,
+                ..Progress::default()
+            });
+            progress.is_admitted = false;
+            progress.stage = None;
+        }
+        self.followers.retain(|node, progress| {
+            // A replica with a new stage must send a new `Follow` request.
+            let stage = assignment.catching_up.get(node);
+            let is_catching_up = stage.is_some() && progress.stage.as_ref() == stage;
+            is_catching_up || assignment.promotable.contains(node)
+        });
+    }
+}

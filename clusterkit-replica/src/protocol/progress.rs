@@ -1,0 +1,274 @@
+//! The primary's side of replication: sends entries, tracks the [`Progress`] of each follower, retains the log for
+//! catch-up, and detects lag. `follower` is the other side.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clusterkit::{Epoch, PartitionId, RaftId, StageId};
+use clusterkit_core::planted;
+use clusterkit_core::time::Instant;
+
+use super::messages::{Append, NotFollowed, Reply, Sent};
+use super::state::{Progress, ReplicaState};
+use crate::position::Position;
+
+/// How long a required follower may accept no entries before the primary asks to remove it from the ISR.
+pub(super) const LAG_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long the log stays pinned for a node that fetches a snapshot, after each chunk.
+pub(super) const PIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest log that the primary retains for followers that are not required, in bytes.
+pub(super) const RETAINED_MAX_BYTES: usize = 256 << 20;
+
+impl ReplicaState {
+    /// Returns the next request for `node`, with about `max_bytes` of entries, or `None` if it is up to date.
+    pub(crate) fn next_append(
+        &mut self,
+        partition: PartitionId,
+        node: RaftId,
+        max_bytes: usize,
+    ) -> Option<Append> {
+        planted!(AckBeforeCopies if self.is_established() => self.primary.as_ref()?.followers.get(&node)?.stage?);
+        let quorum = self.own_quorum();
+        let primary = self.primary.as_mut()?;
+        let progress = primary.followers.get_mut(&node)?;
+        let entries = self.log.slice(progress.next_seq - 1, max_bytes);
+        let is_informed = progress.known_commit >= self.commit
+            && (progress.knows_admission || !progress.is_admitted)
+            && progress.quorum_received == quorum;
+        if entries.is_empty() && is_informed {
+            return None;
+        }
+        Some(Append {
+            partition,
+            epoch: primary.epoch,
+            after: self.log.position(progress.next_seq - 1)?,
+            entries,
+            commit: self.commit,
+            admitted: progress.stage.filter(|_| progress.is_admitted),
+            quorum: quorum.filter(|_| progress.quorum_stored != quorum),
+            follows: progress.stage,
+        })
+    }
+
+    /// Handles the reply of `node` to `sent`. Returns false if `node` needs a snapshot.
+    pub(crate) fn handle_reply(
+        &mut self,
+        node: RaftId,
+        sent: Sent,
+        reply: Reply,
+        now: Instant,
+    ) -> bool {
+        let Some(primary) = self.primary.as_mut().filter(|it| it.epoch == sent.epoch) else {
+            return true;
+        };
+        // The follower may be the one that this primary needs to commit its no-op entry.
+        let caught_up_at = self.commit.max(self.applied.seq).max(primary.noop_seq);
+        // A late reply from an earlier stage says nothing about this one: the follower may have lost its log since.
+        let progress = primary.followers.get_mut(&node);
+        let Some(progress) = progress.filter(|it| it.stage == sent.stage) else {
+            return true;
+        };
+        match reply {
+            Reply::Held(seq) | Reply::Keeps(seq) => {
+                progress.quorum_received = progress.quorum_received.max(sent.quorum);
+                if reply == Reply::Keeps(seq) {
+                    progress.quorum_stored = progress.quorum_stored.max(sent.quorum);
+                }
+                progress.next_seq = progress.next_seq.max(seq + 1);
+                progress.known_commit = progress.known_commit.max(sent.commit);
+                progress.knows_admission |= sent.has_admission;
+                if seq > progress.match_seq {
+                    progress.match_seq = seq;
+                    progress.rejecting_since = None;
+                }
+                if progress.stage.is_some() && progress.match_seq >= caught_up_at {
+                    progress.is_admitted = true;
+                }
+                self.advance_commit();
+                self.trim(now);
+            }
+            Reply::Differs(hint) => match self.log.last_possible_match(hint) {
+                Some(position) => progress.next_seq = position.seq + 1,
+                None => return false,
+            },
+            Reply::Useless => return false,
+            Reply::Refused | Reply::Later => {
+                progress.rejecting_since.get_or_insert(now);
+            }
+        }
+        true
+    }
+
+    /// Returns the followers that need a request at once: they lack entries, or do not know of their admission.
+    pub(crate) fn followers_to_send(&self) -> impl Iterator<Item = RaftId> + '_ {
+        self.followers_where(|it| {
+            it.next_seq <= self.log.last().seq || (it.is_admitted && !it.knows_admission)
+        })
+    }
+
+    /// Returns the followers that lack the current commit index or [`Quorum`](super::metadata::Quorum).
+    pub(crate) fn followers_to_notify(&self) -> impl Iterator<Item = RaftId> + '_ {
+        self.followers_where(|it| {
+            it.known_commit < self.commit || it.quorum_received != self.own_quorum()
+        })
+    }
+
+    fn followers_where<'a>(
+        &'a self,
+        predicate: impl Fn(&Progress) -> bool + 'a,
+    ) -> impl Iterator<Item = RaftId> + 'a {
+        self.primary
+            .iter()
+            .flat_map(|primary| &primary.followers)
+            .filter(move |(_, progress)| predicate(progress))
+            .map(|(node, _)| *node)
+    }
+
+    /// Returns each follower with the number of entries that it has not acknowledged.
+    pub(crate) fn lags(&self) -> impl Iterator<Item = (RaftId, u64)> + '_ {
+        let last = self.log.last().seq;
+        let followers = self.primary.iter().flat_map(|primary| &primary.followers);
+        followers.map(move |(node, it)| (*node, last.saturating_sub(it.next_seq - 1)))
+    }
+
+    /// Returns whether this replica needs no timer: it has no follower to notify or report, and no pin to expire.
+    pub(crate) fn is_idle(&self) -> bool {
+        let last = self.log.last().seq;
+        let mut behind = self
+            .followers_where(|it| it.match_seq < last)
+            .chain(self.followers_to_notify());
+        behind.next().is_none() && self.primary.iter().all(|it| it.pins.is_empty())
+    }
+
+    /// Returns the required followers that lack entries and have accepted none for [`LAG_TIMEOUT`], each with the epoch
+    /// of this primary. A follower that stays in the ISR is returned again after another timeout.
+    pub(crate) fn take_lagging(
+        &mut self,
+        unresponsive_since: &BTreeMap<RaftId, Instant>,
+        now: Instant,
+    ) -> Vec<(Epoch, RaftId)> {
+        let last = self.log.last().seq;
+        let Some(primary) = &mut self.primary else {
+            return Vec::new();
+        };
+        let mut lagging = Vec::new();
+        let has_expired = |since: Instant| now.saturating_since(since) >= LAG_TIMEOUT;
+        for (node, progress) in &mut primary.followers {
+            planted!(AckBeforeCopies if progress.match_seq < last => progress.rejecting_since.get_or_insert(now));
+            let is_required = progress.is_admitted || self.assignment.promotable.contains(node);
+            let is_stuck = unresponsive_since
+                .get(node)
+                .copied()
+                .is_some_and(has_expired)
+                || progress.rejecting_since.is_some_and(has_expired);
+            if is_required
+                && progress.match_seq < last
+                && is_stuck
+                && progress.reported_at.is_none_or(has_expired)
+            {
+                progress.reported_at = Some(now);
+                lagging.push((primary.epoch, *node));
+            }
+        }
+        lagging
+    }
+
+    /// Starts replicating to `node`, which catches up under `stage`, has applied up to `applied`, and whose log ends at
+    /// `last`. Returns the epoch of this primary.
+    pub(crate) fn handle_follow(
+        &mut self,
+        node: RaftId,
+        stage: StageId,
+        (applied, last): (Position, Position),
+    ) -> Result<Epoch, NotFollowed> {
+        let primary = self.primary.as_mut().ok_or(NotFollowed::NotPrimary)?;
+        if self.assignment.catching_up.get(&node) != Some(&stage) {
+            return Err(NotFollowed::UnknownStage);
+        }
+        // Log matching: two logs that share a position share everything before it.
+        let shared = [last, applied]
+            .into_iter()
+            .find(|position| self.log.position(position.seq) == Some(*position))
+            .ok_or(NotFollowed::NeedsData)?;
+        primary.pins.remove(&node);
+        let known = primary.followers.get(&node);
+        let progress = Progress {
+            next_seq: shared.seq + 1,
+            match_seq: shared.seq,
+            stage: Some(stage),
+            // An admission is never withdrawn here: the follower may know of it, and report it at any time.
+            is_admitted: known.is_some_and(|it| it.stage == Some(stage) && it.is_admitted),
+            ..Progress::default()
+        };
+        // A joining node that has reported that it is in sync is required, whatever it says now.
+        let is_promotable = self.assignment.promotable.contains(&node);
+        match primary.followers.get_mut(&node) {
+            Some(known) if is_promotable => known.next_seq = known.next_seq.min(progress.next_seq),
+            _ => drop(primary.followers.insert(node, progress)),
+        }
+        Ok(primary.epoch)
+    }
+
+    /// Retains the log after the applied position for `node`, which fetches a snapshot under `stage`. Returns that
+    /// position.
+    pub(crate) fn pin_log(
+        &mut self,
+        node: RaftId,
+        stage: StageId,
+        now: Instant,
+    ) -> Result<Position, NotFollowed> {
+        let primary = self.primary.as_mut().ok_or(NotFollowed::NotPrimary)?;
+        if self.assignment.catching_up.get(&node) != Some(&stage) {
+            return Err(NotFollowed::UnknownStage);
+        }
+        // A snapshot has only committed entries, and normally the no-op entry. But a primary that cannot commit may
+        // need this very replica to do so. The replica then also fetches the log up to its own end, and so loses
+        // nothing.
+        let cannot_commit = self.assignment.is_below_minimum
+            || primary
+                .followers
+                .values()
+                .any(|it| it.reported_at.is_some());
+        let min_applied = if cannot_commit { 0 } else { primary.noop_seq };
+        if !(min_applied..=self.commit).contains(&self.applied.seq) {
+            // The node retries. Older builds could not decode a more precise variant.
+            return Err(NotFollowed::UnknownStage);
+        }
+        primary
+            .pins
+            .insert(node, (self.applied.seq, now + PIN_TIMEOUT));
+        Ok(self.applied)
+    }
+
+    /// Renews the pin of `node`, which is still fetching its snapshot.
+    pub(crate) fn extend_pin(&mut self, node: RaftId, now: Instant) {
+        if let Some(primary) = &mut self.primary
+            && let Some((_, expires_at)) = primary.pins.get_mut(&node)
+        {
+            *expires_at = now + PIN_TIMEOUT;
+        }
+    }
+
+    /// Drops the prefix of the in-memory log that no follower needs.
+    pub(crate) fn trim(&mut self, now: Instant) {
+        let completed = self.completed_seq();
+        let Some(primary) = &mut self.primary else {
+            return;
+        };
+        primary.pins.retain(|_, (_, expires_at)| now < *expires_at);
+        if self.log.size() > RETAINED_MAX_BYTES {
+            // Followers that are not required must start over with a snapshot.
+            let promotable = &self.assignment.promotable;
+            primary
+                .followers
+                .retain(|node, progress| progress.is_admitted || promotable.contains(node));
+            primary.pins.clear();
+        }
+        let replicated = primary.followers.values().map(|it| it.next_seq - 1);
+        let pinned = primary.pins.values().map(|(seq, _)| *seq);
+        let unneeded = replicated.chain(pinned).fold(completed, u64::min);
+        self.log.trim(unneeded, self.replicas_on_node);
+    }
+}

@@ -1,0 +1,251 @@
+//! [`ReplicaState`]: the protocol state of one replica, and what it does in either role. `primary`, `progress` and
+//! `follower` have the rest.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use clusterkit::{Epoch, RaftId, StageId, UnixMillis};
+use clusterkit_core::planted;
+use clusterkit_core::time::Instant;
+
+use super::log::{Entry, Log};
+use super::metadata::{Assignment, Checkpoint, Quorum};
+use crate::position::Position;
+
+/// One replica of one partition. The default is an empty replica without a WAL.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReplicaState {
+    pub(super) assignment: Assignment,
+    /// The highest epoch seen. Primaries of lower epochs are fenced.
+    pub(super) max_epoch: Epoch,
+    pub(super) log: Log,
+    /// The commit index.
+    pub(super) commit: u64,
+    pub(super) applied: Position,
+    /// How much of the log is durable. `None`: the replica has no WAL.
+    pub(super) durable: Option<Mark>,
+    /// Present while this replica acts as the primary.
+    pub(super) primary: Option<PrimaryState>,
+    /// The stage and the epoch in which a primary has admitted this replica to the ISR.
+    pub(super) admitted: Option<(StageId, Epoch)>,
+    pub(super) quorum: Option<Quorum>,
+    /// Whether acknowledged operations may be missing: the replica started from a WAL, or its primary acknowledges
+    /// quorum writes.
+    pub(super) may_be_stale: bool,
+    /// The last checkpoint in the WAL.
+    pub(super) checkpoint: Option<Checkpoint>,
+    /// The number of replicas on this node, which share one memory budget for log tails.
+    pub(crate) replicas_on_node: usize,
+}
+
+/// The state that only a primary has. It lasts for one epoch.
+#[derive(Clone, Debug)]
+pub(super) struct PrimaryState {
+    pub(super) epoch: Epoch,
+    /// This primary's latest no-op entry: from its promotion, or from when the ISR grew back to `min_in_sync`.
+    pub(super) noop_seq: u64,
+    /// Once this entry is applied, so is everything that was acknowledged before this epoch.
+    pub(super) inherited_seq: u64,
+    /// The uncommitted entries that were written with `Ack::Primary`.
+    pub(super) may_be_lost: BTreeSet<u64>,
+    pub(super) followers: BTreeMap<RaftId, Progress>,
+    /// For each node that is fetching a snapshot: the entry after which it needs the log, and when that pin expires.
+    pub(super) pins: BTreeMap<RaftId, (u64, Instant)>,
+    /// The unapplied entries that were written with `Ack::Quorum`. `None`: this primary never had one.
+    pub(super) quorum_writes: Option<VecDeque<u64>>,
+}
+
+/// What the primary knows about one follower.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress {
+    /// The next entry to send: Raft's `nextIndex`.
+    pub(super) next_seq: u64,
+    /// The follower's log matches the primary's up to this entry: Raft's `matchIndex`.
+    pub(super) match_seq: u64,
+    /// The commit index that the follower has received.
+    pub(super) known_commit: u64,
+    /// The stage under which the follower catches up. `None` once it is promotable.
+    pub(super) stage: Option<StageId>,
+    pub(super) is_admitted: bool,
+    pub(super) knows_admission: bool,
+    /// The newest [`Quorum`] that the follower has received. A build without quorum writes does not store it.
+    pub(super) quorum_received: Option<Quorum>,
+    /// The newest [`Quorum`] that the follower has stored.
+    pub(super) quorum_stored: Option<Quorum>,
+    /// Since when the follower has responded without accepting entries.
+    pub(super) rejecting_since: Option<Instant>,
+    /// When the follower was last reported to the control plane as lagging.
+    pub(super) reported_at: Option<Instant>,
+}
+
+/// A point in the log of one replica, which identifies a WAL write when its fsync completes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Mark {
+    /// How often the log had been truncated. A truncation makes earlier marks void.
+    truncations: u64,
+    seq: u64,
+}
+
+impl ReplicaState {
+    /// Returns a replica whose WAL has a snapshot at `position`, followed by `entries`.
+    pub(crate) fn from_wal(position: Position, entries: Vec<Entry>) -> Self {
+        let mut replica = Self {
+            durable: Some(Mark::default()),
+            ..Self::default()
+        };
+        replica.reset_to(position);
+        for entry in entries {
+            replica.log.push(entry);
+        }
+        replica.log.take_unpersisted();
+        replica.durable = Some(replica.mark());
+        replica.may_be_stale = true;
+        planted!(RestoredStoreIsTruth => replica.may_be_stale = false);
+        replica
+    }
+
+    /// Discards the log, and continues after a snapshot at `applied`.
+    pub(crate) fn reset_to(&mut self, applied: Position) {
+        self.log = Log::after(applied);
+        if let Some(durable) = &mut self.durable {
+            durable.truncations += 1;
+            durable.seq = applied.seq;
+        }
+        self.applied = applied;
+        self.commit = applied.seq;
+        self.primary = None;
+        self.admitted = None;
+        self.checkpoint = None;
+    }
+
+    /// Returns the epoch of the partition.
+    pub(crate) const fn epoch(&self) -> Epoch {
+        self.assignment.epoch
+    }
+
+    /// Returns whether this node is a member of the partition, or is joining it.
+    pub(crate) const fn is_assigned(&self) -> bool {
+        self.assignment.is_assigned
+    }
+
+    pub(crate) fn isr_size(&self) -> u32 {
+        u32::try_from(self.assignment.in_sync).unwrap_or(u32::MAX)
+    }
+
+    pub(crate) const fn applied(&self) -> Position {
+        self.applied
+    }
+
+    /// Records that a durable store already has the data up to `position`, which is in the log.
+    pub(crate) const fn set_applied(&mut self, position: Position) {
+        self.applied = position;
+    }
+
+    /// Returns the last position in the log.
+    pub(crate) fn last(&self) -> Position {
+        self.log.last()
+    }
+
+    pub(crate) fn applied_and_last(&self) -> (Position, Position) {
+        (self.applied, self.log.last())
+    }
+
+    /// Returns the last entry that is both committed and applied. The log must retain all later ones.
+    pub(crate) fn completed_seq(&self) -> u64 {
+        self.commit.min(self.applied.seq)
+    }
+
+    /// Returns whether the entries after [`Self::completed_seq`] take at most `max_bytes`.
+    pub(crate) fn has_in_flight_at_most(&self, max_bytes: usize) -> bool {
+        self.log.size() <= max_bytes || self.log.size_after(self.completed_seq()) <= max_bytes
+    }
+
+    pub(crate) fn log_contains(&self, position: Position) -> bool {
+        self.log.position(position.seq) == Some(position)
+    }
+
+    /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not contain `position`.
+    pub(crate) fn entries_after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
+        self.log_contains(position)
+            .then(|| self.log.slice(position.seq, max_bytes))
+    }
+
+    /// Returns the lower bound for the timestamp of the next entry.
+    pub(crate) fn time(&self) -> UnixMillis {
+        self.log.time()
+    }
+
+    /// Raises that bound to `time`, the timestamp of a snapshot.
+    pub(crate) fn advance_time(&mut self, time: UnixMillis) {
+        self.log.advance_time(time);
+    }
+
+    /// Returns the next entry that may be applied, and counts it as applied. A store is never ahead of the WAL.
+    pub(crate) fn next_to_apply(&mut self) -> Option<(Position, Entry)> {
+        let seq = self.applied.seq + 1;
+        if seq > self.durable_seq() || (seq > self.commit && !self.has_quorum(seq)) {
+            return None;
+        }
+        if let Some(primary) = &mut self.primary
+            && let Some(quorum_writes) = &mut primary.quorum_writes
+        {
+            quorum_writes.pop_front_if(|next| *next == seq);
+        }
+        let entry = self.log.entry(seq)?.clone();
+        self.applied = self.log.position(seq)?;
+        Some((self.applied, entry))
+    }
+
+    /// Returns the last durable entry. Without a WAL, that is the last entry.
+    pub(super) fn durable_seq(&self) -> u64 {
+        planted!(HeldBeforeFsync => return self.mark().seq);
+        self.durable.unwrap_or_else(|| self.mark()).seq
+    }
+
+    /// Returns whether this replica has the entry at `position`, as rule 5 defines it.
+    pub(crate) fn is_durable(&self, position: Position) -> bool {
+        position.seq <= self.durable_seq() && position <= self.log.last()
+    }
+
+    fn mark(&self) -> Mark {
+        Mark {
+            truncations: self.durable.map_or(0, |durable| durable.truncations),
+            seq: self.log.last().seq,
+        }
+    }
+
+    /// Returns what to write to the WAL next: the sequence number before the entries, the entries, and the mark to pass
+    /// to [`Self::handle_persisted`] after the fsync.
+    pub(crate) fn take_unpersisted(&mut self) -> Option<(u64, Vec<Entry>, Mark)> {
+        self.durable?;
+        let (after, entries) = self.log.take_unpersisted()?;
+        Some((after, entries, self.mark()))
+    }
+
+    /// Makes [`Self::take_unpersisted`] return all entries after `seq` again, for a compaction.
+    pub(crate) fn persist_again_after(&mut self, seq: u64) {
+        self.log.persist_again_after(seq);
+        self.checkpoint = None;
+    }
+
+    /// Records that the WAL is durable up to `mark`.
+    pub(crate) fn handle_persisted(&mut self, mark: Mark) {
+        if let Some(durable) = &mut self.durable
+            && durable.truncations == mark.truncations
+        {
+            durable.seq = durable.seq.max(mark.seq);
+            self.advance_commit();
+        }
+    }
+
+    /// Removes the entries after `seq`.
+    pub(super) fn truncate_after(&mut self, seq: u64) {
+        if seq >= self.log.last().seq {
+            return;
+        }
+        self.log.truncate_after(seq);
+        if let Some(durable) = &mut self.durable {
+            durable.truncations += 1;
+            durable.seq = durable.seq.min(seq);
+        }
+    }
+}
