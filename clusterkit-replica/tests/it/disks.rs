@@ -92,7 +92,7 @@ async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_go_on_without_one_full_replica_which_catches_up_after_deletes() {
+async fn writes_continue_without_one_full_replica_which_catches_up_after_deletes() {
     let machines = [Machine::large(), Machine::large(), Machine::with_disk(20)];
     // With few partitions, each must shrink: also one whose primary still has the missed entries in its log.
     let nodes = cluster(&machines, |it| it.partitions(2)).await;

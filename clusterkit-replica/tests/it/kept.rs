@@ -1,4 +1,4 @@
-//! A store that keeps its own data over a restart.
+//! A durable store: one that keeps its own data over a restart, and says so in `Store::kept`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use clusterkit_replica::{
 use serde::{Deserialize, Serialize};
 
 const P: PartitionId = PartitionId(0);
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes a partition into a file after some of its operations. A restart loses the later ones.
 pub(crate) struct Files<T> {
@@ -98,7 +98,7 @@ impl<T: State> Store for Files<T> {
 
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
         if self.every > 0 {
-            // Without a sync: a crash may bring the file back.
+            // Without an fsync: a crash may bring the file back.
             self.directory.remove(&name(partition))?;
         }
         self.positions().remove(&partition);
@@ -156,7 +156,7 @@ async fn count(node: Node) -> (u32, u32) {
 
 #[tokio::test]
 async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
-    // The second file is shortened with a position of the store. For the third one, the store is too far behind.
+    // The second WAL is compacted to a position of the store. For the third one, the store is too far behind.
     for (writes, bytes, every, again) in [(12, 1, 5, 3), (900, 10_000, 3, 1), (900, 10_000, 449, 3)]
     {
         let directory = tempfile::tempdir().unwrap();
@@ -171,7 +171,7 @@ async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
 }
 
 #[tokio::test]
-async fn a_store_and_a_file_that_do_not_belong_together_are_refused_and_stay_as_they_are() {
+async fn a_store_and_a_wal_that_do_not_match_are_refused_and_left_unchanged() {
     let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let (own, other) = (own.path(), other.path());
     let node = start(own, 1).await.unwrap();
@@ -213,7 +213,7 @@ async fn the_store_is_dropped_after_a_shutdown() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_newer_than_the_file_is_not_deleted() {
+async fn a_store_that_is_newer_than_the_wal_is_not_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let [file, backup] = ["replica.log", "backup"].map(|name| directory.path().join(name));
     for _ in 0..2 {
@@ -244,7 +244,7 @@ async fn a_store_that_has_not_kept_a_snapshot_gets_it_again() {
         let two = Replica::start(options, store(second.path(), 1))
             .await
             .unwrap();
-        two.cluster().wait_settled(LIMIT).await.unwrap();
+        two.cluster().wait_settled(TIMEOUT).await.unwrap();
         assert_eq!(count(two).await.0, 20);
     }
     one.shutdown().await;

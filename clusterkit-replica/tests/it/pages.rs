@@ -1,4 +1,4 @@
-//! A store of the program's own, whose data has several pages; and the limits of operations.
+//! A custom store whose snapshots have several pages; and the limits of operations.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ use clusterkit_replica::{
 use futures_util::future::{join, join_all};
 use tokio::runtime::Builder;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keeps each text twice. A snapshot has one page for each of them. The text `block` waits twice at the barrier.
 #[derive(Default)]
@@ -82,7 +82,7 @@ async fn start(id: u32, seed: Option<&Replica<Texts>>, directory: &Path) -> Repl
         options = options.join(seed.cluster().address());
     }
     let node = Replica::start(options, Texts::default()).await.unwrap();
-    node.cluster().wait_ready(LIMIT).await.unwrap();
+    node.cluster().wait_ready(TIMEOUT).await.unwrap();
     node
 }
 
@@ -100,9 +100,9 @@ async fn data_of_several_pages_is_copied_and_kept() {
     }
     let expected: Vec<String> = (0..4).map(|number| text(number).repeat(2)).collect();
     let two = start(2, Some(&one), directory.path()).await;
-    one.cluster().wait_settled(LIMIT).await.unwrap();
+    one.cluster().wait_settled(TIMEOUT).await.unwrap();
     for node in [&one, &two] {
-        for fresh in [Fresh::Within(Duration::ZERO), Fresh::Within(LIMIT)] {
+        for fresh in [Fresh::Within(Duration::ZERO), Fresh::Within(TIMEOUT)] {
             let read = node.read(partition, fresh, |texts| texts == expected);
             assert!(read.await.unwrap(), "{fresh:?}");
         }
@@ -157,8 +157,8 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     node.shutdown().await;
 }
 
-/// Sends `each` writes of 800,000 bytes to each of `partitions` while nothing reaches the disk. Returns how many of them
-/// find no room.
+/// Sends `each` writes of 800,000 bytes to each of `partitions` while nothing reaches the disk. Returns how many of
+/// them get no write budget.
 fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
     let (own, directory) = (runtime(), tempfile::tempdir().unwrap());
@@ -170,7 +170,7 @@ fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Tex
     for partition in (0..=partitions).map(PartitionId) {
         own.block_on(node.write(partition, String::new())).unwrap();
     }
-    // A lone node applies operations on the thread that writes its file.
+    // A lone node applies operations on the thread that writes its WAL.
     let blocking = node.write(PartitionId(partitions), String::from("block"));
     let blocking = async { assert!(matches!(blocking.await, Err(Error::Unknown { .. }))) };
     let writes = (0..partitions * each).map(|at| node.write(PartitionId(at % partitions), text(0)));
@@ -189,7 +189,7 @@ fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Tex
 }
 
 #[test]
-fn a_write_that_finds_no_room_in_time_is_not_written() {
+fn a_write_that_gets_no_budget_in_time_is_not_written() {
     let refused = refused(1, 10, async |node| {
         let found = node.read(PartitionId(0), Fresh::Latest, <[_]>::len).await;
         assert_eq!(found.unwrap(), 1 + 6);
@@ -198,6 +198,6 @@ fn a_write_that_finds_no_room_in_time_is_not_written() {
 }
 
 #[test]
-fn all_partitions_of_a_node_share_its_room() {
+fn all_partitions_of_a_node_share_its_write_budget() {
     assert_eq!(refused(20, 5, async |_| ()), 100 - (64 << 20) / 800_000);
 }

@@ -1,4 +1,4 @@
-//! Nodes that are away or silent.
+//! Peers that are down or unresponsive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,9 +60,9 @@ async fn a_node_that_returns_after_its_eviction_deletes_the_partitions_that_move
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_peer_does_not_take_the_write_budget_of_other_partitions() {
+async fn an_unresponsive_peer_does_not_take_the_write_budget_of_other_partitions() {
     let machines = [(); 3].map(|()| Machine::large());
-    // No partition can go on without one of its replicas. With this strategy, the primaries of a node use both peers.
+    // No partition can commit without one of its replicas. With this strategy, the primaries of a node use both peers.
     let adjust = |it: Options| {
         let options = it.partitions(96).replication_factor(2).min_in_sync(2);
         options.strategy(Arc::new(Rendezvous::new()))
@@ -74,7 +74,7 @@ async fn a_silent_peer_does_not_take_the_write_budget_of_other_partitions() {
         all.filter(|it| node.cluster().is_primary(*it) && holds(silent, *it) == uses_silent)
             .collect::<Vec<_>>()
     };
-    // These lists would change when the silent node gives up its primaries.
+    // These lists would change when the unresponsive node gives up its primaries.
     let (stalled, others) = (primaries(true), primaries(false));
     machines[2].wal_fsync.set_closed(true);
     // Eight of these operations leave less than 1 MiB of a budget.

@@ -1,4 +1,4 @@
-//! What each kind of acknowledgement waits for, on real sockets.
+//! What each acknowledgement level waits for, on real sockets.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use clusterkit_replica::{Ack, Error, Fresh, InMemory, Options, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The numbers that were added to one partition.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -34,16 +34,16 @@ async fn start(id: usize, seed: Option<&Node>, directory: &Path) -> Node {
         options = options.join(seed.cluster().address());
     }
     let node = Replica::start(options, InMemory::default()).await.unwrap();
-    node.cluster().wait_ready(LIMIT).await.unwrap();
+    node.cluster().wait_ready(TIMEOUT).await.unwrap();
     node
 }
 
-/// Calls `ask` for one node after the other until one of them answers.
-async fn any<T>(nodes: &[Node], ask: impl AsyncFn(&Node) -> Result<T, Error>) -> T {
+/// Calls `request` for one node after the other until it succeeds.
+async fn any<T>(nodes: &[Node], request: impl AsyncFn(&Node) -> Result<T, Error>) -> T {
     let asking = async {
         let mut pace = tokio::time::interval(Duration::from_millis(2));
         for node in nodes.iter().cycle() {
-            match ask(node).await {
+            match request(node).await {
                 Ok(answer) => return answer,
                 Err(Error::Unknown { .. }) => panic!("a planned change leaves no doubt"),
                 Err(_) => pace.tick().await,
@@ -51,7 +51,7 @@ async fn any<T>(nodes: &[Node], ask: impl AsyncFn(&Node) -> Result<T, Error>) ->
         }
         unreachable!("there are nodes")
     };
-    tokio::time::timeout(LIMIT, asking).await.unwrap()
+    tokio::time::timeout(TIMEOUT, asking).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +62,7 @@ async fn a_planned_stop_loses_nothing_that_only_the_primary_has_acknowledged() {
     let two = start(2, Some(&one), directory.path()).await;
     let three = start(3, Some(&one), directory.path()).await;
     let mut nodes = vec![one, two, three];
-    nodes[0].cluster().wait_settled(LIMIT).await.unwrap();
+    nodes[0].cluster().wait_settled(TIMEOUT).await.unwrap();
     for number in 0..NAMES {
         let partition = nodes[0].partition(&number.to_be_bytes());
         let written = any(&nodes, async |node| {
@@ -86,11 +86,11 @@ async fn a_planned_stop_loses_nothing_that_only_the_primary_has_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quorum_needs_more_than_half_of_the_copies() {
+async fn a_quorum_needs_more_than_half_of_the_replicas() {
     let directory = tempfile::tempdir().unwrap();
     let one = start(1, None, directory.path()).await;
     let two = start(2, Some(&one), directory.path()).await;
-    one.cluster().wait_settled(LIMIT).await.unwrap();
+    one.cluster().wait_settled(TIMEOUT).await.unwrap();
     let nodes = [one, two];
     let partition = nodes[0].partition(b"a");
     let written = any(&nodes, async |node| {
@@ -110,7 +110,7 @@ async fn a_quorum_needs_more_than_half_of_the_copies() {
             }
         }
     };
-    let refused = tokio::time::timeout(LIMIT, refused).await.unwrap();
+    let refused = tokio::time::timeout(TIMEOUT, refused).await.unwrap();
     assert_eq!(refused, (1, 2));
     assert_eq!(one.write(partition, 3).await.unwrap().answer, 2);
     let written = one.write_with(partition, 4, Ack::Primary).await.unwrap();
@@ -121,14 +121,14 @@ async fn a_quorum_needs_more_than_half_of_the_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_see_what_only_the_primary_has_acknowledged_or_say_that_there_is_no_copy() {
+async fn reads_see_what_only_the_primary_has_acknowledged_or_say_that_there_is_no_replica() {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = Vec::new();
     for id in 1..=4 {
         nodes.push(start(id, nodes.first(), directory.path()).await);
     }
     for node in &nodes {
-        node.cluster().wait_settled(LIMIT).await.unwrap();
+        node.cluster().wait_settled(TIMEOUT).await.unwrap();
     }
     let partition = nodes[0].partition(b"a");
     let last = |numbers: &Numbers| numbers.0.last().copied();

@@ -1,4 +1,4 @@
-//! Programs on replicated partitions under the faults of the simulator.
+//! Applications on replicated partitions under the faults of the simulator.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ mod queue;
 mod registers;
 mod scheduler;
 
-/// Time after the last fault within which everything must go on.
+/// The time after the last fault within which progress must resume.
 const RECOVERY: Duration = Duration::from_secs(10);
-/// Time limit of a request.
-const REQUEST_LIMIT: Duration = Duration::from_secs(2);
+/// The timeout of a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a client knows about its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ async fn send(client: &mut SimClient, request: HttpRequest) -> Outcome {
     let http = HttpClient::over(client.network(), ClientLimits::default());
     let seeds = client.seeds().to_vec();
     let address = client.rng().pick(&seeds).unwrap();
-    match http.send(address, request.within(REQUEST_LIMIT)).await {
+    match http.send(address, request.within(REQUEST_TIMEOUT)).await {
         Ok(answer) if answer.is_success() => Outcome::Done,
         Ok(answer) if matches!(answer.status(), 421 | 429 | 503) => Outcome::Refused,
         Err(error) if !error.is_outcome_unknown() => Outcome::Refused,
@@ -45,7 +45,7 @@ fn pace(client: &mut SimClient, factor: u64) -> tokio::time::Interval {
 }
 
 /// Waits after the last fault until `missing` returns `None`. It returns what has not happened yet.
-async fn goes_on(
+async fn await_progress(
     client: &SimClient,
     rule: &str,
     missing: impl Fn() -> Option<String>,

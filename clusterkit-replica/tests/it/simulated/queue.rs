@@ -10,7 +10,7 @@ use clusterkit_http::client::HttpRequest;
 use clusterkit_replica::{InMemory, Replica};
 use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Violation};
 
-use super::{Outcome, check, goes_on, pace, send};
+use super::{Outcome, await_progress, check, pace, send};
 
 #[allow(
     dead_code,
@@ -37,7 +37,7 @@ struct Message {
 struct Seen {
     messages: BTreeMap<String, Message>,
     handled: usize,
-    /// A promise that was broken while the cluster ran.
+    /// An invariant that was violated while the cluster ran.
     broken: Option<(String, Duration)>,
 }
 
@@ -164,7 +164,7 @@ impl Program for Queues {
         if client.may_have_lost_data() {
             return Ok(());
         }
-        goes_on(&client, "messages-are-handled", || lock(&self.0).missing()).await?;
+        await_progress(&client, "messages-are-handled", || lock(&self.0).missing()).await?;
         let seen = lock(&self.0);
         if let Some((broken, at)) = &seen.broken {
             return Err(Violation::new("messages-are-added", broken, *at));
@@ -187,8 +187,8 @@ fn every_message_is_handled_in_its_order_under_faults() {
     check(Simulation::new(|_| Queues::default()), 2);
 }
 
-/// Each node is cut off for longer than its lease lasts, and returns before another one takes over its partitions. Its jobs
-/// then begin again in the same epoch, while the last writes of the earlier jobs may still be under way.
+/// Each node is cut off for longer than its lease lasts, and returns before another one takes over its partitions. Its
+/// jobs then restart in the same epoch, while the last writes of the earlier jobs may still be in flight.
 #[test]
 fn a_job_that_begins_again_sees_the_writes_of_the_one_before() {
     let mut cuts = String::new();

@@ -1,4 +1,4 @@
-//! Registers on replicated partitions under the faults of the simulator. Every answer must fit into one order.
+//! Registers on replicated partitions under the faults of the simulator. The history must be linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,14 +13,14 @@ use clusterkit_sim::{Process, Program, ProgramError, SimClient, Simulation, Viol
 use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 
-use super::{check, goes_on};
+use super::{await_progress, check};
 use crate::kept::Files;
 
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 8;
-/// The time by which a cluster without faults has made its copies.
+/// The time by which a cluster without faults has created its replicas.
 const STARTED: Duration = Duration::from_millis(3_500);
-/// Maximum number of situations that the search for an order examines per key.
+/// The maximum number of states that the linearizability checker examines per key.
 const STEPS: u64 = 100_000;
 
 /// One partition: the value of each key, the position of the last write, and the number of writes.
@@ -44,26 +44,26 @@ impl State for Registers {
 
 /// What all nodes together have seen.
 #[derive(Default)]
-struct Seens {
+struct Observations {
     history: History,
     /// When a write to each partition was acknowledged last.
     written: BTreeMap<PartitionId, Duration>,
     next: u64,
     /// The writes to each partition that were acknowledged by more than the primary, and when.
     acknowledged: BTreeMap<PartitionId, Vec<(Duration, Position)>>,
-    /// A read of a copy that was older than it asked for.
+    /// A read that was staler than it allowed.
     too_old: Option<String>,
     /// A write that a read on its own primary did not see.
     unseen: Option<(PartitionId, Position)>,
     /// How many processes of each node run (two with a copied directory), and when the last one ended.
     processes: BTreeMap<String, (u32, Duration)>,
-    /// A write that needed two copies, and was acknowledged with one.
+    /// A write that needed two replicas, and was acknowledged with one.
     lone: Option<(PartitionId, Position)>,
     /// The longest time that a write has taken after the start of the cluster.
     slowest: Duration,
     /// How many writes the data had at each position.
     counts: BTreeMap<(PartitionId, Position), u64>,
-    /// A position at which two copies had different numbers.
+    /// A position at which two replicas had different numbers.
     uneven: Option<(PartitionId, Position)>,
 }
 
@@ -80,14 +80,14 @@ impl Drop for Running<'_> {
 
 #[derive(Default)]
 struct Service {
-    seens: Mutex<Seens>,
-    /// Whether the copies are only in memory.
+    seens: Mutex<Observations>,
+    /// Whether the replicas are only in memory.
     in_memory: bool,
-    /// Whether the last copy takes writes with `Ack::All`.
+    /// Whether the last in-sync replica accepts writes with `Ack::All`.
     goes_on_alone: bool,
-    /// Whether all writes wait only for a majority.
+    /// Whether all writes use `Ack::Quorum`.
     only_quorum: bool,
-    /// Whether all writes wait only for the primary, and no fault excuses their loss.
+    /// Whether all writes use `Ack::Primary`, and no fault excuses their loss.
     only_primary: bool,
     /// The number of operations after which the store keeps its data itself. 0: never.
     keeps_every: u64,
@@ -100,7 +100,7 @@ struct Service {
 type Node = Replica<Files<Registers>>;
 
 impl Service {
-    fn seen(&self) -> MutexGuard<'_, Seens> {
+    fn seen(&self) -> MutexGuard<'_, Observations> {
         self.seens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -113,7 +113,7 @@ impl Service {
         }
     }
 
-    /// Checks that a node with another copy has run since an acknowledged write `began`.
+    /// Checks that a node with another replica has run since an acknowledged write `began`.
     fn count_copies(&self, node: &Node, written: (PartitionId, Position), began: Duration) {
         let (topology, mut seen) = (node.cluster().topology(), self.seen());
         let copies = topology
@@ -126,7 +126,7 @@ impl Service {
         }
     }
 
-    /// Checks that the copy on `node` has applied as many writes as every other copy at the same position.
+    /// Checks that the replica on `node` has applied as many writes as every other one at the same position.
     fn count_writes(&self, node: &Node, partition: PartitionId) {
         let read = node.read(partition, Fresh::After(Position::START), |it| (it.1, it.2));
         if let Some(Ok((position, count))) = read.now_or_never() {
@@ -137,7 +137,7 @@ impl Service {
         }
     }
 
-    /// Checks that reads of the copy on `node` are as new as they ask for.
+    /// Checks that reads of the replica on `node` are no staler than they allow.
     async fn read_copies(&self, process: &Process, node: &Node) {
         let mut pace = tokio::time::interval(Duration::from_millis(100));
         pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -175,7 +175,7 @@ impl Service {
             let name = key.to_string();
             let partition = node.partition(name.as_bytes());
             self.count_writes(node, partition);
-            // A read waits for the copies, and a handover waits for the read.
+            // A read waits for the followers, and a handover waits for the read.
             let only_writes = self.only_primary && process.true_time() < Duration::from_secs(5);
             let writes = only_writes || fastrand::bool();
             let ticket = {
@@ -198,7 +198,7 @@ impl Service {
                     let ack = match fastrand::u32(0..40) {
                         _ if self.only_quorum => Ack::Quorum,
                         _ if self.only_primary => Ack::Primary,
-                        // Each of them may take effect later, which makes the search for an order longer.
+                        // Each of them may take effect later, which makes the linearizability check slower.
                         0 => Ack::Primary,
                         1..=9 => Ack::Quorum,
                         _ => Ack::All,
@@ -352,7 +352,7 @@ impl Program for Service {
             }
         }
         let asked = client.true_time();
-        goes_on(&client, "writes-go-on", || {
+        await_progress(&client, "writes-go-on", || {
             let seen = self.seen();
             // A partition without a key is never written to.
             let mut written = seen.written.iter();
@@ -378,7 +378,7 @@ impl Program for Service {
 }
 
 #[test]
-fn every_answer_fits_into_one_order_under_faults() {
+fn the_history_is_linearizable_under_faults() {
     let simulation = Simulation::new(|rng| Service {
         in_memory: rng.chance(300),
         goes_on_alone: rng.chance(300),
@@ -389,10 +389,10 @@ fn every_answer_fits_into_one_order_under_faults() {
     check(simulation.clients(0), 3);
 }
 
-/// A primary goes on without a copy that it does not reach, although all other nodes reach that copy.
+/// A primary removes a follower that it cannot reach from the ISR, although all other nodes reach that follower.
 #[test]
-fn writes_go_on_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
-    // The first node forms the cluster, so it leads.
+fn writes_resume_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
+    // The first node bootstraps the cluster, so it is the Raft leader.
     for link in ["from=n1 to=n2", "from=n2 to=n3"] {
         let faults = format!("4s cut {link} both=true lasts=8s");
         let simulation = Simulation::new(|_| Service {
@@ -404,9 +404,10 @@ fn writes_go_on_within_two_seconds_after_the_link_between_two_nodes_is_cut() {
     }
 }
 
-/// Two replicas that cannot reach each other are all that is left of a partition, and only one of them may have the last write.
+/// Two replicas that cannot reach each other are all that is left of a partition, and only one of them may have the
+/// last write.
 #[test]
-fn writes_go_on_while_a_link_is_cut_and_the_third_replica_is_dead() {
+fn writes_continue_while_a_link_is_cut_and_the_third_replica_is_dead() {
     for (only_quorum, dead) in [(false, 4), (true, 4), (true, 5)] {
         let faults = format!(
             "4s cut from=n2 to=n3 both=true lasts=9s\n4.1s crash node={dead} unsynced=lost operation=0 lasts=8.9s"
@@ -421,17 +422,17 @@ fn writes_go_on_while_a_link_is_cut_and_the_third_replica_is_dead() {
     }
 }
 
-/// The primary takes writes until it learns that the other copy has died. It must not acknowledge them.
+/// The primary accepts writes until it learns that the other replica has died. It must not acknowledge them.
 #[test]
-fn a_write_is_not_acknowledged_when_its_second_copy_dies_meanwhile() {
+fn a_write_is_not_acknowledged_when_its_second_replica_dies_meanwhile() {
     let faults = "4s crash node=2 unsynced=kept operation=0 lasts=3s";
     let simulation = Simulation::new(|_| Service::default()).nodes(2).clients(0);
     check(simulation.faults(faults.parse().unwrap()), 3);
 }
 
-/// With `Ack::All`, writes would wait for half a second, until the copy is reported.
+/// With `Ack::All`, writes would wait for half a second, until the follower is reported as lagging.
 #[test]
-fn a_majority_does_not_wait_for_a_copy_that_is_cut_off() {
+fn a_quorum_write_does_not_wait_for_a_replica_that_is_cut_off() {
     let faults = "4s cut from=n2 to=n3 both=true lasts=3s";
     let simulation = Simulation::new(|_| Service {
         only_quorum: true,
@@ -444,7 +445,7 @@ fn a_majority_does_not_wait_for_a_copy_that_is_cut_off() {
 
 /// Each of the two other nodes in turn lacks acknowledged writes when their primary dies, and still counts as in sync.
 #[test]
-fn a_new_primary_takes_over_what_only_a_majority_had() {
+fn a_new_primary_adopts_what_only_a_quorum_had() {
     for slow in ["n1", "n3"] {
         let faults = format!(
             "4s cut from=n2 to={slow} both=true lasts=1s\n4.3s crash node=2 unsynced=kept operation=0 lasts=5s"

@@ -1,4 +1,4 @@
-//! The example `scheduler`: every job runs again and again, and never on two nodes at once.
+//! The example `scheduler`: every job runs periodically, and never on two nodes at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use clusterkit_http::client::HttpRequest;
 use clusterkit_replica::{InMemory, Replica};
 use clusterkit_sim::{Observer, Process, Program, ProgramError, SimClient, Simulation, Violation};
 
-use super::{Outcome, check, goes_on, pace, send};
+use super::{Outcome, await_progress, check, pace, send};
 
 #[allow(
     dead_code,
@@ -100,7 +100,7 @@ impl Program for Scheduler {
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if !client.may_have_lost_data() {
             let asked = client.true_time();
-            goes_on(&client, "jobs-go-on", || {
+            await_progress(&client, "jobs-go-on", || {
                 let seen = lock(&self.0);
                 let runs = |job: &String| seen.runs.get(job).is_some_and(|(_, at)| *at > asked);
                 let idle = seen.added.keys().find(|job| !runs(job));
