@@ -1,7 +1,12 @@
-//! A replicated key-value service with the paths of the example servers of earlier releases.
+//! A replicated key-value service, with the routes of the Go library's example servers.
 //!
-//! The data of one partition is a map ([`Records`]). `clusterkit-replica` copies it to other nodes, and `OwnerLayer` sends
-//! each request to the node that owns its key. Clients use the port announced as `kv`, otherwise that of the cluster.
+//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates. [`KvNode`] starts a node
+//! and serves the API on the port that it announces as `kv`, or on the cluster port if the cluster is secured.
+//!
+//! A request passes three layers before its handler:
+//! 1. `normalize_request` validates it, and moves the key into the query string.
+//! 2. `encode_response` asks for raw values, and encodes them as JSON on the way back.
+//! 3. `OwnerLayer` forwards it to the node that owns the key, unless that is this node.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,8 +14,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Bytes, to_bytes};
-use axum::extract::{DefaultBodyLimit, Extension, Request, State as Of};
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{self, DefaultBodyLimit, Extension, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state, map_request_with_state};
@@ -34,23 +39,29 @@ use crate::legacy_store::refuse_lone_file;
 
 /// The name under which nodes announce the address of the service.
 const SERVICE: &str = "kv";
-/// An escaped key of this length fits into the head of a request.
+
+/// The longest key, in bytes. Even when escaped, it fits into the head of a request.
 const KEY_MAX_BYTES: usize = 4_096;
+
 /// The largest value, in bytes. With its key, it fits into one operation of the replica.
 pub const VALUE_MAX_BYTES: usize = 8 << 20;
+
 /// The largest request body: a JSON document whose value is escaped to twice its size.
 const BODY_MAX_BYTES: usize = 2 * VALUE_MAX_BYTES + (64 << 10);
-/// How long requests may take after the node has stopped.
-const DRAIN_LIMIT: Duration = Duration::from_millis(200);
-const RAW: &str = "application/octet-stream";
-/// Reads the copy of this node as it is.
-const COPY: Fresh = Fresh::After(Position::START);
+
+/// How long requests in flight may take after the node has stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+const OCTET_STREAM: &str = "application/octet-stream";
+
+/// Reads the local replica, however stale it is.
+const ANY_STALENESS: Fresh = Fresh::After(Position::START);
 
 /// The records of one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Records(BTreeMap<String, Bytes>);
 
-/// A change of one record.
+/// An operation on one record.
 #[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Op {
@@ -60,92 +71,293 @@ pub enum Op {
     Delete(String),
 }
 
+// This state machine is all that replication needs. The rest of the file is HTTP and startup.
 impl State for Records {
     type Op = Op;
     type Answer = ();
 
     fn apply(&mut self, write: Write<Op>) {
         match write.op {
-            Op::Set(key, value) => drop(self.0.insert(key, value)),
-            Op::Delete(key) => drop(self.0.remove(&key)),
+            Op::Set(key, value) => {
+                self.0.insert(key, value);
+            }
+            Op::Delete(key) => {
+                self.0.remove(&key);
+            }
         }
     }
 
+    // Deletes are still accepted when the disk is full, so that clients can free space.
     fn is_delete(op: &Op) -> bool {
         matches!(op, Op::Delete(_))
     }
 }
 
-type Kv = Replica<InMemory<Records>>;
-type Owned = Extension<OwnedKey>;
+/// A node that replicates [`Records`].
+type KvReplica = Replica<InMemory<Records>>;
 
-/// Returns the parameter `name` of a request, empty if it has none.
-fn parameter<'a>(uri: &'a Uri, name: &str) -> Cow<'a, str> {
+fn router(replica: KvReplica, limits: KvLimits) -> Router {
+    Router::new()
+        .route("/kv/set", post(set_value).put(set_value))
+        .route("/kv/get", get(get_value))
+        .route(
+            "/kv/delete",
+            get(delete_key).post(delete_key).delete(delete_key),
+        )
+        .route("/kv/stats", get(stats))
+        .route("/kv/migrate", get(export_partition))
+        .route("/health", get(health))
+        .layer((
+            // `normalize_request` limits the body.
+            DefaultBodyLimit::disable(),
+            map_request_with_state(limits, normalize_request),
+            from_fn_with_state(replica.clone(), encode_response),
+            OwnerLayer::by(replica.cluster(), routing_key),
+        ))
+        .with_state(replica)
+}
+
+/// Returns the key whose owner must handle `request`, or `None` to handle it on this node.
+fn routing_key(request: &Parts) -> Option<Vec<u8>> {
+    let key = query_parameter(&request.uri, "key");
+    if key.is_empty() || is_local_read(&request.uri) {
+        return None;
+    }
+    Some(key.into_owned().into_bytes())
+}
+
+/// With the parameter `local`, a request reads the replica on the node that receives it.
+fn is_local_read(uri: &Uri) -> bool {
+    let local = query_parameter(uri, "local");
+    uri.path() == "/kv/get" && !local.is_empty() && input::switch(&local) != Ok(false)
+}
+
+/// Returns the query parameter `name`, or an empty string if there is none.
+fn query_parameter<'a>(uri: &'a Uri, name: &str) -> Cow<'a, str> {
     let query = Query::new(uri.query().unwrap_or_default());
     query.text(name).unwrap_or_default()
 }
 
 #[derive(Serialize)]
-struct Stored<'a> {
+struct SetResponse<'a> {
     status: &'a str,
     node_id: &'a str,
     node: &'a str,
     role: &'a str,
     partition: PartitionId,
+    /// The position of the write in the log of its partition.
     version: String,
+    /// The epoch of the ownership token.
     token: Epoch,
 }
 
+/// `OwnerLayer` adds the [`OwnedKey`], which shows that this node is the primary of the key's partition.
+async fn set_value(
+    replica: extract::State<KvReplica>,
+    Extension(owned): Extension<OwnedKey>,
+    uri: Uri,
+    value: Bytes,
+) -> Result<Response, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    // This returns once every in-sync replica has the write. `?` turns an `Error` into the matching HTTP status.
+    let written = replica
+        .write(owned.partition(), Op::Set(key, value))
+        .await?;
+    let node_id = replica.cluster().node_id().as_str();
+    let response = SetResponse {
+        status: "ok",
+        node_id,
+        node: node_id,
+        role: "primary",
+        partition: owned.partition(),
+        version: written.position.to_string(),
+        token: owned.epoch(),
+    };
+    Ok(Json(response).into_response())
+}
+
+async fn delete_key(
+    replica: extract::State<KvReplica>,
+    Extension(owned): Extension<OwnedKey>,
+    uri: Uri,
+) -> Result<Json<Value>, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    replica.write(owned.partition(), Op::Delete(key)).await?;
+    let node_id = replica.cluster().node_id();
+    Ok(Json(json!({"status": "deleted", "node_id": node_id})))
+}
+
+/// Returns the raw value. [`encode_response`] turns it into JSON.
+async fn get_value(
+    replica: extract::State<KvReplica>,
+    owned: Option<Extension<OwnedKey>>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    let key = query_parameter(&uri, "key");
+    let partition = replica.partition(key.as_bytes());
+    // A local read is not routed to the primary, so it has no `OwnedKey`, and may be stale.
+    let fresh = match owned {
+        Some(_) => Fresh::Latest,
+        None => ANY_STALENESS,
+    };
+    let find = |records: &Records| records.0.get(&*key).cloned();
+    Ok(match replica.read(partition, fresh, find).await? {
+        Some(value) => value.into_response(),
+        None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
+    })
+}
+
+/// Counts the data in the replicas on this node.
+async fn stats(replica: extract::State<KvReplica>) -> Result<Json<Value>, Error> {
+    let topology = replica.cluster().topology();
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut non_empty = 0;
+    let mut as_primary = 0;
+    let mut as_replica = 0;
+    for partition in topology.partitions() {
+        if topology.is_primary(partition) {
+            as_primary += 1;
+        } else if topology.is_replica(partition) {
+            as_replica += 1;
+        } else {
+            continue;
+        }
+        let count = |Records(records): &Records| {
+            for (key, value) in records {
+                keys += 1;
+                bytes += key.len() + value.len();
+            }
+            if !records.is_empty() {
+                non_empty += 1;
+            }
+        };
+        replica.read(partition, ANY_STALENESS, count).await?;
+    }
+    Ok(Json(json!({
+        "node_id": replica.cluster().node_id(),
+        "keys": keys,
+        "mode": "sync-quorum",
+        // The number of tombstones. A deletion leaves none.
+        "deleted": 0,
+        "bytes": bytes,
+        "partitions": {"stored": non_empty, "primary": as_primary, "replica": as_replica},
+        "epoch": topology.epoch(),
+    })))
+}
+
+/// Returns all records that this node has of one partition.
+async fn export_partition(replica: extract::State<KvReplica>, uri: Uri) -> Result<Response, Error> {
+    let last = replica.cluster().topology().partition_count() - 1;
+    let name = query_parameter(&uri, "partition");
+    let name = input::clean(&name);
+    let partition = match name.strip_prefix("partition-").unwrap_or(name).parse() {
+        Ok(number) if number <= last => PartitionId(number),
+        _ => {
+            let message = format!("partition is `{name}`, must be partition-0 to partition-{last}");
+            return Ok(bad_request(message).into_response());
+        }
+    };
+    let records = match replica.read(partition, ANY_STALENESS, Records::clone).await {
+        Ok(records) => records,
+        Err(Error::NoCopy { .. }) => Records::default(),
+        Err(error) => return Err(error),
+    };
+    let keys: BTreeMap<String, String> = records
+        .0
+        .into_iter()
+        .map(|(key, value)| (key, String::from_utf8_lossy(&value).into_owned()))
+        .collect();
+    let id = format!("partition-{partition}");
+    Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
+}
+
+async fn health() -> Json<Value> {
+    Json(json!({"success": true, "message": "healthy"}))
+}
+
+/// The status and the message for an invalid request.
+type Rejection = (StatusCode, String);
+
+fn bad_request(message: impl Display) -> Rejection {
+    (StatusCode::BAD_REQUEST, format!("{message}\n"))
+}
+
+/// The JSON body of a `/kv/set` without a key in its query string.
 #[derive(Deserialize)]
 struct Document {
     key: String,
     value: String,
 }
 
-async fn set(kv: Of<Kv>, owned: Owned, uri: Uri, value: Bytes) -> Result<Response, Error> {
-    let op = Op::Set(parameter(&uri, "key").into(), value);
-    let position = kv.write(owned.partition(), op).await?.position;
-    let stored = Stored {
-        status: "ok",
-        node_id: kv.cluster().node_id().as_str(),
-        node: kv.cluster().node_id().as_str(),
-        role: "primary",
-        partition: owned.partition(),
-        version: position.to_string(),
-        token: owned.epoch(),
-    };
-    Ok(Json(stored).into_response())
+/// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
+async fn normalize_request(
+    limits: extract::State<KvLimits>,
+    request: Request,
+) -> Result<Request, Rejection> {
+    let (mut head, mut body) = request.into_parts();
+    let query = Query::new(head.uri.query().unwrap_or_default());
+    if let Some(Err(error)) = query.bytes("key").map(String::from_utf8) {
+        let key = escape_bytes(error.as_bytes());
+        let message = format!("key is `{key}`, must be UTF-8 when unescaped");
+        return Err(bad_request(message));
+    }
+    if head.uri.path() == "/kv/set" {
+        let value = read_value(&mut head.uri, body).await?;
+        let length = value.len();
+        let limit = limits.value_max_bytes.min(VALUE_MAX_BYTES);
+        if length > limit {
+            let message = format!("value has {length} bytes, must be at most {limit}\n");
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
+        body = value.into();
+    }
+    let key_length = query_parameter(&head.uri, "key").len();
+    if key_length == 0 && matches!(head.uri.path(), "/kv/set" | "/kv/get" | "/kv/delete") {
+        return Err(bad_request("key required"));
+    }
+    if key_length > KEY_MAX_BYTES {
+        let message = format!("key has {key_length} bytes, must be at most {KEY_MAX_BYTES}");
+        return Err(bad_request(message));
+    }
+    Ok(Request::from_parts(head, body))
 }
 
-async fn delete(kv: Of<Kv>, owned: Owned, uri: Uri) -> Result<Json<Value>, Error> {
-    let (key, id) = (parameter(&uri, "key").into(), kv.cluster().node_id());
-    kv.write(owned.partition(), Op::Delete(key)).await?;
-    Ok(Json(json!({"status": "deleted", "node_id": id})))
-}
-
-/// Returns the raw value. [`encode_response`] turns it into JSON.
-async fn find(kv: Of<Kv>, owned: Option<Owned>, uri: Uri) -> Result<Response, Error> {
-    let key = &*parameter(&uri, "key");
-    let partition = kv.partition(key.as_bytes());
-    let fresh = owned.map_or(COPY, |_| Fresh::Latest);
-    let record = kv.read(partition, fresh, |records| records.0.get(key).cloned());
-    Ok(match record.await? {
-        Some(value) => value.into_response(),
-        None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
-    })
+/// Returns the value of a `/kv/set`. With a key in `uri`, that is the whole body. Otherwise the body is a [`Document`],
+/// whose key is moved to `uri`.
+async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
+    let body = to_bytes(body, BODY_MAX_BYTES).await.map_err(bad_request)?;
+    if !query_parameter(uri, "key").is_empty() {
+        return Ok(body);
+    }
+    let document: Document = serde_json::from_slice(&input::text_file(&body)).map_err(|error| {
+        let expected = r#"the body must be {"key": text, "value": text}"#;
+        bad_request(format!("{expected}: {error}"))
+    })?;
+    let target = format!("/kv/set?key={}", escape(&document.key));
+    *uri = Uri::try_from(target).map_err(bad_request)?;
+    Ok(document.value.into())
 }
 
 /// Adds the epoch to a response, and encodes a value as JSON unless the client accepts raw bytes.
 ///
 /// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
-async fn encode_response(kv: Of<Kv>, mut request: Request, next: Next) -> Response {
+async fn encode_response(
+    replica: extract::State<KvReplica>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let uri = request.uri().clone();
-    let accept = request.headers().get(header::ACCEPT);
-    let wants_json = uri.path() == "/kv/get"
-        && accept.is_none_or(|kind| !kind.as_bytes().eq_ignore_ascii_case(RAW.as_bytes()));
+    let accepts_raw = request.headers().get(header::ACCEPT).is_some_and(|accept| {
+        accept
+            .as_bytes()
+            .eq_ignore_ascii_case(OCTET_STREAM.as_bytes())
+    });
+    let wants_json = uri.path() == "/kv/get" && !accepts_raw;
     if wants_json {
-        let raw = HeaderValue::from_static(RAW);
+        let raw = HeaderValue::from_static(OCTET_STREAM);
         request.headers_mut().insert(header::ACCEPT, raw);
+        // The headers of the JSON response depend on the value, so even HEAD must fetch it.
         if request.method() == Method::HEAD {
             *request.method_mut() = Method::GET;
         }
@@ -153,11 +365,12 @@ async fn encode_response(kv: Of<Kv>, mut request: Request, next: Next) -> Respon
     let mut response = next.run(request).await;
     if wants_json && response.status() == StatusCode::OK {
         response = match to_bytes(response.into_body(), usize::MAX).await {
-            Ok(value) => value_as_json(kv.cluster(), &uri, &value),
+            Ok(value) => value_as_json(replica.cluster(), &uri, &value),
             Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
         };
     }
-    let epoch = kv.cluster().topology().epoch().value();
+    // The epoch shows a client whether its topology is out of date.
+    let epoch = replica.cluster().topology().epoch().value();
     response
         .headers_mut()
         .entry(EPOCH)
@@ -167,145 +380,25 @@ async fn encode_response(kv: Of<Kv>, mut request: Request, next: Next) -> Respon
 
 fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
     let Ok(value) = std::str::from_utf8(value) else {
-        let message = format!("the value is not text: ask for it with `accept: {RAW}`\n");
-        return (StatusCode::BAD_REQUEST, message).into_response();
+        let message = format!("the value is not text: ask for it with `accept: {OCTET_STREAM}`");
+        return bad_request(message).into_response();
     };
-    let key = parameter(uri, "key");
+    let key = query_parameter(uri, "key");
     let mut document = json!({"key": key, "value": value});
     if is_local_read(uri) {
         let topology = cluster.topology();
+        let partition = topology.partition(key.as_bytes());
+        let role = if topology.is_primary(partition) {
+            "primary"
+        } else if topology.is_replica(partition) {
+            "replica"
+        } else {
+            "joining"
+        };
         document["node_id"] = json!(cluster.node_id());
-        document["role"] = json!(match topology.partition(key.as_bytes()) {
-            partition if topology.is_primary(partition) => "primary",
-            partition if topology.is_replica(partition) => "replica",
-            _ => "joining",
-        });
+        document["role"] = json!(role);
     }
     Json(document).into_response()
-}
-
-async fn stats(kv: Of<Kv>) -> Result<Json<Value>, Error> {
-    let topology = kv.cluster().topology();
-    let (mut keys, mut bytes, mut stored, mut primary, mut replica) = (0, 0, 0, 0, 0);
-    for partition in topology.partitions() {
-        if topology.is_primary(partition) {
-            primary += 1;
-        } else if topology.is_replica(partition) {
-            replica += 1;
-        } else {
-            continue;
-        }
-        let counting = kv.read(partition, COPY, |Records(records)| {
-            let sizes = records.iter().map(|(key, value)| key.len() + value.len());
-            bytes += sizes.sum::<usize>();
-            keys += records.len();
-            stored += usize::from(!records.is_empty());
-        });
-        counting.await?;
-    }
-    Ok(Json(json!({
-        "node_id": kv.cluster().node_id(),
-        "keys": keys,
-        "mode": "sync-quorum",
-        // The number of tombstones. A deletion leaves none.
-        "deleted": 0,
-        "bytes": bytes,
-        "partitions": {"stored": stored, "primary": primary, "replica": replica},
-        "epoch": topology.epoch(),
-    })))
-}
-
-/// Returns the copy of one partition on this node.
-async fn migrate(kv: Of<Kv>, uri: Uri) -> Result<Response, Error> {
-    let last = kv.cluster().topology().partition_count() - 1;
-    let name = parameter(&uri, "partition");
-    let name = input::clean(&name);
-    let number = name.strip_prefix("partition-").unwrap_or(name).parse();
-    let Some(partition) = number.ok().filter(|it| *it <= last).map(PartitionId) else {
-        let message = format!("partition is `{name}`, must be partition-0 to partition-{last}\n");
-        return Ok((StatusCode::BAD_REQUEST, message).into_response());
-    };
-    let records = match kv.read(partition, COPY, Records::clone).await {
-        Err(Error::NoCopy { .. }) => Records::default(),
-        records => records?,
-    };
-    let text = |(key, value): (_, Bytes)| (key, String::from_utf8_lossy(&value).into_owned());
-    let keys: BTreeMap<String, String> = records.0.into_iter().map(text).collect();
-    let id = format!("partition-{partition}");
-    Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
-}
-
-/// Puts the key into the query, where [`by_key`] finds it, and checks the sizes of key and value. Clients may send both
-/// in a document.
-async fn with_key(limits: Of<KvLimits>, request: Request) -> Result<Request, (StatusCode, String)> {
-    let refused = |error: &dyn Display| (StatusCode::BAD_REQUEST, format!("{error}\n"));
-    let key = |uri: &Uri| parameter(uri, "key").len();
-    let (mut head, mut body) = request.into_parts();
-    let query = Query::new(head.uri.query().unwrap_or_default());
-    if let Some(Err(error)) = query.bytes("key").map(String::from_utf8) {
-        let key = escape_bytes(error.as_bytes());
-        return Err(refused(&format!(
-            "key is `{key}`, must be UTF-8 when unescaped"
-        )));
-    }
-    if head.uri.path() == "/kv/set" {
-        let read = to_bytes(body, BODY_MAX_BYTES).await;
-        let mut value = read.map_err(|error| refused(&error))?;
-        if key(&head.uri) == 0 {
-            let document: Document =
-                serde_json::from_slice(&input::text_file(&value)).map_err(|error| {
-                    let expected = r#"the body must be {"key": text, "value": text}"#;
-                    refused(&format!("{expected}: {error}"))
-                })?;
-            let target = format!("/kv/set?key={}", escape(&document.key));
-            head.uri = Uri::try_from(target).map_err(|error| refused(&error))?;
-            value = document.value.into();
-        }
-        let (length, limit) = (value.len(), limits.value_max_bytes.min(VALUE_MAX_BYTES));
-        if length > limit {
-            let message = format!("value has {length} bytes, must be at most {limit}\n");
-            return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
-        }
-        body = value.into();
-    }
-    match key(&head.uri) {
-        0 if matches!(head.uri.path(), "/kv/set" | "/kv/get" | "/kv/delete") => {
-            Err(refused(&"key required"))
-        }
-        length if length > KEY_MAX_BYTES => Err(refused(&format!(
-            "key has {length} bytes, must be at most {KEY_MAX_BYTES}"
-        ))),
-        _ => Ok(Request::from_parts(head, body)),
-    }
-}
-
-/// With the parameter `local`, a request reads the replica on the node that receives it.
-fn is_local_read(uri: &Uri) -> bool {
-    let local = parameter(uri, "local");
-    uri.path() == "/kv/get" && !local.is_empty() && input::switch(&local) != Ok(false)
-}
-
-fn by_key(request: &Parts) -> Option<Vec<u8>> {
-    let key = parameter(&request.uri, "key");
-    (!is_local_read(&request.uri) && !key.is_empty()).then(|| key.into_owned().into())
-}
-
-fn router(kv: Kv, limits: KvLimits) -> Router {
-    let healthy = || async { Json(json!({"success": true, "message": "healthy"})) };
-    Router::new()
-        .route("/kv/set", post(set).put(set))
-        .route("/kv/get", get(find))
-        .route("/kv/delete", get(delete).post(delete).delete(delete))
-        .route("/kv/stats", get(stats))
-        .route("/kv/migrate", get(migrate))
-        .route("/health", get(healthy))
-        .layer((
-            DefaultBodyLimit::disable(),
-            map_request_with_state(limits, with_key),
-            from_fn_with_state(kv.clone(), encode_response),
-            OwnerLayer::by(kv.cluster(), by_key),
-        ))
-        .with_state(kv)
 }
 
 /// Where values are kept.
@@ -325,7 +418,7 @@ pub enum Medium {
 pub struct KvLimits {
     /// The largest value that a client may write, in bytes. Default and maximum: [`VALUE_MAX_BYTES`].
     pub value_max_bytes: usize,
-    /// The most open connections on the port for keys. Default 8,192.
+    /// The maximum number of open connections on the port for keys. Default 8,192.
     pub connections_max: usize,
 }
 
@@ -341,8 +434,8 @@ impl Default for KvLimits {
 /// A running node of the service.
 #[derive(Debug)]
 pub struct KvNode {
-    kv: Kv,
-    /// The port for keys, and its address as announced.
+    replica: KvReplica,
+    /// The server on the port for keys, and its announced address. `None` in a secured cluster.
     server: Option<(RunningServer, String)>,
 }
 
@@ -373,43 +466,52 @@ impl KvNode {
     ) -> anyhow::Result<Self> {
         let listen = &input::address(listen);
         let advertise = advertise.as_deref().map(input::address);
-        let (settings, mut server) = (options.validate()?, None);
+        let settings = options.validate()?;
         refuse_lone_file(&*settings.directory())?;
+
+        // Bind before the node starts, so that it can announce the actual port. A secured cluster gets no plaintext
+        // port.
+        let mut listener = None;
         if !settings.is_secured() {
             let bound = Server::bind_on(&*settings.network(), listen).await?;
             let (host, _) = listen.rsplit_once(':').unwrap_or_default();
             let address = format!("{host}:{}", bound.local_addr().port());
             let address = advertise.unwrap_or(address);
             options = options.service(SERVICE, &address);
-            server = Some((bound, address));
+            listener = Some((bound, address));
         }
-        let kv = match store {
+
+        let replica = match store {
             Medium::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
             Medium::Disk => Replica::start(options, InMemory::default()).await?,
         };
-        // Nodes pass requests on over the port of the cluster, which may be encrypted.
-        kv.cluster().serve(router(kv.clone(), limits));
+
+        // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
+        replica.cluster().serve(router(replica.clone(), limits));
         let handler = Arc::new(TowerHandler::new(
-            router(kv.clone(), limits),
+            router(replica.clone(), limits),
             BODY_MAX_BYTES,
         ));
         let mut server_limits = ServerLimits::default();
         server_limits.connections = limits.connections_max;
-        let server = server.map(|(it, at)| (it.serve(handler, server_limits), at));
-        Ok(Self { kv, server })
+        let server =
+            listener.map(|(bound, address)| (bound.serve(handler, server_limits), address));
+        Ok(Self { replica, server })
     }
 
     /// Returns the embedded node.
     #[must_use]
     pub fn cluster(&self) -> &ClusterKit {
-        self.kv.cluster()
+        self.replica.cluster()
     }
 
     /// Returns the address of the service.
     #[must_use]
     pub fn address(&self) -> &str {
-        let own = self.server.as_ref().map(|(_, address)| address.as_str());
-        own.unwrap_or_else(|| self.cluster().address())
+        match &self.server {
+            Some((_, address)) => address,
+            None => self.cluster().address(),
+        }
     }
 
     /// Runs until a signal stops the process.
@@ -417,20 +519,20 @@ impl KvNode {
     /// # Errors
     /// As [`Replica::run_until_signal`].
     pub async fn run_until_signal(self) -> std::io::Result<()> {
-        let ended = self.kv.run_until_signal().await;
+        let result = self.replica.run_until_signal().await;
         self.close().await;
-        ended
+        result
     }
 
-    /// Stops the node. The cluster expects it back.
+    /// Shuts the node down gracefully. The cluster expects it back.
     pub async fn shutdown(self) {
-        self.kv.shutdown().await;
+        self.replica.shutdown().await;
         self.close().await;
     }
 
     async fn close(self) {
         if let Some((server, _)) = self.server {
-            server.shutdown(DRAIN_LIMIT).await;
+            server.shutdown(DRAIN_TIMEOUT).await;
         }
     }
 }

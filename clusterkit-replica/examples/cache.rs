@@ -1,12 +1,12 @@
-//! A cache whose entries expire, on the disks of several nodes.
+//! A replicated cache whose entries expire. It shows how a state machine uses time without reading a clock.
 //!
-//! `curl -X PUT 'localhost:8080/cache/price?seconds=60' -d 12.50` keeps the value for a minute; `curl localhost:8080/cache/price`
-//! returns it. Every node answers every request.
+//! `curl -X PUT 'localhost:8080/cache/price?seconds=60' -d 12.50` keeps the value for a minute, and
+//! `curl localhost:8080/cache/price` returns it. Any node accepts a request, and forwards it to the owner of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Router;
-use axum::extract::{Path, Query, State as Service};
+use axum::extract::{self, Path, Query};
 use axum::http::StatusCode;
 use axum::routing::put;
 use clusterkit_replica::{
@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 /// The entries of one partition.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Cache {
-    /// The end of each entry, and its value.
+    /// The expiry time and the value of each key.
     entries: BTreeMap<String, (UnixMillis, String)>,
+    /// The keys in the order of their expiry.
     ends: BTreeSet<(UnixMillis, String)>,
 }
 
@@ -34,21 +35,32 @@ impl State for Cache {
     type Answer = ();
 
     fn apply(&mut self, write: Write<Put>) {
-        let (now, put) = (write.time, write.op);
-        // Each write removes what has expired. All copies remove the same, because all take the time of the write.
-        while let Some((end, key)) = self.ends.pop_first() {
-            if end > now {
-                self.ends.insert((end, key));
+        // Every replica sees the same `write.time`, so all of them evict the same entries. A local clock would make
+        // them diverge.
+        let now = write.time;
+        self.evict_expired(now);
+
+        let put = write.op;
+        let expires_at = UnixMillis(now.0.saturating_add(put.lives_ms));
+        let previous = self
+            .entries
+            .insert(put.key.clone(), (expires_at, put.value));
+        if let Some((previous_expiry, _)) = previous {
+            self.ends.remove(&(previous_expiry, put.key.clone()));
+        }
+        self.ends.insert((expires_at, put.key));
+    }
+}
+
+impl Cache {
+    fn evict_expired(&mut self, now: UnixMillis) {
+        while let Some((expires_at, key)) = self.ends.pop_first() {
+            if expires_at > now {
+                self.ends.insert((expires_at, key));
                 break;
             }
             self.entries.remove(&key);
         }
-        let end = UnixMillis(now.0.saturating_add(put.lives_ms));
-        let old = self.entries.insert(put.key.clone(), (end, put.value));
-        if let Some((old, _)) = old {
-            self.ends.remove(&(old, put.key.clone()));
-        }
-        self.ends.insert((end, put.key));
     }
 }
 
@@ -60,7 +72,7 @@ struct Lifetime {
 }
 
 async fn write(
-    node: Service<Node>,
+    node: extract::State<Node>,
     owned: OwnedKey,
     Path(key): Path<String>,
     Query(Lifetime { seconds }): Query<Lifetime>,
@@ -77,14 +89,15 @@ async fn write(
 }
 
 async fn read(
-    node: Service<Node>,
+    node: extract::State<Node>,
     owned: OwnedKey,
     Path(key): Path<String>,
 ) -> Result<Result<String, StatusCode>, Error> {
+    // Only writes evict, so a read skips entries that have expired since. It changes nothing, so it may use the clock.
     let now = node.cluster().wall();
     let find = |cache: &Cache| {
-        let found = cache.entries.get(&key).filter(|(end, _)| *end > now);
-        found.map(|(_, value)| value.clone())
+        let (expires_at, value) = cache.entries.get(&key)?;
+        (*expires_at > now).then(|| value.clone())
     };
     let found = node.read(owned.partition(), Fresh::Latest, find).await?;
     Ok(found.ok_or(StatusCode::NOT_FOUND))

@@ -1,9 +1,9 @@
-//! A replicated service: the program of `docs/replicate.md`.
+//! A replicated service that stores notes by name: the example of `docs/replicate.md`.
 
 use std::collections::BTreeMap;
 
 use axum::Router;
-use axum::extract::{Path, State as Service};
+use axum::extract::{self, Path};
 use axum::http::StatusCode;
 use axum::routing::put;
 use clusterkit_replica::{
@@ -12,7 +12,7 @@ use clusterkit_replica::{
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Notes(BTreeMap<String, String>); // one partition
+struct Notes(BTreeMap<String, String>); // the data of one partition
 
 impl State for Notes {
     type Op = (String, String);
@@ -24,16 +24,22 @@ impl State for Notes {
     }
 }
 
-type Node = Service<Replica<InMemory<Notes>>>;
-type Name = Path<String>;
-
-async fn write(node: Node, key: OwnedKey, name: Name, text: String) -> Result<(), Error> {
-    node.write(key.partition(), (name.0, text)).await?;
+async fn write(
+    node: extract::State<Replica<InMemory<Notes>>>,
+    key: OwnedKey,
+    Path(name): Path<String>,
+    text: String,
+) -> Result<(), Error> {
+    node.write(key.partition(), (name, text)).await?;
     Ok(())
 }
 
-async fn read(node: Node, key: OwnedKey, name: Name) -> Result<Result<String, StatusCode>, Error> {
-    let find = |notes: &Notes| notes.0.get(&name.0).cloned();
+async fn read(
+    node: extract::State<Replica<InMemory<Notes>>>,
+    key: OwnedKey,
+    Path(name): Path<String>,
+) -> Result<Result<String, StatusCode>, Error> {
+    let find = |notes: &Notes| notes.0.get(&name).cloned();
     let found = node.read(key.partition(), Fresh::Latest, find).await?;
     Ok(found.ok_or(StatusCode::NOT_FOUND))
 }

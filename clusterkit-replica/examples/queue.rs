@@ -1,8 +1,8 @@
-//! Queues whose messages are handled in their order, each queue by one node at a time.
+//! Ordered queues with at-least-once delivery, each consumed by one node at a time.
 //!
-//! `curl localhost:8080/queues/mail -d 'a message'` adds a message. The node that owns the queue handles it: this program
-//! writes it to the file `handled`. When a node fails, another one continues with the message that was not finished, so that
-//! one may be handled twice.
+//! `curl localhost:8080/queues/mail -d 'a message'` adds a message. The node that owns the queue handles it: this
+//! example appends it to the file `handled`. After a failover, the new owner continues with the message that was not
+//! marked as done, so that one may be handled twice.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -10,7 +10,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use axum::Router;
-use axum::extract::{Path, State as Service};
+use axum::extract::{self, Path};
 use axum::routing::post;
 use clusterkit_replica::{
     Error, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, Write,
@@ -27,10 +27,20 @@ pub(crate) enum Op {
         queue: String,
         message: String,
     },
-    /// The first message of the queue is handled.
+    /// Removes the first message of the queue, which has been handled.
     Done {
         queue: String,
     },
+}
+
+impl Queues {
+    /// Returns the name and the first message of each queue.
+    fn heads(&self) -> Vec<(String, String)> {
+        self.0
+            .iter()
+            .filter_map(|(queue, messages)| Some((queue.clone(), messages.front()?.clone())))
+            .collect()
+    }
 }
 
 impl State for Queues {
@@ -53,7 +63,7 @@ impl State for Queues {
 pub(crate) type Node = Replica<InMemory<Queues>>;
 
 async fn add(
-    node: Service<Node>,
+    node: extract::State<Node>,
     key: OwnedKey,
     Path(queue): Path<String>,
     message: String,
@@ -75,22 +85,19 @@ pub(crate) async fn handle(
     queues: OwnedPartition<InMemory<Queues>>,
     work: impl Fn(&str, &str) -> io::Result<()>,
 ) -> Result<(), Error> {
+    // A planned handover waits for this function, so return soon once another node is to take over.
     while !queues.is_releasing() {
-        let first = |queues: &Queues| -> Vec<(String, String)> {
-            let first = queues.0.iter();
-            first
-                .filter_map(|(queue, messages)| Some((queue.clone(), messages.front()?.clone())))
-                .collect()
-        };
-        let due = queues.read(first).await?;
-        if due.is_empty() {
+        let heads = queues.read(Queues::heads).await?;
+        if heads.is_empty() {
             queues.changed().await;
         }
-        for (queue, message) in due {
+        for (queue, message) in heads {
             if let Err(error) = work(&queue, &message) {
-                tracing::error!(%error, queue, "cannot handle a message: trying again");
+                tracing::error!(%error, queue, "cannot handle a message; retrying");
+                // `run_each` calls this function again.
                 return Ok(());
             }
+            // This write is fenced: it fails if the node has lost the partition meanwhile.
             queues.write(Op::Done { queue }).await?;
         }
     }
@@ -110,9 +117,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Replica::start(Options::from_env()?, InMemory::default()).await?;
     node.cluster().serve(app(&node));
     tokio::select! {
-        ended = node.run_until_signal() => ended?,
-        ended = node.run_each(move |queues| handle(queues, work.clone())) => {
-            ended?;
+        result = node.run_until_signal() => result?,
+        result = node.run_each(move |queues| handle(queues, work.clone())) => {
+            result?;
             node.shutdown().await;
         }
     }

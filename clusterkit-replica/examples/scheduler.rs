@@ -1,7 +1,7 @@
-//! Runs jobs again and again. No job runs on two nodes at once.
+//! A scheduler for periodic jobs. No job runs on two nodes at once.
 //!
-//! `curl -X PUT 'localhost:8080/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node runs the
-//! jobs of the partitions that it owns. When it stops or fails, other nodes continue.
+//! `curl -X PUT 'localhost:8080/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node
+//! runs the jobs of the partitions that it owns. When it stops or fails, other nodes take over.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::{Path, Query, State as Service};
+use axum::extract::{self, Path, Query};
 use axum::routing::put;
 use clusterkit_replica::{
     Error, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, UnixMillis,
@@ -24,7 +24,7 @@ pub(crate) struct Jobs(BTreeMap<String, Job>);
 #[derive(Clone, Serialize, Deserialize)]
 struct Job {
     every_ms: u64,
-    /// When it is due.
+    /// The time of the next run.
     due: UnixMillis,
     runs: u64,
 }
@@ -35,6 +35,14 @@ pub(crate) enum Op {
     Done { name: String },
 }
 
+impl Jobs {
+    /// Returns the name and the time of the job that is due first.
+    fn next_due(&self) -> Option<(String, UnixMillis)> {
+        let (name, job) = self.0.iter().min_by_key(|(_, job)| job.due)?;
+        Some((name.clone(), job.due))
+    }
+}
+
 impl State for Jobs {
     type Op = Op;
     type Answer = ();
@@ -42,11 +50,11 @@ impl State for Jobs {
     fn apply(&mut self, write: Write<Op>) {
         match write.op {
             Op::Add { name, every_ms } => {
-                let (due, runs) = (write.time, 0);
+                // `write.time` is the same on every replica, unlike a clock.
                 let job = Job {
                     every_ms,
-                    due,
-                    runs,
+                    due: write.time,
+                    runs: 0,
                 };
                 self.0.insert(name, job);
             }
@@ -63,15 +71,15 @@ impl State for Jobs {
 pub(crate) type Node = Replica<InMemory<Jobs>>;
 
 #[derive(Deserialize)]
-struct Every {
+struct Schedule {
     every: u64,
 }
 
 async fn add(
-    node: Service<Node>,
+    node: extract::State<Node>,
     key: OwnedKey,
     Path(name): Path<String>,
-    Query(Every { every }): Query<Every>,
+    Query(Schedule { every }): Query<Schedule>,
 ) -> Result<(), Error> {
     let add = Op::Add {
         name,
@@ -95,13 +103,9 @@ pub(crate) async fn run_jobs<W: Future<Output = ()>>(
     work: impl Fn(String) -> W,
 ) -> Result<(), Error> {
     while !jobs.is_releasing() {
-        let next = |jobs: &Jobs| {
-            let next = jobs.0.iter().min_by_key(|(_, job)| job.due);
-            next.map(|(name, job)| (name.clone(), job.due))
-        };
-        let next = jobs.read(next).await?;
+        let next = jobs.read(Jobs::next_due).await?;
         let now = node.cluster().wall();
-        let wait = match next {
+        let wait_ms = match next {
             Some((name, due)) if due <= now => {
                 work(name.clone()).await;
                 jobs.write(Op::Done { name }).await?;
@@ -110,19 +114,18 @@ pub(crate) async fn run_jobs<W: Future<Output = ()>>(
             Some((_, due)) => due.0 - now.0,
             None => 60_000,
         };
-        // A new job or another owner ends the wait.
-        let changed = tokio::time::timeout(Duration::from_millis(wait), jobs.changed());
-        let _ = changed.await;
+        // A new job or a handover ends the wait early.
+        let _ = tokio::time::timeout(Duration::from_millis(wait_ms), jobs.changed()).await;
     }
     Ok(())
 }
 
-/// The work of a job. It takes a lock that all nodes share, which shows that no other node runs the same job.
+/// The work of a job. Its file lock, which all nodes share, only demonstrates that no other node runs the same job.
 #[allow(
     clippy::print_stdout,
     reason = "the output is the work of this example"
 )]
-async fn print(name: String, directory: PathBuf) {
+async fn run_job(name: String, directory: PathBuf) {
     let lock = File::options()
         .create(true)
         .append(true)
@@ -140,14 +143,17 @@ async fn print(name: String, directory: PathBuf) {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().init();
     let directory = std::env::var("LOCKS").map_or_else(|_| std::env::temp_dir(), PathBuf::from);
-    let work = move |name| print(name, directory.clone());
+    let work = move |name| run_job(name, directory.clone());
     let node = Replica::start(Options::from_env()?, InMemory::default()).await?;
     node.cluster().serve(app(&node));
-    let jobs = node.clone();
+    let run = {
+        let node = node.clone();
+        move |jobs| run_jobs(jobs, node.clone(), work.clone())
+    };
     tokio::select! {
-        ended = node.run_until_signal() => ended?,
-        ended = node.run_each(move |owned| run_jobs(owned, jobs.clone(), work.clone())) => {
-            ended?;
+        result = node.run_until_signal() => result?,
+        result = node.run_each(run) => {
+            result?;
             node.shutdown().await;
         }
     }

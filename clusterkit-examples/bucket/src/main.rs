@@ -1,14 +1,14 @@
-//! A key-value service whose data is in an object store: highly available, although no node copies anything.
+//! A key-value service whose data is in an object store: highly available without replication between nodes.
 //!
-//! Every partition has a SlateDB database of its own in the store. The node that owns the partition has it open. When this
-//! node stops, it closes the database before another node opens it. When it fails, another node opens the database after the
-//! lease of the failed node, and finds every acknowledged write: a write is acknowledged when the store has it.
+//! Every partition has its own SlateDB database in the store, which the owner of the partition has open. On a graceful
+//! shutdown, the owner closes the database before another node opens it. After a failure, another node opens it once
+//! the lease has expired, and finds every acknowledged write: a write is acknowledged when the store has it.
 //!
-//! An owner that was paused or cut off may wake up after another node has taken over. It can do no harm:
-//! - `OwnerLayer` answers a request only if this node proves, after the request was handled, that it is still the owner.
-//! - SlateDB counts how often a database was opened: the *writer epoch*. Only the process with the last one can write. So a
-//!   late write of an earlier owner cannot replace a newer one.
-//! - An earlier owner cannot open the database again and shut out the new one: see `Bucket::open`.
+//! An owner that was paused or partitioned may wake up after another node has taken over. It is fenced in three ways:
+//! - `OwnerLayer` sends a response only if this node is still the owner after the request was handled.
+//! - SlateDB counts how often a database was opened: the *writer epoch*. Only the process with the latest one can
+//!   write. So a late write of a previous owner cannot replace a newer one.
+//! - A previous owner cannot reopen the database and fence the new one: see `Bucket::open`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,17 +31,17 @@ use tracing_subscriber::prelude::*;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Each open database asks the store for news about once a second, so there are fewer partitions than usual.
+/// Each open database polls the store about once a second, so there are fewer partitions than usual.
 const PARTITIONS: u32 = 16;
 
-/// How long SlateDB collects writes before it sends them to the store together. In S3, each time costs money.
+/// How long SlateDB batches writes before it sends them to the store. In S3, each request costs money.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a request waits until the new owner has opened the database.
-const OPEN_LIMIT: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before a node tries again to become the owner of a partition.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The backoff before a node tries again to become the owner of a partition.
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The database of one partition on this node: the epoch of the last ownership, and the database until it is closed.
 type Slot = watch::Sender<(Epoch, Option<Db>)>;
@@ -56,22 +56,22 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Has the database of `partition` open whenever this node owns the partition.
-    async fn look_after(self, partition: PartitionId) {
+    /// Keeps the database of `partition` open whenever this node owns the partition.
+    async fn run_partition(self, partition: PartitionId) {
         loop {
             let seen = self.node.topology().epoch();
             let serving = |owned| self.serve(owned);
             if let Ok(Err(error)) = self.node.run_while_owned(partition, serving).await {
-                tracing::warn!(%partition, %error, "the database cannot be used: opening it again");
+                tracing::warn!(%partition, %error, "database failed; reopening it");
             }
             // It is still open if `serve` was dropped, because this node has lost the partition.
             self.close(partition).await;
             // Another node may be the owner now, until the topology changes.
-            let _ = tokio::time::timeout(PAUSE, self.node.changed(seen)).await;
+            let _ = tokio::time::timeout(RETRY_BACKOFF, self.node.changed(seen)).await;
         }
     }
 
-    /// Has the database open until another node wants to take over, or this node stops. The cluster waits until this
+    /// Keeps the database open until another node wants to take over, or this node stops. The cluster waits until this
     /// function has returned. Only then can another node be the owner.
     async fn serve(&self, owned: Owned) -> Result<(), Error> {
         let slot = &self.slots[owned.partition().index()];
@@ -91,14 +91,14 @@ impl Bucket {
         result
     }
 
-    /// Opens the database of a partition, and shuts out all earlier owners.
+    /// Opens the database of a partition, and fences all previous owners.
     async fn open(&self, owned: &Owned) -> Result<Db, Error> {
         let path = self.root.clone().join(owned.partition().to_string());
         let admin = AdminBuilder::new(path.clone(), Arc::clone(&self.store)).build();
         let manifest = admin.read_manifest(None).await?;
         let writer_epoch = manifest.map_or(0, |manifest| manifest.writer_epoch());
-        // This node is still the owner. So no later owner had opened the database when the writer epoch was read. If one
-        // opens it from now on, the writer epoch is another one, and `build` fails.
+        // This node is still the owner. So no later owner had opened the database when the writer epoch was read. If
+        // one opens it from now on, the writer epoch changes, and `build` fails.
         let _proof = self.node.ownership(owned.partition())?;
         let settings = Settings {
             flush_interval: Some(FLUSH_INTERVAL),
@@ -117,7 +117,7 @@ impl Bucket {
         if let Some(database) = open
             && let Err(error) = database.close().await
         {
-            tracing::warn!(%partition, %error, "the database was not closed in good order");
+            tracing::warn!(%partition, %error, "could not close the database cleanly");
         }
     }
 
@@ -125,7 +125,7 @@ impl Bucket {
     async fn items(&self, key: &OwnedKey) -> Result<Items, Refused> {
         let mut slot = self.slots[key.partition().index()].subscribe();
         let opened = slot.wait_for(|(epoch, _)| *epoch >= key.epoch());
-        let opened = tokio::time::timeout(OPEN_LIMIT, opened).await;
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
         let database = opened.ok().and_then(|slot| slot.ok()?.1.clone());
         let database = database.ok_or(Refused(StatusCode::SERVICE_UNAVAILABLE))?;
         Ok(Items {
@@ -141,12 +141,12 @@ struct Items {
     _until_dropped: watch::Receiver<(Epoch, Option<Db>)>,
 }
 
-/// Why a request has failed. After 503, nothing was written. After 504, it is not known.
+/// Why request failed. After 503, nothing was written. After 504, the outcome is unknown.
 struct Refused(StatusCode);
 
 impl From<slatedb::Error> for Refused {
     fn from(error: slatedb::Error) -> Self {
-        tracing::warn!(%error, "a request has failed");
+        tracing::warn!(%error, "request failed");
         Self(StatusCode::GATEWAY_TIMEOUT)
     }
 }
@@ -178,9 +178,9 @@ async fn delete(bucket: State<Bucket>, key: Key, name: Path<String>) -> Result<(
 
 async fn read(bucket: State<Bucket>, key: Key, name: Path<String>) -> Result<Bytes, Refused> {
     let items = bucket.items(&key).await?;
-    // Only what the next owner would find, too.
-    let saved = ReadOptions::new().with_durability_filter(DurabilityLevel::Remote);
-    let found = items.database.get_with_options(name.0, &saved).await?;
+    // Read only durable data, which the next owner would find, too.
+    let durable_only = ReadOptions::new().with_durability_filter(DurabilityLevel::Remote);
+    let found = items.database.get_with_options(name.0, &durable_only).await?;
     found.ok_or(Refused(StatusCode::NOT_FOUND))
 }
 
@@ -191,7 +191,8 @@ async fn main() -> Result<(), Error> {
         .with(tracing_subscriber::fmt::layer())
         .with(levels.with_target("slatedb", LevelFilter::WARN))
         .init();
-    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in the variables `AWS_*`.
+    // `file:///var/lib/bucket`, or `s3://name/path` with the feature `s3`, whose credentials are in the variables
+    // `AWS_*`.
     let address = std::env::var("BUCKET").map_err(|error| format!("BUCKET: {error}"))?;
     // The store also reads names without the prefix: it would send `TOKEN`, the join token, to S3 as a session token.
     let aws = std::env::vars().filter(|(name, _)| name.starts_with("AWS_"));
@@ -210,7 +211,7 @@ async fn main() -> Result<(), Error> {
         .with_state(bucket.clone());
     let mut databases = JoinSet::new();
     for partition in 0..PARTITIONS {
-        databases.spawn(bucket.clone().look_after(PartitionId(partition)));
+        databases.spawn(bucket.clone().run_partition(PartitionId(partition)));
     }
     node.serve(app);
     node.run_until_signal().await?;

@@ -1,10 +1,11 @@
-//! A node of a key-value service whose copies all accept writes. Conflicts are resolved by the time of the writes.
+//! A key-value service that replicates by itself, with hooks. Every replica accepts writes, and the last write wins.
 //!
-//! Clients write to all copies of a key, or only to its primary, which answers at once and passes the write on later
-//! (`pass_on=true`). The data is in memory. `cargo xtask example sync` and `cargo xtask example async` are such clients.
+//! A client writes to all replicas of a key, or only to its primary, which responds at once and forwards the write
+//! asynchronously (`pass_on=true`). The data is in memory. `cargo xtask example sync` and `cargo xtask example async`
+//! are such clients.
 //!
-//! A new copy misses no write: each source first waits until its topology has the new copy. From then on it refuses clients
-//! with an older topology, because they do not write to the new copy.
+//! A new replica misses no write: before a source sends its data, it waits until its topology has the new replica. From
+//! then on it rejects clients with an older topology, because they do not write to the new replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,61 +28,64 @@ use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Time limit for a message between nodes.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The timeout of a request between nodes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before a write is passed on again.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The backoff before a write is forwarded again.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// The copy of one partition.
-struct Copy {
+/// The replica of one partition.
+struct PartitionData {
     records: Merged<String, String>,
-    /// Clients with an older topology do not know all copies.
-    since: Epoch,
+    /// Clients with an older topology do not know all replicas, and are rejected.
+    min_epoch: Epoch,
 }
 
-/// All copies on this node.
+/// All replicas on this node.
 #[derive(Clone, Default)]
-struct Copies {
+struct Replicas {
     http: HttpClient,
-    all: Arc<Mutex<BTreeMap<PartitionId, Copy>>>,
-    /// The tasks that pass writes on. Each has a read lock of `on_their_way`.
-    passing: Arc<Mutex<JoinSet<()>>>,
-    on_their_way: Arc<RwLock<()>>,
+    partitions: Arc<Mutex<BTreeMap<PartitionId, PartitionData>>>,
+    /// The tasks that forward writes.
+    forwarders: Arc<Mutex<JoinSet<()>>>,
+    /// Each of these tasks holds a read lock, so taking the write lock waits for all of them.
+    in_flight: Arc<RwLock<()>>,
 }
 
-impl Copies {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Copy>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+impl Replicas {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PartitionId, PartitionData>> {
+        self.partitions
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, partition: PartitionId, use_it: impl FnOnce(&mut Copy) -> T) -> T {
-        let empty = || Copy {
+    fn with<T>(&self, partition: PartitionId, work: impl FnOnce(&mut PartitionData) -> T) -> T {
+        let empty = || PartitionData {
             records: Merged::new(last_write),
-            since: Epoch(0),
+            min_epoch: Epoch(0),
         };
-        use_it(self.lock().entry(partition).or_insert_with(empty))
+        work(self.lock().entry(partition).or_insert_with(empty))
     }
 
-    /// Copies or deletes a partition when the cluster says so.
-    async fn change(self, change: PartitionChange) -> HookResult {
+    /// The hook: fetches, hands over or deletes a partition.
+    async fn on_partition_change(self, change: PartitionChange) -> HookResult {
         match change.stage {
             ChangeStage::Syncing if change.local => {
                 let to = &change.target.id;
                 for source in &change.sources {
                     let path = format!("/copies/{}?to={to}", change.partition);
-                    let request = HttpRequest::get(path).within(LIMIT);
-                    let found: Vec<(String, Version<String>)> =
+                    let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+                    let records: Vec<(String, Version<String>)> =
                         self.http.json(&source.address, request).await?;
-                    self.with(change.partition, |copy| {
-                        for (key, version) in found {
-                            copy.records.merge(key, version);
+                    self.with(change.partition, |data| {
+                        for (key, version) in records {
+                            data.records.merge(key, version);
                         }
                     });
                 }
             }
-            // Another node takes over: it must have all writes.
-            ChangeStage::Releasing if change.local => drop(self.on_their_way.write().await),
+            // Handover: the next primary must have all writes first.
+            ChangeStage::Releasing if change.local => drop(self.in_flight.write().await),
             ChangeStage::Cleanup | ChangeStage::Reverted
                 if change.local && change.role == Role::None =>
             {
@@ -96,18 +100,18 @@ impl Copies {
 #[derive(Clone)]
 struct Service {
     node: ClusterKit,
-    copies: Copies,
+    replicas: Replicas,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Params {
     key: String,
-    /// The node that makes a copy of the partition.
+    /// The new replica that fetches the whole partition.
     to: String,
-    /// Whether this node passes the write on to the other copies.
+    /// Whether this node is to forward the write to the other replicas.
     pass_on: bool,
-    /// Whether the primary has passed the write on to this node.
+    /// Whether the primary has forwarded the write to this node.
     passed: bool,
 }
 
@@ -118,41 +122,43 @@ async fn write(
     headers: HeaderMap,
     Json(version): Json<Version<String>>,
 ) -> StatusCode {
-    let known = headers.get(EPOCH);
-    let known = known.and_then(|epoch| epoch.to_str().ok()?.parse().ok());
-    let known = Epoch(known.unwrap_or_default());
+    let client_epoch = headers
+        .get(EPOCH)
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .map_or(Epoch(0), Epoch);
     let partition = PartitionId(partition);
-    // This node may not know yet that it has a copy.
-    let topology = service.node.wait_for_epoch(known).await;
+    // This node may not know yet that it has a replica.
+    let topology = service.node.wait_for_epoch(client_epoch).await;
     let me = service.node.node_id();
-    let is_copy = topology.write_set(partition).any(|node| node.id == *me);
-    let is_written = service.copies.with(partition, |copy| {
-        let is_known = params.passed || known >= copy.since;
-        if is_copy && is_known {
-            copy.records.merge(params.key.clone(), version.clone());
+    let is_replica = topology.write_set(partition).any(|node| node.id == *me);
+    let is_written = service.replicas.with(partition, |data| {
+        let is_current = params.passed || client_epoch >= data.min_epoch;
+        if is_replica && is_current {
+            data.records.merge(params.key.clone(), version.clone());
         }
-        is_copy && is_known
+        is_replica && is_current
     });
     if !is_written {
         return StatusCode::MISDIRECTED_REQUEST;
     }
     if params.pass_on {
-        let passing = Arc::clone(&service.copies.passing);
-        let mut passing = passing.lock().unwrap_or_else(PoisonError::into_inner);
-        while passing.try_join_next().is_some() {}
-        passing.spawn(pass_on(service, partition, params.key, version));
+        let forwarders = Arc::clone(&service.replicas.forwarders);
+        let mut forwarders = forwarders.lock().unwrap_or_else(PoisonError::into_inner);
+        // Reap finished tasks.
+        while forwarders.try_join_next().is_some() {}
+        forwarders.spawn(forward(service, partition, params.key, version));
     }
     StatusCode::OK
 }
 
-/// Returns one record, or the whole partition for a new copy.
+/// Returns one record, or the whole partition for a new replica.
 async fn read(
     State(service): State<Service>,
     Path(partition): Path<u32>,
     Query(params): Query<Params>,
 ) -> Json<Vec<(String, Version<String>)>> {
     let partition = PartitionId(partition);
-    let mut since = Epoch(0);
+    let mut min_epoch = Epoch(0);
     if !params.to.is_empty() {
         let mut topology = service.node.topology();
         while !topology
@@ -161,11 +167,11 @@ async fn read(
         {
             topology = service.node.changed(topology.epoch()).await;
         }
-        since = topology.epoch();
+        min_epoch = topology.epoch();
     }
-    Json(service.copies.with(partition, |copy| {
-        copy.since = copy.since.max(since);
-        let versions = copy.records.versions();
+    Json(service.replicas.with(partition, |data| {
+        data.min_epoch = data.min_epoch.max(min_epoch);
+        let versions = data.records.versions();
         let wanted = versions.filter(|(key, _)| params.key.is_empty() || params.key == **key);
         wanted
             .map(|(key, version)| (key.clone(), version.clone()))
@@ -173,27 +179,31 @@ async fn read(
     }))
 }
 
-/// Passes a write on until every other node with a copy has it.
-async fn pass_on(service: Service, partition: PartitionId, key: String, version: Version<String>) {
-    let _on_its_way = service.copies.on_their_way.read().await;
-    let mut have = BTreeSet::from([service.node.node_id().clone()]);
+/// Forwards a write until every other replica has it.
+async fn forward(service: Service, partition: PartitionId, key: String, version: Version<String>) {
+    let _in_flight = service.replicas.in_flight.read().await;
+    let mut acknowledged = BTreeSet::from([service.node.node_id().clone()]);
     loop {
         let topology = service.node.topology();
-        let lacking = topology.write_set(partition);
-        let lacking: Vec<&Node> = lacking.filter(|node| !have.contains(&node.id)).collect();
+        let lacking: Vec<&Node> = topology
+            .write_set(partition)
+            .filter(|node| !acknowledged.contains(&node.id))
+            .collect();
         if lacking.is_empty() {
             return;
         }
         for node in lacking {
             let path = format!("/copies/{partition}?passed=true&key={}", escape(&key));
-            let request = HttpRequest::post(path).json_body(&version).within(LIMIT);
-            let sent = service.copies.http.send(&node.address, request).await;
-            match sent.and_then(|answer| answer.require_success(&node.address)) {
-                Ok(_) => drop(have.insert(node.id.clone())),
-                Err(error) => tracing::debug!(%error, "a write was not passed on yet"),
+            let request = HttpRequest::post(path)
+                .json_body(&version)
+                .within(REQUEST_TIMEOUT);
+            let sent = service.replicas.http.send(&node.address, request).await;
+            match sent.and_then(|response| response.require_success(&node.address)) {
+                Ok(_) => drop(acknowledged.insert(node.id.clone())),
+                Err(error) => tracing::debug!(%error, "could not forward a write yet"),
             }
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_BACKOFF).await;
     }
 }
 
@@ -203,15 +213,15 @@ async fn main() -> anyhow::Result<()> {
         .with_env_filter("info,openraft=warn")
         .with_writer(std::io::stderr)
         .init();
-    let copies = Copies::default();
+    let replicas = Replicas::default();
     let hooks = Hooks::new().on_partition_change({
-        let copies = copies.clone();
-        move |change| copies.clone().change(change)
+        let replicas = replicas.clone();
+        move |change| replicas.clone().on_partition_change(change)
     });
     let node = ClusterKit::start(Options::from_env()?.hooks(hooks).store(Volatile)).await?;
     let service = Service {
         node: node.clone(),
-        copies,
+        replicas,
     };
     let app = Router::new().route("/copies/{partition}", get(read).post(write));
     node.serve(app.with_state(service));

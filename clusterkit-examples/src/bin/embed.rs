@@ -1,13 +1,13 @@
-//! A node in five lines: start it, ask where a key is, print the answer.
+//! The smallest use of an embedded node: start it, look up a key, and print where it belongs.
 //!
-//! `embed [ID] [ADDRESS] [SEED]`; without a seed it forms a cluster of its own.
+//! Usage: `embed [ID] [ADDRESS] [SEED]`. Without a seed, the node bootstraps a cluster of its own.
 
 use clusterkit::{ClusterKit, Options};
 
 #[tokio::main]
 #[allow(
     clippy::print_stdout,
-    reason = "the answer is what this program is for"
+    reason = "the output is the purpose of this example"
 )]
 async fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
@@ -15,20 +15,20 @@ async fn main() -> anyhow::Result<()> {
     let address = args
         .next()
         .unwrap_or_else(|| String::from("127.0.0.1:8080"));
-    let data = std::env::temp_dir().join(format!("clusterkit-embed-{}", std::process::id()));
-    let mut options = Options::new(id, address).data_dir(&data);
+    let data_dir = std::env::temp_dir().join(format!("clusterkit-embed-{}", std::process::id()));
+    let mut options = Options::new(id, address).data_dir(&data_dir);
     if let Some(seed) = args.next() {
         options = options.join(seed);
     }
 
-    let ck = ClusterKit::start(options).await?;
-    let found = ck.locate(b"user:123")?;
+    let node = ClusterKit::start(options).await?;
+    let location = node.locate(b"user:123")?;
     println!(
         "partition {} is on {} (epoch {})",
-        found.partition, found.primary.id, found.epoch
+        location.partition, location.primary.id, location.epoch
     );
-    ck.shutdown().await;
+    node.shutdown().await;
 
-    std::fs::remove_dir_all(data)?;
+    std::fs::remove_dir_all(data_dir)?;
     Ok(())
 }

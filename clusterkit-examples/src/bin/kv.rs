@@ -1,5 +1,5 @@
-//! A node of a replicated key-value service, which runs until it receives a signal to stop. The service is in the library
-//! of this crate; `kv --help` lists the options.
+//! A node of a replicated key-value service, which runs until it receives a signal to stop. The service is in the
+//! library of this crate; `kv --help` lists the options.
 
 use std::ffi::OsStr;
 
@@ -23,14 +23,14 @@ const UNPREFIXED: [&str; 10] = [
     "WEIGHT",
 ];
 
-/// The options of the program.
+/// The command-line options.
 #[derive(Debug, Parser)]
 #[command(
     name = "kv",
     about = "A node of a replicated key-value service",
     version,
     after_help = format!("These variables also work without the prefix CLUSTERKIT_: {}", UNPREFIXED.join(", ")),
-    mut_args = as_typed
+    mut_args = ignore_unset_variable
 )]
 struct Args {
     /// The options of the node.
@@ -49,21 +49,21 @@ struct Args {
     #[arg(long, env = "KV_ADVERTISE_ADDR")]
     kv_advertise_addr: Option<String>,
     /// Where values are kept: `memory` or `disk`.
-    #[arg(long, env = "STORE", value_parser = medium, default_value = "disk")]
+    #[arg(long, env = "STORE", value_parser = parse_medium, default_value = "disk")]
     store: Medium,
     /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
     #[arg(long, env = "NO_LEAVE", value_name = "true|false", num_args = 0..=1, default_missing_value = "true", value_parser = input::switch)]
     no_leave: Option<bool>,
     /// Largest value in bytes, at most 8 MiB.
-    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = positive)]
+    #[arg(long, env = "VALUE_MAX_BYTES", default_value_t = VALUE_MAX_BYTES, value_parser = parse_positive)]
     value_max_bytes: usize,
-    /// Most open connections on the port for keys.
-    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = positive)]
+    /// Maximum number of open connections on the port for keys.
+    #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = parse_positive)]
     connections_max: usize,
 }
 
-/// Adapts a flag: a variable that does not count as set is not read.
-fn as_typed(arg: Arg) -> Arg {
+/// Makes a flag ignore its environment variable if `input::is_set` treats that as unset.
+fn ignore_unset_variable(arg: Arg) -> Arg {
     let is_set =
         |name: &OsStr| std::env::var_os(name).is_none_or(|value| input::is_set(name, &value));
     let arg = if arg.get_env().is_none_or(is_set) {
@@ -75,14 +75,14 @@ fn as_typed(arg: Arg) -> Arg {
     arg.require_equals(false)
 }
 
-fn positive(text: &str) -> Result<usize, &'static str> {
+fn parse_positive(text: &str) -> Result<usize, &'static str> {
     let number = input::clean(text).parse().ok();
     number
         .filter(|number| (1..=1 << 28).contains(number))
         .ok_or("must be 1 to 268435456")
 }
 
-fn medium(text: &str) -> Result<Medium, &'static str> {
+fn parse_medium(text: &str) -> Result<Medium, &'static str> {
     Medium::from_str(input::clean(text), true).map_err(|_| "must be memory or disk")
 }
 
@@ -114,7 +114,7 @@ async fn main() -> anyhow::Result<()> {
         .kv_addr
         .unwrap_or_else(|| format!("{}:{port}", options.host()));
     let options = options
-        .hooks(Hooks::new().on_partition_change(log))
+        .hooks(Hooks::new().on_partition_change(log_partition_change))
         .catch_signals();
     let node =
         KvNode::start_with(options, &listen, args.kv_advertise_addr, args.store, limits).await?;
@@ -128,7 +128,7 @@ async fn main() -> anyhow::Result<()> {
 }
 
 /// `cargo xtask bench failover` reads this line.
-async fn log(change: PartitionChange) -> clusterkit::HookResult {
+async fn log_partition_change(change: PartitionChange) -> clusterkit::HookResult {
     if change.local {
         tracing::debug!(
             partition = %change.partition,
