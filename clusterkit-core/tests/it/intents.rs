@@ -375,7 +375,7 @@ fn rule_10_a_restart_that_would_leave_too_few_copies_is_refused_unless_forced() 
         (&[][..], &held(&world, two), 2)
     );
     let text = refused.to_string();
-    let begins = "node `node-2` may not stop now: fewer than 2 live copies in sync would be left of \
+    let begins = "node `node-2` may not stop now: fewer than 2 live in-sync replicas would be left of \
                   24 partitions (";
     assert!(text.starts_with(begins), "{text}");
     assert!(

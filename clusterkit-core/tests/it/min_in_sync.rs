@@ -61,7 +61,7 @@ fn a_partition_waits_for_the_eligible_replica_when_the_last_one_loses_its_disk()
         assert_eq!((lost(&applied), world.row(0)[0]), (vec![], 0), "{found:?}");
         let status = status(&world.state);
         assert_eq!(status.verdict, Verdict::Unavailable);
-        assert_eq!(status.text, "1 partition cannot be used: n2 is down");
+        assert_eq!(status.text, "1 partition is unavailable: n2 is down");
         world.up(&[2]);
         assert_eq!(world.row(0)[0], 2);
         world.sync(3);
