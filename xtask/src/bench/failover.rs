@@ -22,7 +22,6 @@ use super::measured::Measured;
 use crate::clock::{Stopwatch, human, seed_of_now};
 use crate::harness::{Cluster, Line, Manner};
 use crate::kv::Records;
-use crate::random::Random;
 use crate::{runtime, ui, verdict};
 
 /// Number of runs per cluster. Every node then fails about twice within a minute.
@@ -70,7 +69,7 @@ pub(crate) fn run(args: &FailoverArgs) -> anyhow::Result<()> {
         manner: args.measured.manner,
         nodes: usize::from(args.nodes),
         is_secured: args.secured,
-        random: Random::new(seed),
+        rng: fastrand::Rng::with_seed(seed),
         progress: progress.clone(),
         runs: Vec::new(),
     };
@@ -109,7 +108,7 @@ struct Bench<'a> {
     manner: Manner,
     nodes: usize,
     is_secured: bool,
-    random: Random,
+    rng: fastrand::Rng,
     progress: ProgressBar,
     runs: Vec<Run>,
 }
@@ -209,7 +208,7 @@ impl Bench<'_> {
         } else {
             let ids = subject.cluster.up();
             let followers: Vec<String> = ids.into_iter().filter(|id| *id != leader).collect();
-            self.random.pick(&followers).context("no follower")?.clone()
+            self.rng.choice(&followers).context("no follower")?.clone()
         };
         let whom = if of_leader { "leader" } else { "follower" };
         self.progress
@@ -219,8 +218,8 @@ impl Bench<'_> {
         let owned = owned.filter(|(_, row)| row.primary.as_ref() == Some(&victim));
         let owned: Vec<u64> = owned.map(|(partition, _)| partition as u64).collect();
         let partition = *self
-            .random
-            .pick(&owned)
+            .rng
+            .choice(&owned)
             .with_context(|| format!("{victim} is not the primary of any partition"))?;
         let key = self.key_of(&subject.records, partition)?;
         subject.records.put(&key, b"before", FAILOVER_LIMIT).await?;
@@ -270,7 +269,7 @@ impl Bench<'_> {
     /// Returns an unused key of `partition`.
     fn key_of(&mut self, records: &Records, partition: u64) -> anyhow::Result<String> {
         for _ in 0..1_000_000 {
-            let key = format!("bench/{:016x}", self.random.next());
+            let key = format!("bench/{:016x}", self.rng.u64(..));
             if records.locate(&key).0 as u64 == partition {
                 return Ok(key);
             }

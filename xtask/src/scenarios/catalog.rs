@@ -38,7 +38,6 @@ use super::writer::Writer;
 use crate::clock::human;
 use crate::harness::{Cluster, Manner, Mark, Network, NetworkArg, Store};
 use crate::kv::Records;
-use crate::random::Random;
 use crate::verdict;
 
 use contact::Seeds;
@@ -59,7 +58,7 @@ pub(super) struct Test {
     scenario: Scenario,
     seed: u64,
     ids: Vec<String>,
-    random: Random,
+    rng: fastrand::Rng,
     records: Option<Arc<Records>>,
     writer: Writer,
     /// The moment since which the cluster may copy only the minimum.
@@ -109,13 +108,13 @@ impl Test {
         for id in &ids {
             cluster.add(id)?;
         }
-        let random = Random::new(seed);
+        let rng = fastrand::Rng::with_seed(seed);
         Ok(Self {
             cluster,
             scenario,
             seed,
             ids,
-            random,
+            rng,
             records: None,
             writer: Writer::new(seed),
             mark: None,
@@ -335,11 +334,18 @@ impl Test {
         self.cluster.leader().await
     }
 
+    /// Returns the ids of all nodes, in random order.
+    fn shuffled_ids(&mut self) -> Vec<String> {
+        let mut ids = self.ids.clone();
+        self.rng.shuffle(&mut ids);
+        ids
+    }
+
     /// Starts every node with its present seeds, in random order: all within a moment, or with
     /// pauses that can be longer than the time for which nodes wait for each other.
     async fn start_in_any_order(&mut self) -> anyhow::Result<()> {
-        let order = self.random.shuffled(&self.ids);
-        let longest = *self.random.pick(&[300, 4_000]).unwrap_or(&0);
+        let order = self.shuffled_ids();
+        let longest = if self.rng.bool() { 300 } else { 4_000 };
         self.start_with_pauses(&order, longest).await
     }
 
@@ -347,7 +353,7 @@ impl Test {
     async fn start_with_pauses(&mut self, order: &[String], longest_ms: u64) -> anyhow::Result<()> {
         for (number, id) in order.iter().enumerate() {
             if number > 0 {
-                let pause = Duration::from_millis(self.random.next() % longest_ms);
+                let pause = Duration::from_millis(self.rng.u64(..longest_ms));
                 self.note(&format!("{id} starts in {pause:?}"));
                 tokio::time::sleep(pause).await;
             }
@@ -368,7 +374,7 @@ impl Test {
     }
 
     fn any(&mut self) -> anyhow::Result<String> {
-        Ok(self.random.pick(&self.ids).context("no node")?.clone())
+        Ok(self.rng.choice(&self.ids).context("no node")?.clone())
     }
 
     fn note(&self, what: &str) {

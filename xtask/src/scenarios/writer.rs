@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 
 use crate::clock::{Stopwatch, human};
 use crate::kv::Records;
-use crate::random::Random;
 
 const WORKERS: u64 = 4;
 /// Time limit for a write, after which its outcome counts as unknown. This is the default of the
@@ -90,7 +89,7 @@ impl Writer {
                 Arc::clone(&self.stop),
             );
             let prefix = format!("{prefix}/{worker}");
-            let mut random = Random::new(self.seed ^ (worker << 32));
+            let mut rng = fastrand::Rng::with_seed(self.seed ^ (worker << 32));
             self.workers.spawn(async move {
                 let mut number = 0;
                 while !stop.load(Ordering::Relaxed) {
@@ -99,7 +98,7 @@ impl Writer {
                         &*records,
                         &ledger,
                         format!("{prefix}/{number}"),
-                        &mut random,
+                        &mut rng,
                     )
                     .await;
                     tokio::time::sleep(D::PACE).await;
@@ -171,11 +170,11 @@ async fn write(
     records: &impl Destination,
     ledger: &Mutex<Ledger>,
     key: String,
-    random: &mut Random,
+    rng: &mut fastrand::Rng,
 ) {
-    let length = random.next() % 6;
+    let length = rng.u64(..6);
     let value: Vec<u8> = (0..length)
-        .flat_map(|_| random.next().to_le_bytes())
+        .flat_map(|_| rng.u64(..).to_le_bytes())
         .collect();
     let watch = Stopwatch::start();
     let written = records.put(&key, &value, WRITE_LIMIT).await;

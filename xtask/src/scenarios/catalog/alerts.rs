@@ -35,7 +35,7 @@ impl Test {
 
         self.fills_the_board(&prometheus).await?;
 
-        let ids = self.random.shuffled(&self.ids);
+        let ids = self.shuffled_ids();
         let [first, second, ..] = &ids[..] else {
             anyhow::bail!("too few nodes");
         };

@@ -41,7 +41,7 @@ impl Test {
 
     pub(super) async fn seeds_in_order(&mut self) -> anyhow::Result<()> {
         let all = self.addresses(&self.ids)?;
-        let names_all = self.random.next().is_multiple_of(2);
+        let names_all = self.rng.bool();
         for (number, id) in self.ids.iter().enumerate() {
             let seeds = if names_all { &all } else { &all[..number] };
             self.cluster.set_seeds(id, seeds)?;

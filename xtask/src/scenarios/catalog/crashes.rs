@@ -22,7 +22,7 @@ impl Test {
             .filter(|id| **id != leader)
             .cloned()
             .collect();
-        let victim = self.random.pick(&followers).context("no follower")?.clone();
+        let victim = self.rng.choice(&followers).context("no follower")?.clone();
         self.kill_and_restart(&victim).await
     }
 
@@ -92,7 +92,7 @@ impl Test {
             .filter(|id| **id != first)
             .cloned()
             .collect();
-        let second = self.random.pick(&others).context("no second node")?.clone();
+        let second = self.rng.choice(&others).context("no second node")?.clone();
         self.cluster.kill(&first)?;
         self.cluster.kill(&second)?;
         self.failed_over(&first).await?;
@@ -106,7 +106,7 @@ impl Test {
     pub(super) async fn lose_majority(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         let acknowledged = self.writer.finish().await?;
-        let ids = self.random.shuffled(&self.ids);
+        let ids = self.shuffled_ids();
         let (lost, survivors) = ids.split_at(ids.len() / 2 + 1);
         for id in lost {
             self.cluster.kill(id)?;

@@ -40,7 +40,7 @@ impl Test {
     pub(super) async fn cut_leader_one_way(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         let leader = self.leader().await?;
-        if self.random.next().is_multiple_of(2) {
+        if self.rng.bool() {
             self.note(&format!("no node hears the leader {leader}"));
             self.cluster.network()?.mute(&leader)?;
         } else {
@@ -144,7 +144,7 @@ impl Test {
         self.form_registers().await?;
         let mark = self.cluster.mark().await?;
         let leader = self.leader().await?;
-        let lasts = *self.random.pick(&CUTS).context("no cut")?;
+        let lasts = self.rng.choice(CUTS).context("no cut")?;
         self.note(&format!("the leader {leader} is cut off for {lasts:?}"));
         self.cluster.network()?.isolate(&leader)?;
         self.heal_after(lasts).await?;
@@ -173,7 +173,7 @@ impl Test {
     fn follower_of(&mut self, leader: &str) -> anyhow::Result<String> {
         let followers = self.ids.iter().filter(|id| **id != leader);
         let followers: Vec<String> = followers.cloned().collect();
-        Ok(self.random.pick(&followers).context("no follower")?.clone())
+        Ok(self.rng.choice(&followers).context("no follower")?.clone())
     }
 
     pub(super) async fn cut_follower(&mut self) -> anyhow::Result<()> {
@@ -189,7 +189,7 @@ impl Test {
         let view = self.cluster.newest_view().await?;
         let primaries = self.ids.iter().filter(|id| view.primaries_of(id) > 0);
         let primaries: Vec<String> = primaries.cloned().collect();
-        let victim = self.random.pick(&primaries).context("no primary")?.clone();
+        let victim = self.rng.choice(&primaries).context("no primary")?.clone();
         self.cluster.pause(&victim)?;
         self.replaced_and_lasted(&victim).await?;
         self.note(&format!("{victim} continues"));
@@ -203,8 +203,8 @@ impl Test {
         let view = self.cluster.newest_view().await?;
         let primaries = self.ids.iter().filter(|id| view.primaries_of(id) > 0);
         let primaries: Vec<String> = primaries.cloned().collect();
-        let any = self.random.pick(&primaries).context("no primary")?.clone();
-        let is_leader = self.random.next().is_multiple_of(2) && view.primaries_of(&leader) > 0;
+        let any = self.rng.choice(&primaries).context("no primary")?.clone();
+        let is_leader = self.rng.bool() && view.primaries_of(&leader) > 0;
         let victim = if is_leader { leader } else { any };
         self.note(&format!("kill -9 of {victim}"));
         self.cluster.kill(&victim)?;

@@ -36,7 +36,7 @@ pub(in crate::scenarios) fn renew_pictures() -> anyhow::Result<()> {
 impl Test {
     pub(super) async fn dashboard(&mut self) -> anyhow::Result<()> {
         self.form().await?;
-        let mut ids = self.random.shuffled(&self.ids);
+        let mut ids = self.shuffled_ids();
         let shown_by = ids.pop().context("no node")?;
         let url = format!("http://{}/ui/", self.cluster.member(&shown_by)?.address());
         let browser = Browser::open(self.cluster.directory(), &url).await?;

@@ -68,7 +68,7 @@ impl Test {
     /// Stops or kills every node. Also stops the client, which only knows the old addresses.
     async fn end_all(&mut self) -> anyhow::Result<()> {
         self.writer.finish().await?;
-        if self.random.next().is_multiple_of(2) {
+        if self.rng.bool() {
             return self.kill_all();
         }
         let limit = Duration::from_secs(2);

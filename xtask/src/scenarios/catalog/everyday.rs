@@ -25,7 +25,7 @@ impl Test {
     pub(super) async fn stop_in_turn(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         self.mark().await?;
-        for id in self.random.shuffled(&self.ids) {
+        for id in self.shuffled_ids() {
             self.stop_well(&id).await?;
         }
         self.start_in_any_order().await
@@ -46,7 +46,7 @@ impl Test {
         }
         self.form().await?;
         self.mark().await?;
-        for id in self.random.shuffled(&self.ids) {
+        for id in self.shuffled_ids() {
             self.cluster.close_door(&id)?;
             self.stop_well(&id).await?;
         }
@@ -71,7 +71,7 @@ impl Test {
 
     pub(super) async fn two_of_three_die(&mut self) -> anyhow::Result<()> {
         self.form().await?;
-        let mut dead = self.random.shuffled(&self.ids);
+        let mut dead = self.shuffled_ids();
         let survivor = dead.pop().context("no node")?;
         for id in &dead {
             self.cluster.kill(id)?;

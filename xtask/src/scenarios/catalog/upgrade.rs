@@ -33,7 +33,7 @@ impl Test {
             (&builds.old, released),
             (&builds.new, FEATURE_LEVEL),
         ] {
-            for id in self.random.shuffled(&self.ids) {
+            for id in self.shuffled_ids() {
                 self.cluster
                     .set_option(&id, "CLUSTERKIT_FEATURE_LEVEL", level.to_string())?;
                 self.restart_as(&id, program).await?;
@@ -53,7 +53,7 @@ impl Test {
     pub(super) async fn rolling_upgrade(&mut self) -> anyhow::Result<()> {
         let builds = self.prepare(Builds::of_hooks).await?;
         let readers = self.form_with(&builds.old).await?;
-        for id in self.random.shuffled(&self.ids) {
+        for id in self.shuffled_ids() {
             self.replace(&id, &builds.new, &readers).await?;
         }
         self.complete(&builds.new, FEATURE_LEVEL).await?;
@@ -67,7 +67,7 @@ impl Test {
         let readers = self.form_with(&builds.old).await?;
         let view = self.cluster.newest_view().await?;
         let level = view.nodes.values().map(|node| node.feature_level).min();
-        let mut upgraded = self.random.shuffled(&self.ids);
+        let mut upgraded = self.shuffled_ids();
         upgraded.pop();
         for build in [&builds.new, &builds.old] {
             for id in &upgraded {
