@@ -75,11 +75,12 @@ mod schedule;
 mod seed_lists;
 mod standing;
 mod trace;
+mod violation;
 
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::{Client, Outcome, Report};
 pub use full::{Failure, Observer, Process, Program, ProgramError, SimClient, Simulation, Totals};
-pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome, Violation};
+pub use outcome::{Level, MalformedOutcome, OpenChecks, SeedOutcome};
 pub use rng::Rng;
 pub use run::{RunOptions, SeedReport};
 pub use schedule::{
@@ -87,3 +88,4 @@ pub use schedule::{
     Shrunk, Side, Unsynced,
 };
 pub use trace::Trace;
+pub use violation::Violation;

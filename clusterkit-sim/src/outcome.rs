@@ -6,6 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::violation::Violation;
+
 /// How much of ClusterKit a simulation runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "the two levels of the simulator")]
@@ -44,42 +46,6 @@ impl FromStr for Level {
                 "level is `{text}`, must be core or full"
             ))),
         }
-    }
-}
-
-/// A promise that did not hold.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Violation {
-    /// Short name of the promise, without spaces. The same for every seed that breaks it.
-    pub rule: String,
-    /// The components involved and what the judge saw, in one line.
-    pub detail: String,
-    /// Virtual time since the start of the run.
-    pub at: Duration,
-}
-
-impl Violation {
-    /// Returns a violation of `rule`, found at `at`. White space in `detail` becomes single spaces,
-    /// in `rule` hyphens.
-    #[must_use]
-    pub fn new(rule: &str, detail: impl fmt::Display, at: Duration) -> Self {
-        let words = |text: &str, between: &str| {
-            let words: Vec<&str> = text.split_whitespace().collect();
-            words.join(between)
-        };
-        Self {
-            rule: words(rule, "-"),
-            detail: words(&detail.to_string(), " "),
-            at,
-        }
-    }
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let at = self.at.as_secs_f64();
-        write!(f, "{} at {at:.6} s: {}", self.rule, self.detail)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A simulation (of either level) or a test with real processes records what clients, hooks, owners
 //! and replicas did, in the types of these modules, and passes the record to a checker. The checker
-//! returns a broken promise as a [`Violation`](crate::Violation). All work is bounded and
+//! returns a broken promise as a [`Violation`]. All work is bounded and
 //! deterministic: the same record has the same verdict on every build.
 //!
 //! | module | judges | from |
@@ -44,6 +44,7 @@ pub mod replicas;
 #[cfg(test)]
 mod testing;
 
+use crate::Violation;
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::Call;
 pub use history::{

@@ -7,5 +7,6 @@
 mod core_level;
 mod disk;
 mod full;
+mod owners;
 mod program;
 mod storage;

@@ -7,16 +7,27 @@
 //! within a partition, and must follow the order of the epochs. The expiry time of a token proves
 //! nothing more, because a node gives its token back early when the partition moves.
 
+// Included by path, because depending on the simulator would make xtask compile the Raft library before it starts.
+#[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
+#[path = "../../../clusterkit-sim/src/check/owners.rs"]
+mod owners;
+#[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
+#[path = "../../../clusterkit-sim/src/violation.rs"]
+mod violation;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, bail, ensure};
+use clusterkit_core::id::{Epoch, PartitionId, RaftId};
 use tokio::task::JoinSet;
 
 use crate::clock::{Stopwatch, human};
 use crate::kv::{Acceptance, Records};
+use owners::PrimaryClaim;
+use violation::Violation;
 
 /// Number of registers, enough for every node to be the primary of some.
 const REGISTERS: u64 = 24;
@@ -37,7 +48,7 @@ pub(super) struct Accepted {
     /// Time of the request.
     pub(super) sent: Duration,
     /// Time of the answer.
-    pub(super) told: Duration,
+    pub(super) acked: Duration,
 }
 
 /// All writes of a run.
@@ -134,7 +145,7 @@ impl Registers {
     /// Returns the number of writes and the slowest one.
     pub(super) fn summary(&self) -> String {
         let history = lock(&self.history);
-        let took = |accepted: &Accepted| accepted.told.saturating_sub(accepted.sent);
+        let took = |accepted: &Accepted| accepted.acked.saturating_sub(accepted.sent);
         let slowest = history.accepted.iter().map(took).max().unwrap_or_default();
         format!(
             "{} accepted, {} unknown, slowest {}",
@@ -156,7 +167,7 @@ async fn write(
     let written = records
         .write(key, value.to_string().as_bytes(), WRITE_LIMIT)
         .await;
-    let told = watch.elapsed();
+    let acked = watch.elapsed();
     let mut history = lock(history);
     match written {
         Ok(by) => history.accepted.push(Accepted {
@@ -164,7 +175,7 @@ async fn write(
             value,
             by,
             sent,
-            told,
+            acked,
         }),
         Err(error) => {
             history.unknown.push((key.to_owned(), value));
@@ -185,10 +196,10 @@ pub(super) fn check(history: &History) -> anyhow::Result<()> {
         let partition = accepted.by.partition;
         partitions.entry(partition).or_default().push(accepted);
     }
-    for accepted in partitions.values() {
+    for (&partition, accepted) in &partitions {
         one_primary_an_epoch(accepted, |by| by.epoch)?;
         one_primary_an_epoch(accepted, |by| by.token)?;
-        tokens_never_overlap(accepted)?;
+        tokens_never_overlap(partition, accepted)?;
         versions_rise(accepted)?;
     }
     Ok(())
@@ -211,50 +222,46 @@ fn one_primary_an_epoch(
     Ok(())
 }
 
-/// The time span for which the writes prove that a token was held.
-struct Span<'a> {
-    /// The write with the first answer. The token was held by then.
-    first: &'a Accepted,
-    /// The write with the last request. The token was still held then.
-    last: &'a Accepted,
-}
-
-/// Checks that every token of a partition has ended before the next one was held.
-fn tokens_never_overlap(accepted: &[&Accepted]) -> anyhow::Result<()> {
-    let mut spans: BTreeMap<u64, Span<'_>> = BTreeMap::new();
+/// Checks the tokens of one partition with the simulator's checker: each expired before a later one was held.
+fn tokens_never_overlap(partition: u64, accepted: &[&Accepted]) -> anyhow::Result<()> {
+    let mut by_token: BTreeMap<u64, Vec<&Accepted>> = BTreeMap::new();
     for &write in accepted {
         ensure!(
             write.by.token >= write.by.epoch,
             "a write was acknowledged under a token older than its own version: {write:?}"
         );
-        let span = spans.entry(write.by.token).or_insert(Span {
-            first: write,
-            last: write,
-        });
-        if write.told < span.first.told {
-            span.first = write;
-        }
-        if write.sent > span.last.sent {
-            span.last = write;
-        }
+        by_token.entry(write.by.token).or_default().push(write);
     }
-    // Of all earlier tokens, the write that proves the latest time.
-    let mut before: Option<&Accepted> = None;
-    for (token, span) in &spans {
-        if let Some(older) = before {
-            ensure!(
-                older.sent <= span.first.told,
-                "two tokens of partition {} overlapped: {older:?} was sent after {:?} had been \
-                 acknowledged under token {token}",
-                older.by.partition,
-                span.first
-            );
+    let claims = claims(PartitionId(u32::try_from(partition)?), &by_token);
+    owners::check_tokens(&claims).map_err(|violation| {
+        let holders = by_token.iter().map(|(token, writes)| (token, &writes[0].by.node));
+        let holders = BTreeMap::from_iter(holders);
+        anyhow!(
+            "two tokens of partition {partition} overlapped: {violation}; nodes are numbered by their token: {holders:?}"
+        )
+    })
+}
+
+/// Returns, for each token, the interval in which its writes prove that it was held.
+fn claims(partition: PartitionId, by_token: &BTreeMap<u64, Vec<&Accepted>>) -> Vec<PrimaryClaim> {
+    let mut until = Duration::ZERO;
+    let claim = |(&token, writes): (&u64, &Vec<&Accepted>)| {
+        let first_response = writes.iter().map(|write| write.acked).min().unwrap_or_default();
+        let last_request = writes.iter().map(|write| write.sent).max().unwrap_or_default();
+        // If all writes were concurrent, they prove only one instant between the last request and the first response.
+        // The checker ignores empty claims, so the token gets a nanosecond, as early as the previous token allows.
+        let from = until.max(last_request).min(first_response);
+        until = last_request.max(from + Duration::from_nanos(1));
+        PrimaryClaim {
+            // The checker lets the claims of one node overlap. Here no two tokens may, so each has a holder of its own.
+            node: RaftId(token),
+            partition,
+            epoch: Epoch(token),
+            from,
+            until,
         }
-        if before.is_none_or(|older| span.last.sent > older.sent) {
-            before = Some(span.last);
-        }
-    }
-    Ok(())
+    };
+    by_token.iter().map(claim).collect()
 }
 
 /// Checks that a write has a higher version than every write that was accepted before it was sent.
@@ -263,12 +270,12 @@ fn versions_rise(accepted: &[&Accepted]) -> anyhow::Result<()> {
     let version = |write: &Accepted| (write.by.epoch, write.by.seq);
     let mut by_sent = accepted.to_vec();
     by_sent.sort_by_key(|write| write.sent);
-    let mut by_told = accepted.to_vec();
-    by_told.sort_by_key(|write| write.told);
-    let mut told = by_told.into_iter().peekable();
+    let mut by_acked = accepted.to_vec();
+    by_acked.sort_by_key(|write| write.acked);
+    let mut acked = by_acked.into_iter().peekable();
     let mut highest: Option<&Accepted> = None;
     for write in by_sent {
-        while let Some(before) = told.next_if(|before| before.told < write.sent) {
+        while let Some(before) = acked.next_if(|before| before.acked < write.sent) {
             if highest.is_none_or(|highest| version(before) > version(highest)) {
                 highest = Some(before);
             }
@@ -323,11 +330,11 @@ mod tests {
                 token: epoch,
             },
             sent: Duration::from_millis(at.0),
-            told: Duration::from_millis(at.1),
+            acked: Duration::from_millis(at.1),
         }
     }
 
-    fn judge(accepted: Vec<Accepted>) -> String {
+    fn outcome(accepted: Vec<Accepted>) -> String {
         let history = History {
             accepted,
             ..History::default()
@@ -339,20 +346,20 @@ mod tests {
     fn a_replaced_primary_that_accepts_a_write_is_found() {
         let first = accepted(1, (5, 9), "a", (0, 10));
         let after = accepted(2, (6, 1), "b", (20, 30));
-        assert_eq!(judge(vec![first.clone(), after.clone()]), "right");
+        assert_eq!(outcome(vec![first.clone(), after.clone()]), "right");
         let late = accepted(3, (5, 10), "a", (40, 50));
-        let wrong = judge(vec![first.clone(), after.clone(), late]);
+        let wrong = outcome(vec![first.clone(), after.clone(), late]);
         assert!(wrong.starts_with("two tokens of partition 7"), "{wrong}");
         // Sent before the new primary had answered, so either order is correct.
         let concurrent = accepted(3, (5, 10), "a", (25, 50));
-        assert_eq!(judge(vec![first.clone(), after, concurrent]), "right");
+        assert_eq!(outcome(vec![first.clone(), after, concurrent]), "right");
         let twice = accepted(2, (5, 9), "a", (20, 30));
-        assert!(judge(vec![first, twice]).contains("went back"));
+        assert!(outcome(vec![first, twice]).contains("went back"));
     }
 
     #[test]
     fn two_primaries_of_one_epoch_are_found() {
-        let wrong = judge(vec![
+        let wrong = outcome(vec![
             accepted(1, (5, 1), "a", (0, 10)),
             accepted(2, (5, 2), "b", (5, 15)),
         ]);
@@ -372,9 +379,9 @@ mod tests {
         let old = |seq, at| accepted(seq, (5, seq), "a", at);
         let new = |seq, at| accepted(seq, (6, seq), "b", at);
         let right = vec![old(1, (0, 10)), old(2, (20, 40)), new(1, (15, 30))];
-        assert_eq!(judge(right), "right", "the old token may have ended at 25");
+        assert_eq!(outcome(right), "right", "the old token may have ended at 25");
         let forged = vec![old(1, (0, 10)), new(1, (15, 30)), old(2, (31, 40))];
-        let wrong = judge(forged);
+        let wrong = outcome(forged);
         assert!(
             wrong.starts_with("two tokens of partition 7 overlapped"),
             "{wrong}"
@@ -382,26 +389,48 @@ mod tests {
         // Also with another token between the two.
         let between = accepted(1, (7, 1), "c", (50, 60));
         let forged = vec![old(1, (0, 10)), between, new(1, (61, 70))];
-        assert!(judge(forged).starts_with("two tokens of partition 7"));
+        assert!(outcome(forged).starts_with("two tokens of partition 7"));
         // Also if the versions alone are in order.
         let ahead = under(8, accepted(1, (5, 1), "a", (0, 10)));
         let forged = vec![ahead, accepted(2, (6, 1), "b", (20, 30))];
-        assert!(judge(forged).starts_with("two tokens of partition 7"));
+        assert!(outcome(forged).starts_with("two tokens of partition 7"));
+    }
+
+    #[test]
+    fn overlaps_are_found_as_by_comparing_all_pairs_of_writes() {
+        let mut outcomes = [0_u32; 2];
+        for seed in 0..5_000 {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let draw = |_| {
+                // Requests are at even times and responses at odd ones, so that no request ties with a response.
+                let (token, sent) = (rng.u64(1..=4), 2 * rng.u64(..12));
+                accepted(1, (token, 1), "a", (sent, sent + 1 + 2 * rng.u64(..12)))
+            };
+            let writes: Vec<Accepted> = (0..2 + seed % 5).map(draw).collect();
+            let is_late = |old: &Accepted| {
+                writes.iter().any(|new| old.by.token < new.by.token && new.acked < old.sent)
+            };
+            let expected = writes.iter().any(is_late);
+            let found = tokens_never_overlap(7, &Vec::from_iter(&writes));
+            assert_eq!(found.is_err(), expected, "seed {seed}: {found:?}");
+            outcomes[usize::from(expected)] += 1;
+        }
+        assert!(outcomes.iter().all(|&count| count > 500), "{outcomes:?}");
     }
 
     #[test]
     fn a_write_acknowledged_under_the_token_of_its_successor_is_found() {
         let mine = under(6, accepted(1, (5, 1), "a", (0, 10)));
         assert_eq!(
-            judge(vec![mine.clone()]),
+            outcome(vec![mine.clone()]),
             "right",
             "the node kept the partition"
         );
         let theirs = accepted(2, (6, 1), "b", (20, 30));
-        let wrong = judge(vec![mine, theirs]);
+        let wrong = outcome(vec![mine, theirs]);
         assert!(wrong.contains("for the same epoch 6"), "{wrong}");
         let older = under(4, accepted(1, (5, 1), "a", (0, 10)));
-        assert!(judge(vec![older]).contains("older than its own version"));
+        assert!(outcome(vec![older]).contains("older than its own version"));
     }
 
     #[test]
@@ -411,15 +440,15 @@ mod tests {
             unknown: vec![("k".into(), 3), ("k".into(), 5)],
             last_error: None,
         };
-        let judge = |history: &History, value: Option<u64>| {
+        let outcome = |history: &History, value: Option<u64>| {
             check_final(history, &BTreeMap::from([("k".to_owned(), value)])).is_ok()
         };
-        assert!(judge(&history, Some(4)));
-        assert!(judge(&history, Some(5)), "the unknown write was applied");
+        assert!(outcome(&history, Some(4)));
+        assert!(outcome(&history, Some(5)), "the unknown write was applied");
         for wrong in [Some(3), Some(6), None] {
-            assert!(!judge(&history, wrong), "{wrong:?}");
+            assert!(!outcome(&history, wrong), "{wrong:?}");
         }
         history.accepted.clear();
-        assert!(judge(&history, None), "no write was accepted");
+        assert!(outcome(&history, None), "no write was accepted");
     }
 }
