@@ -100,7 +100,7 @@ fn input(before: &View, view: &View) -> anyhow::Result<PlacementInput> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::tests::view;
+    use crate::convergence::tests::view;
 
     #[test]
     fn shares_follow_weight() {

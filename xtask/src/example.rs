@@ -23,17 +23,17 @@ use tokio::time::sleep;
 
 use crate::bench::percentile;
 use crate::clock::{Stopwatch, human, wall};
-use crate::harness::{Cluster, Manner, ProgramArgs};
-use crate::{runtime, ui, verdict};
+use crate::harness::{Cluster, NodeArgs, ProgramArgs};
+use crate::{convergence, runtime, ui};
 
 /// Time limit for one message.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a write or a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long a node may be down before its partitions are copied to other nodes: short, so that this can be seen.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
 /// Time limit for a write or a read with all attempts, and for the cluster to recover.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A way to replicate data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -61,7 +61,7 @@ pub(crate) struct ExampleArgs {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     writers: u16,
     #[command(flatten)]
-    manner: Manner,
+    node_args: NodeArgs,
     #[command(flatten)]
     program: ProgramArgs,
 }
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &ExampleArgs) -> anyhow::Result<()> {
     };
     let binary = args.program.prepare_program(program)?;
     runtime::run(async {
-        let mut cluster = Cluster::new(&binary, args.manner)?;
+        let mut cluster = Cluster::new(&binary, args.node_args)?;
         if args.strategy != Strategy::ServerSide {
             cluster.run_program(&binary);
         }
@@ -167,9 +167,10 @@ async fn show(cluster: &mut Cluster, args: &ExampleArgs) -> anyhow::Result<()> {
 
 /// Waits until all running nodes agree, and every partition has its copies.
 async fn healed(cluster: &mut Cluster) -> anyhow::Result<()> {
-    let look = async |cluster: &Cluster| verdict::healed(&cluster.views().await?, &cluster.up());
+    let condition =
+        async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
     let waiting = ui::spinner("waiting for all copies".to_owned());
-    cluster.wait_until("all copies", LIMIT, look).await?;
+    cluster.wait_until("all copies", TIMEOUT, condition).await?;
     waiting.finish_and_clear();
     Ok(())
 }
@@ -223,7 +224,7 @@ impl Service {
     async fn write(&self, number: u32) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
         while let Err(error) = self.try_write(number).await {
-            if watch.elapsed() > LIMIT {
+            if watch.elapsed() > TIMEOUT {
                 return Err(error.context(format!("cannot write record {number}")));
             }
             sleep(PAUSE).await;
@@ -237,7 +238,7 @@ impl Service {
         loop {
             match self.read(number).await {
                 Ok(found) => return Ok(found == Some(value(number))),
-                Err(error) if watch.elapsed() > LIMIT => {
+                Err(error) if watch.elapsed() > TIMEOUT => {
                     return Err(error.context(format!("cannot read record {number}")));
                 }
                 Err(_) => sleep(PAUSE).await,
@@ -275,8 +276,8 @@ impl Service {
                 let send = client.send(|address| {
                     let request = HttpRequest::post("/kv/set").json_body(&document);
                     async move {
-                        let answer = http.send(&address, request.within(ATTEMPT_LIMIT)).await?;
-                        answer.require_success(&address).map(drop)
+                        let response = http.send(&address, request.within(ATTEMPT_TIMEOUT)).await?;
+                        response.require_success(&address).map(drop)
                     }
                 });
                 Ok(send.await?)
@@ -310,13 +311,13 @@ impl Service {
             Self::Any { client, http } => {
                 let path = format!("/kv/get?key={key}");
                 let send = client.send(|address| {
-                    let request = HttpRequest::get(path.clone()).within(ATTEMPT_LIMIT);
+                    let request = HttpRequest::get(path.clone()).within(ATTEMPT_TIMEOUT);
                     async move {
-                        let answer = http.send(&address, request).await?;
-                        if answer.status() == 404 {
+                        let response = http.send(&address, request).await?;
+                        if response.status() == 404 {
                             return Ok(None);
                         }
-                        let document: Value = answer.require_success(&address)?.json(&address)?;
+                        let document: Value = response.require_success(&address)?.json(&address)?;
                         Ok::<_, HttpError>(document["value"].as_str().map(str::to_owned))
                     }
                 });
@@ -361,9 +362,9 @@ async fn put(
     let request = HttpRequest::post(path)
         .header(headers::EPOCH, epoch.to_string())
         .json_body(version)
-        .within(ATTEMPT_LIMIT);
-    let answer = http.send(target.address(), request).await?;
-    answer.require_success(target.address()).map(drop)
+        .within(ATTEMPT_TIMEOUT);
+    let response = http.send(target.address(), request).await?;
+    response.require_success(target.address()).map(drop)
 }
 
 async fn get(
@@ -372,7 +373,7 @@ async fn get(
     key: &str,
 ) -> Result<Option<Version<String>>, HttpError> {
     let path = format!("/copies/{}?key={}", target.partition(), escape(key));
-    let request = HttpRequest::get(path).within(ATTEMPT_LIMIT);
+    let request = HttpRequest::get(path).within(ATTEMPT_TIMEOUT);
     let found: Vec<(String, Version<String>)> = http.json(target.address(), request).await?;
     Ok(found.into_iter().next().map(|(_, version)| version))
 }

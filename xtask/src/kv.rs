@@ -16,7 +16,7 @@ use clusterkit_tls::Secured;
 use serde_json::{Value, json};
 
 /// Time limit for one attempt, after which the client tries another node.
-const ATTEMPT_LIMIT: Duration = Duration::from_millis(1_000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The records of a running cluster.
 #[derive(Debug)]
@@ -81,12 +81,17 @@ impl Records {
     }
 
     /// Writes a record. `Ok` means that the write is acknowledged.
-    pub(crate) async fn put(&self, key: &str, value: &[u8], limit: Duration) -> anyhow::Result<()> {
+    pub(crate) async fn put(
+        &self,
+        key: &str,
+        value: &[u8],
+        timeout: Duration,
+    ) -> anyhow::Result<()> {
         let document = json!({"key": key, "value": encode(value)});
         self.client
             .call(key.as_bytes())
             .idempotent(true)
-            .deadline(limit)
+            .deadline(timeout)
             .send(|target| self.set(target, &document))
             .await
             .with_context(|| format!("cannot write `{key}`"))
@@ -98,14 +103,14 @@ impl Records {
         &self,
         key: &str,
         value: &[u8],
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Acceptance> {
         let document = json!({"key": key, "value": encode(value)});
         let accepted = self
             .client
             .call(key.as_bytes())
             .idempotent(true)
-            .deadline(limit)
+            .deadline(timeout)
             .send(|target| self.set_routed(target, &document))
             .await
             .with_context(|| format!("cannot write `{key}`"))?;
@@ -114,8 +119,8 @@ impl Records {
 
     async fn set(&self, target: Target, document: &Value) -> Result<(), HttpError> {
         let request = HttpRequest::post("/kv/set").json_body(document);
-        let answer = self.send(&target, request).await?;
-        answer.require_success(target.address())?;
+        let response = self.send(&target, request).await?;
+        response.require_success(target.address())?;
         Ok(())
     }
 
@@ -123,18 +128,22 @@ impl Records {
         let request = HttpRequest::post("/kv/set")
             .header(headers::EPOCH, target.topology().epoch().to_string())
             .json_body(document);
-        let answer = self.send(&target, request).await?;
-        let answer = answer.require_success(target.address())?;
-        answer.json(target.address())
+        let response = self.send(&target, request).await?;
+        let response = response.require_success(target.address())?;
+        response.json(target.address())
     }
 
     /// Reads a record. `None` means that it does not exist.
-    pub(crate) async fn get(&self, key: &str, limit: Duration) -> anyhow::Result<Option<Vec<u8>>> {
+    pub(crate) async fn get(
+        &self,
+        key: &str,
+        timeout: Duration,
+    ) -> anyhow::Result<Option<Vec<u8>>> {
         let found = self
             .client
             .call(key.as_bytes())
             .idempotent(true)
-            .deadline(limit)
+            .deadline(timeout)
             .send(|target| self.fetch(target, key))
             .await
             .with_context(|| format!("cannot read `{key}`"))?;
@@ -144,11 +153,11 @@ impl Records {
     async fn fetch(&self, target: Target, key: &str) -> Result<Option<String>, HttpError> {
         let path = format!("/kv/get?key={}", escape(key));
         let request = HttpRequest::get(path);
-        let answer = self.send(&target, request).await?;
-        if answer.status() == 404 {
+        let response = self.send(&target, request).await?;
+        if response.status() == 404 {
             return Ok(None);
         }
-        let document: Value = answer
+        let document: Value = response
             .require_success(target.address())?
             .json(target.address())?;
         Ok(document["value"].as_str().map(str::to_owned))
@@ -157,7 +166,9 @@ impl Records {
     /// Sends `request` to the port for records, otherwise to that of the cluster.
     async fn send(&self, target: &Target, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let address = target.service("kv").unwrap_or_else(|| target.address());
-        self.http.send(address, request.within(ATTEMPT_LIMIT)).await
+        self.http
+            .send(address, request.within(ATTEMPT_TIMEOUT))
+            .await
     }
 
     /// Returns the partition of `key` and its primary in the topology of this client.

@@ -178,7 +178,7 @@ fn counts(view: &View, id: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::verdict::tests::view;
+    use crate::convergence::tests::view;
 
     #[test]
     fn a_cell_shows_the_role() {

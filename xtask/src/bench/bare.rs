@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use crate::clock::Stopwatch;
 
 /// Time limit for an answer.
-const ANSWER_LIMIT_MS: u16 = 10_000;
+const RESPONSE_TIMEOUT_MS: u16 = 10_000;
 
 /// A request, and the addresses that get it one after the other.
 pub(super) struct Exchange {
@@ -57,7 +57,7 @@ impl Writer<'_> {
         if let Entry::Vacant(free) = self.open.entry(&self.addresses[0]) {
             let stream = TcpStream::connect(free.key());
             let stream = stream.with_context(|| format!("cannot reach {}", free.key()))?;
-            stream.set_read_timeout(Some(Duration::from_millis(ANSWER_LIMIT_MS.into())))?;
+            stream.set_read_timeout(Some(Duration::from_millis(RESPONSE_TIMEOUT_MS.into())))?;
             free.insert(stream);
         }
         Ok(self.stream().write_all(self.request.as_bytes())?)
@@ -101,8 +101,8 @@ pub(super) fn rate(
         let streams = writers.iter().map(|writer| writer.stream().as_fd());
         let streams = streams.map(|stream| PollFd::new(stream, PollFlags::POLLIN));
         let mut streams: Vec<PollFd<'_>> = streams.collect();
-        let answers = poll(&mut streams, ANSWER_LIMIT_MS)?;
-        ensure!(answers > 0, "no answer within {ANSWER_LIMIT_MS} ms");
+        let answers = poll(&mut streams, RESPONSE_TIMEOUT_MS)?;
+        ensure!(answers > 0, "no answer within {RESPONSE_TIMEOUT_MS} ms");
         let answered: Vec<bool> = streams.iter().map(|it| it.any() != Some(false)).collect();
         for (writer, _) in writers.iter_mut().zip(answered).filter(|(_, is)| *is) {
             done += u32::from(writer.receive(&mut buffer)?);

@@ -20,16 +20,16 @@ use tokio::time::timeout;
 use super::figures::{self, Run};
 use super::measured::Measured;
 use crate::clock::{Stopwatch, human, seed_of_now};
-use crate::harness::{Cluster, Line, Manner};
+use crate::harness::{Cluster, Line, NodeArgs};
 use crate::kv::Records;
-use crate::{runtime, ui, verdict};
+use crate::{convergence, runtime, ui};
 
 /// Number of runs per cluster. Every node then fails about twice within a minute.
 const RUNS_PER_CLUSTER: usize = 6;
 /// Time limit for a cluster to form or to recover.
-const HEAL_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a failover.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options of `cargo xtask bench failover`.
 #[derive(Args)]
@@ -54,7 +54,7 @@ pub(crate) struct FailoverArgs {
 pub(crate) fn run(args: &FailoverArgs) -> anyhow::Result<()> {
     let binary = args.measured.prepare()?;
     let seed = args.seed.unwrap_or_else(seed_of_now);
-    let profile = args.measured.manner.profile;
+    let profile = args.measured.node_args.profile;
     ui::headline(&format!(
         "bench failover: {} runs, {} nodes, profile {}, seed {seed}, load {}",
         args.runs,
@@ -66,7 +66,7 @@ pub(crate) fn run(args: &FailoverArgs) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     let mut bench = Bench {
         binary: &binary,
-        manner: args.measured.manner,
+        node_args: args.measured.node_args,
         nodes: usize::from(args.nodes),
         is_secured: args.secured,
         rng: fastrand::Rng::with_seed(seed),
@@ -105,7 +105,7 @@ pub(super) fn load() -> String {
 
 struct Bench<'a> {
     binary: &'a Path,
-    manner: Manner,
+    node_args: NodeArgs,
     nodes: usize,
     is_secured: bool,
     rng: fastrand::Rng,
@@ -125,11 +125,11 @@ impl Subject {
     /// Forms a cluster of `nodes` nodes and waits until it is healthy.
     pub(super) async fn form(
         binary: &Path,
-        manner: Manner,
+        node_args: NodeArgs,
         nodes: usize,
         is_secured: bool,
     ) -> anyhow::Result<Self> {
-        let mut cluster = Cluster::new(binary, manner)?;
+        let mut cluster = Cluster::new(binary, node_args)?;
         let watch = Stopwatch::start();
         let lines = cluster.listen(watch);
         let ids: Vec<String> = (1..=nodes).map(|n| format!("node-{n}")).collect();
@@ -175,8 +175,10 @@ async fn operate(cluster: &mut Cluster, id: &str) -> anyhow::Result<Token> {
         made = cluster.create_token(id, "operate", "bench").await?;
         Ok(())
     };
-    cluster.wait_until("a token", HEAL_LIMIT, make).await?;
-    cluster.prove_with(&made)?;
+    cluster
+        .wait_until("a token", RECOVERY_TIMEOUT, make)
+        .await?;
+    cluster.authenticate_with(&made)?;
     Ok(made.parse()?)
 }
 
@@ -185,7 +187,7 @@ impl Bench<'_> {
         while self.runs.len() < runs {
             self.progress.set_message("forming a cluster");
             let mut subject =
-                Subject::form(self.binary, self.manner, self.nodes, self.is_secured).await?;
+                Subject::form(self.binary, self.node_args, self.nodes, self.is_secured).await?;
             for _ in 0..RUNS_PER_CLUSTER.min(runs - self.runs.len()) {
                 let measured = Box::pin(self.kill_one(&mut subject)).await;
                 let run = measured.with_context(|| {
@@ -222,7 +224,10 @@ impl Bench<'_> {
             .choice(&owned)
             .with_context(|| format!("{victim} is not the primary of any partition"))?;
         let key = self.key_of(&subject.records, partition)?;
-        subject.records.put(&key, b"before", FAILOVER_LIMIT).await?;
+        subject
+            .records
+            .put(&key, b"before", FAILOVER_TIMEOUT)
+            .await?;
 
         while subject.lines.try_recv().is_ok() {}
         let killed = subject.watch.elapsed();
@@ -232,7 +237,7 @@ impl Bench<'_> {
             loop {
                 let accepted = subject
                     .records
-                    .write(&key, b"after", FAILOVER_LIMIT)
+                    .write(&key, b"after", FAILOVER_TIMEOUT)
                     .await?;
                 // The victim may have sent an answer just before it was killed.
                 if accepted.node != victim {
@@ -248,9 +253,9 @@ impl Bench<'_> {
             anyhow::Ok(())
         };
         let both = async { tokio::try_join!(write, read) };
-        let ended = timeout(FAILOVER_LIMIT, both).await;
+        let ended = timeout(FAILOVER_TIMEOUT, both).await;
         let Ok(done) = ended else {
-            bail!("{victim} was not replaced within {FAILOVER_LIMIT:?}: {notes:?}");
+            bail!("{victim} was not replaced within {FAILOVER_TIMEOUT:?}: {notes:?}");
         };
         let ((accepted, written), ()) = done?;
         ensure!(
@@ -280,7 +285,7 @@ impl Bench<'_> {
 
 async fn healthy(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster
-        .wait_until("a healthy cluster", HEAL_LIMIT, check_health)
+        .wait_until("a healthy cluster", RECOVERY_TIMEOUT, check_health)
         .await?;
     Ok(())
 }
@@ -288,7 +293,7 @@ async fn healthy(cluster: &mut Cluster) -> anyhow::Result<()> {
 /// Checks that all running nodes are ready and show the same recovered cluster.
 pub(super) async fn check_health(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.all_ready().await?;
-    verdict::healed(&cluster.views().await?, &cluster.up())
+    convergence::healed(&cluster.views().await?, &cluster.up())
 }
 
 /// The events that the logs of the surviving nodes have shown.

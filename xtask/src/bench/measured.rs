@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::harness::{Manner, ProgramArgs};
+use crate::harness::{NodeArgs, ProgramArgs};
 
 /// Options that all benches of whole clusters have.
 #[derive(Args)]
@@ -13,7 +13,7 @@ pub(super) struct Measured {
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) manner: Manner,
+    pub(super) node_args: NodeArgs,
     /// Measure a debug build instead of the release build.
     #[arg(long)]
     debug: bool,

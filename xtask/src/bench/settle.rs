@@ -20,9 +20,9 @@ use crate::harness::Cluster;
 use crate::{runtime, ui};
 
 /// Interval between two checks. Each check also costs the nodes time.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Time limit for a cluster to settle.
-const SETTLE_LIMIT: Duration = Duration::from_secs(600);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `cargo xtask bench settle`.
 #[derive(Args)]
@@ -44,7 +44,7 @@ pub(crate) struct SettleArgs {
 /// Runs the bench.
 pub(crate) fn run(args: &SettleArgs) -> anyhow::Result<()> {
     let binary = args.measured.prepare()?;
-    let partitions = args.measured.manner.partitions;
+    let partitions = args.measured.node_args.partitions;
     let partitions = partitions.map_or_else(|| String::from("default"), |it| it.to_string());
     ui::headline(&format!(
         "bench settle: {} runs, {} nodes, {partitions} partitions, first node alone for {} s, load {}",
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &SettleArgs) -> anyhow::Result<()> {
     println!("\n  load {} at the end", load());
     if args.measured.json {
         let document = json!({
-            "partitions": args.measured.manner.partitions,
+            "partitions": args.measured.node_args.partitions,
             "nodes": args.nodes,
             "alone_s": args.alone,
             "runs": times.len(),
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &SettleArgs) -> anyhow::Result<()> {
 
 /// Forms one cluster and returns the time until it has settled.
 async fn settle(binary: &Path, args: &SettleArgs) -> anyhow::Result<Duration> {
-    let mut cluster = Cluster::new(binary, args.measured.manner)?;
+    let mut cluster = Cluster::new(binary, args.measured.node_args)?;
     let ids: Vec<String> = (1..=args.nodes).map(|n| format!("node-{n}")).collect();
     for id in &ids {
         cluster.add(id)?;
@@ -110,7 +110,7 @@ async fn settle(binary: &Path, args: &SettleArgs) -> anyhow::Result<Duration> {
 
 /// Waits until the running nodes have settled, and returns the time on `watch`.
 async fn wait(cluster: &mut Cluster, watch: &Stopwatch) -> anyhow::Result<Duration> {
-    let mut looks = interval(LOOK_EVERY);
+    let mut looks = interval(POLL_EVERY);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         looks.tick().await;
@@ -119,11 +119,11 @@ async fn wait(cluster: &mut Cluster, watch: &Stopwatch) -> anyhow::Result<Durati
             Ok(()) => return Ok(watch.elapsed()),
             Err(missing) => missing,
         };
-        if watch.elapsed() > SETTLE_LIMIT {
+        if watch.elapsed() > SETTLE_TIMEOUT {
             let kept = cluster.keep_directory();
             return Err(missing).with_context(|| {
                 format!(
-                    "not settled in {SETTLE_LIMIT:?}, logs in {}",
+                    "not settled in {SETTLE_TIMEOUT:?}, logs in {}",
                     kept.display()
                 )
             });

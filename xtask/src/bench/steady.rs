@@ -27,7 +27,7 @@ use crate::{runtime, ui};
 /// Interval between two writes.
 const WRITE_EVERY: Duration = Duration::from_millis(20);
 /// Time limit for a write.
-const WRITE_LIMIT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `cargo xtask bench steady`.
 #[derive(Args)]
@@ -73,7 +73,7 @@ pub(crate) fn run(args: &SteadyArgs) -> anyhow::Result<()> {
     let binary = args.measured.prepare()?;
     let cores = available_parallelism().map_or(1, usize::from);
     let burners = args.burners.unwrap_or(cores);
-    let profile = args.measured.manner.profile;
+    let profile = args.measured.node_args.profile;
     let lasts = Duration::from_secs(60 * u64::from(args.minutes));
     ui::headline(&format!(
         "bench steady: {} for {} nodes, profile {}, {burners} threads compute on {cores} cores",
@@ -143,8 +143,13 @@ async fn watch(
     bar: &ProgressBar,
     seen: &mut Seen,
 ) -> anyhow::Result<()> {
-    let mut subject =
-        Subject::form(binary, args.measured.manner, usize::from(args.nodes), false).await?;
+    let mut subject = Subject::form(
+        binary,
+        args.measured.node_args,
+        usize::from(args.nodes),
+        false,
+    )
+    .await?;
     while let Ok(line) = subject.lines.try_recv() {
         seen.take(&line);
     }
@@ -165,8 +170,8 @@ async fn watch(
         ticks.tick().await;
         let key = format!("steady/{}", number % 1_000);
         let took = Stopwatch::start();
-        let write = subject.records.put(&key, b"value", WRITE_LIMIT);
-        match timeout(WRITE_LIMIT, write).await {
+        let write = subject.records.put(&key, b"value", WRITE_TIMEOUT);
+        match timeout(WRITE_TIMEOUT, write).await {
             Ok(Ok(())) => seen.writes.push(took.elapsed()),
             Ok(Err(_)) | Err(_) => seen.failed += 1,
         }

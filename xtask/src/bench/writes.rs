@@ -32,7 +32,7 @@ const RECORDS: u32 = 20_000;
 /// Number of writers that make these records.
 const MAKERS: u16 = 64;
 /// Time limit for a write.
-const WRITE_LIMIT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `cargo xtask bench writes`.
 #[derive(Args)]
@@ -213,8 +213,8 @@ async fn prepare(
     args: &WritesArgs,
     loads: usize,
 ) -> anyhow::Result<(Subject, Found)> {
-    let manner = args.measured.manner;
-    let mut subject = Subject::form(&program.path, manner, NODES, program.is_secured).await?;
+    let node_args = args.measured.node_args;
+    let mut subject = Subject::form(&program.path, node_args, NODES, program.is_secured).await?;
     // The bench does not read the lines of the nodes.
     subject.lines.close();
     let before = memory(&subject.cluster)?;
@@ -222,7 +222,7 @@ async fn prepare(
     let makers = (0..MAKERS).map(|maker| async move {
         for number in (u32::from(maker)..RECORDS).step_by(MAKERS.into()) {
             let key = format!("record/{number}");
-            records.put(&key, &VALUE, WRITE_LIMIT).await?;
+            records.put(&key, &VALUE, WRITE_TIMEOUT).await?;
         }
         anyhow::Ok(())
     });
@@ -264,7 +264,7 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
                 cluster.send(Method::Put, leader, &path, value).await?;
             } else {
                 let key = keys.next().context("there are keys")?;
-                records.put(key, &VALUE, WRITE_LIMIT).await?;
+                records.put(key, &VALUE, WRITE_TIMEOUT).await?;
             }
             done += 1;
         }

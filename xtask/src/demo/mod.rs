@@ -14,7 +14,7 @@ use clap::Args;
 use console::style;
 
 use crate::clock::human;
-use crate::harness::{Cluster, Manner, ProgramArgs, View};
+use crate::harness::{Cluster, NodeArgs, ProgramArgs, View};
 use crate::kv::Records;
 use crate::ui::{self, headline, say};
 use crate::{picture, runtime};
@@ -30,7 +30,7 @@ pub(crate) struct DemoArgs {
     #[arg(long)]
     keep: bool,
     #[command(flatten)]
-    manner: Manner,
+    node_args: NodeArgs,
     #[command(flatten)]
     program: ProgramArgs,
 }
@@ -43,12 +43,12 @@ const PARTITIONS: u32 = 240;
 pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
     let input = Input::read(args.input.as_deref())?;
     let binary = args.program.prepare()?;
-    let mut manner = args.manner;
-    manner.partitions.get_or_insert(PARTITIONS);
+    let mut node_args = args.node_args;
+    node_args.partitions.get_or_insert(PARTITIONS);
     let mut kept = false;
     let outcome = runtime::run(async {
         let mut demo = Demo {
-            cluster: Cluster::new(&binary, manner)?,
+            cluster: Cluster::new(&binary, node_args)?,
             input,
             records: None,
             rows: Vec::new(),

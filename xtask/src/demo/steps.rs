@@ -1,6 +1,6 @@
 //! The steps of the demo, in order.
 //!
-//! `verdict` checks whether the cluster has recovered. The harness starts and kills processes.
+//! `convergence` checks whether the cluster has recovered. The harness starts and kills processes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::clock::{Stopwatch, human};
 use crate::harness::{Cluster, Mark, View};
 use crate::kv::Records;
 use crate::ui::{self, headline, say};
-use crate::{picture, verdict};
+use crate::{convergence, picture};
 
 /// Time limit for the recovery after a step.
-const HEAL_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one record, including a failover.
-const RECORD_LIMIT: Duration = Duration::from_secs(15);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of records that are written or read at the same time.
 const IN_FLIGHT: usize = 16;
 /// Number of writes that wait for the failover.
@@ -67,20 +67,20 @@ impl Demo {
             Ok(())
         };
         let wait = ui::spinner("waiting for the first node".to_owned());
-        let look = async |cluster: &Cluster| ready(cluster, "node-1", 1).await;
+        let condition = async |cluster: &Cluster| ready(cluster, "node-1", 1).await;
         self.cluster
-            .wait_until("the first node to be ready", HEAL_LIMIT, look)
+            .wait_until("the first node to be ready", RECOVERY_TIMEOUT, condition)
             .await?;
         let first = watch.elapsed();
         wait.set_message("waiting for three nodes");
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             for id in ids {
                 ready(cluster, id, 3).await?;
             }
             Ok(())
         };
         self.cluster
-            .wait_until("three nodes to be ready", HEAL_LIMIT, look)
+            .wait_until("three nodes to be ready", RECOVERY_TIMEOUT, condition)
             .await?;
         let three = watch.elapsed();
         wait.finish_and_clear();
@@ -115,7 +115,7 @@ impl Demo {
         let bar = ui::bar("writing", u64::try_from(count)?);
         let records = self.records()?;
         let mut writes = stream::iter(&self.input.records)
-            .map(|(key, value)| records.put(key, value, RECORD_LIMIT))
+            .map(|(key, value)| records.put(key, value, RECORD_TIMEOUT))
             .buffer_unordered(IN_FLIGHT);
         while let Some(written) = writes.next().await {
             written?;
@@ -159,7 +159,7 @@ impl Demo {
         let records = self.records()?;
         let mut writes: stream::FuturesUnordered<_> = probes
             .iter()
-            .map(|key| records.put(key, &value, HEAL_LIMIT))
+            .map(|key| records.put(key, &value, RECOVERY_TIMEOUT))
             .collect();
         let mut first = None;
         while let Some(written) = writes.next().await {
@@ -180,15 +180,19 @@ impl Demo {
             .records
             .extend(probes.into_iter().map(|key| (key, value.clone())));
         let dead = leader.clone();
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let views = cluster.views().await?;
-            verdict::agreed(&views)?;
+            convergence::agreed(&views)?;
             views
                 .values()
-                .try_for_each(|view| verdict::served(view, &dead))
+                .try_for_each(|view| convergence::served(view, &dead))
         };
         self.cluster
-            .wait_until("every partition to have a live primary", HEAL_LIMIT, look)
+            .wait_until(
+                "every partition to have a live primary",
+                RECOVERY_TIMEOUT,
+                condition,
+            )
             .await?;
         let took = watch.elapsed();
         say(&format!("new leader: {}", self.cluster.leader().await?));
@@ -271,7 +275,7 @@ impl Demo {
             Ok(())
         };
         self.cluster
-            .wait_until("the zone to be known", HEAL_LIMIT, known)
+            .wait_until("the zone to be known", RECOVERY_TIMEOUT, known)
             .await?;
         let view = self
             .healed("at most one copy of each partition in the zone")
@@ -298,7 +302,7 @@ impl Demo {
             Ok(())
         };
         self.cluster
-            .wait_until("the change to be known", HEAL_LIMIT, wanted)
+            .wait_until("the change to be known", RECOVERY_TIMEOUT, wanted)
             .await?;
         let view = self.healed("all copies to be in place").await?;
         self.finish(&format!("{copies} copies"), watch, &mark, &view)
@@ -311,21 +315,21 @@ impl Demo {
         let watch = Stopwatch::start();
         self.cluster.drain(id).await?;
         let wait = ui::spinner(format!("moving data away from {id}"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
             let holds = view.primaries_of(id) + view.replicas_of(id);
             ensure!(holds == 0, "{id} still has {holds} copies");
             Ok(())
         };
         self.cluster
-            .wait_until("the drained node to be empty", HEAL_LIMIT, look)
+            .wait_until("the drained node to be empty", RECOVERY_TIMEOUT, condition)
             .await?;
         wait.finish_and_clear();
         say(&format!(
             "{id} has no copies after {}",
             human(watch.elapsed())
         ));
-        self.cluster.leave(id, HEAL_LIMIT).await?;
+        self.cluster.leave(id, RECOVERY_TIMEOUT).await?;
         let view = self.healed("the other nodes to have all copies").await?;
         self.finish(&format!("drain {id}"), watch, &mark, &view)
             .await
@@ -340,16 +344,18 @@ impl Demo {
     /// Waits until every running node shows the same recovered cluster.
     async fn healed(&mut self, what: &str) -> anyhow::Result<View> {
         let bar = ui::bar("copies in place", 0);
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let (views, up) = (cluster.views().await?, cluster.up());
             if let Some(view) = views.values().next() {
-                let (done, wanted) = verdict::copies_in_place(view, &up);
+                let (done, wanted) = convergence::replicas_in_place(view, &up);
                 bar.set_length(u64::try_from(wanted)?);
                 bar.set_position(u64::try_from(done)?);
             }
-            verdict::healed(&views, &up)
+            convergence::healed(&views, &up)
         };
-        self.cluster.wait_until(what, HEAL_LIMIT, look).await?;
+        self.cluster
+            .wait_until(what, RECOVERY_TIMEOUT, condition)
+            .await?;
         bar.finish_and_clear();
         self.cluster.newest_view().await
     }
@@ -383,7 +389,7 @@ impl Demo {
                 _ => " (proven by the certificate of the plan)",
             }
         ));
-        verdict::moved_the_minimum(&mark.view, view, &movement)?;
+        convergence::moved_the_minimum(&mark.view, view, &movement)?;
         Ok((moved, minimum))
     }
 
@@ -393,7 +399,7 @@ impl Demo {
         let records = self.records()?;
         let bar = ui::bar("reading back", u64::try_from(count)?);
         let mut reads = stream::iter(&self.input.records)
-            .map(async |(key, value)| (key, value, records.get(key, RECORD_LIMIT).await))
+            .map(async |(key, value)| (key, value, records.get(key, RECORD_TIMEOUT).await))
             .buffer_unordered(IN_FLIGHT);
         let (mut verified, mut wrong) = (0, Vec::new());
         while let Some((key, value, read)) = reads.next().await {

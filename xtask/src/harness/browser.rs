@@ -12,11 +12,11 @@ use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use super::ports::Ports;
-use super::process::{Process, Setting, installed};
+use super::process::{Process, SpawnOptions, installed};
 use crate::clock::Stopwatch;
 
 /// Time limit for the start of the browser, and for each request.
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of the largest picture.
 const PICTURE_BYTES: usize = 32 << 20;
 /// The name under which the protocol returns the id of an element.
@@ -38,19 +38,19 @@ impl Browser {
     pub(crate) async fn open(directory: &Path, url: &str) -> anyhow::Result<Self> {
         let mut ports = Ports::default();
         let port = ports.reserve()?;
-        let setting = Setting {
+        let options = SpawnOptions {
             args: &[&format!("--port={port}")],
             env: &[],
             log: &directory.join("browser.log"),
             namespace: None,
-            ear: None,
+            line_sender: None,
         };
         let path = installed("chromedriver", "chromium-driver")?;
         let mut browser = Self {
             http: HttpClient::default(),
             address: format!("127.0.0.1:{port}"),
             session: String::new(),
-            _driver: Process::start(&path, setting)?,
+            _driver: Process::start(&path, options)?,
             _ports: ports,
         };
         browser.started().await?;
@@ -58,19 +58,19 @@ impl Browser {
         let args = ["--headless=new", "--no-sandbox", "--window-size=1280,940"];
         let wanted =
             json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": args}}}});
-        let session = browser.ask(Method::Post, "/session", &wanted).await?;
+        let session = browser.call(Method::Post, "/session", &wanted).await?;
         let session = session["sessionId"].as_str().context("no session")?;
         browser.session = format!("/session/{session}");
         browser
-            .act(Method::Post, "/url", &json!({"url": url}))
+            .session_call(Method::Post, "/url", &json!({"url": url}))
             .await?;
         Ok(browser)
     }
 
     async fn started(&self) -> anyhow::Result<()> {
         let watch = Stopwatch::start();
-        while let Err(error) = self.ask(Method::Get, "/status", &Value::Null).await {
-            if watch.elapsed() > LIMIT {
+        while let Err(error) = self.call(Method::Get, "/status", &Value::Null).await {
+            if watch.elapsed() > TIMEOUT {
                 return Err(error).context("chromedriver does not answer");
             }
             tokio::time::sleep(super::POLL_EVERY).await;
@@ -82,15 +82,18 @@ impl Browser {
     pub(crate) async fn reopen_after(&self, script: &str) -> anyhow::Result<()> {
         let command = "Page.addScriptToEvaluateOnNewDocument";
         let body = json!({"cmd": command, "params": {"source": script}});
-        self.act(Method::Post, "/goog/cdp/execute", &body).await?;
-        self.act(Method::Post, "/refresh", &json!({})).await?;
+        self.session_call(Method::Post, "/goog/cdp/execute", &body)
+            .await?;
+        self.session_call(Method::Post, "/refresh", &json!({}))
+            .await?;
         Ok(())
     }
 
     /// Runs `script` in the page, and returns its result.
     pub(crate) async fn run(&self, script: &str, args: &[&str]) -> anyhow::Result<Value> {
         let script = json!({"script": script, "args": args});
-        self.act(Method::Post, "/execute/sync", &script).await
+        self.session_call(Method::Post, "/execute/sync", &script)
+            .await
     }
 
     /// Returns the text of the element that `selector` (CSS) finds.
@@ -101,7 +104,7 @@ impl Browser {
     }
 
     /// Shows the page as a telephone with dark colours does.
-    pub(crate) async fn be_a_telephone(&self) -> anyhow::Result<()> {
+    pub(crate) async fn emulate_phone(&self) -> anyhow::Result<()> {
         let size = json!({"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true});
         let dark = json!({"features": [{"name": "prefers-color-scheme", "value": "dark"}]});
         for (command, params) in [
@@ -109,7 +112,8 @@ impl Browser {
             ("Emulation.setEmulatedMedia", dark),
         ] {
             let body = json!({"cmd": command, "params": params});
-            self.act(Method::Post, "/goog/cdp/execute", &body).await?;
+            self.session_call(Method::Post, "/goog/cdp/execute", &body)
+                .await?;
         }
         Ok(())
     }
@@ -131,7 +135,7 @@ impl Browser {
             let is_replaced =
                 |error: &anyhow::Error| format!("{error:#}").contains("stale element");
             match clicked {
-                Err(error) if is_replaced(&error) && watch.elapsed() < LIMIT => {}
+                Err(error) if is_replaced(&error) && watch.elapsed() < TIMEOUT => {}
                 clicked => return clicked.with_context(|| format!("cannot click `{text}`")),
             }
         }
@@ -140,10 +144,12 @@ impl Browser {
     async fn click_once(&self, part: &str, text: &str) -> anyhow::Result<()> {
         let path = format!("//{part}//button[normalize-space(.)='{text}' or span='{text}']");
         let wanted = json!({"using": "xpath", "value": path});
-        let found = self.act(Method::Post, "/element", &wanted).await?;
+        let found = self.session_call(Method::Post, "/element", &wanted).await?;
         let element = found[ELEMENT].as_str().context("no element")?;
         let click = format!("/element/{element}/click");
-        self.act(Method::Post, &click, &json!({})).await.map(drop)
+        self.session_call(Method::Post, &click, &json!({}))
+            .await
+            .map(drop)
     }
 
     /// Presses one key after the other, wherever the focus is.
@@ -151,12 +157,16 @@ impl Browser {
         let stroke = |key| ["keyDown", "keyUp"].map(|it| json!({"type": it, "value": key}));
         let strokes: Vec<Value> = keys.chars().flat_map(stroke).collect();
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": strokes}]});
-        self.act(Method::Post, "/actions", &actions).await.map(drop)
+        self.session_call(Method::Post, "/actions", &actions)
+            .await
+            .map(drop)
     }
 
     /// Saves a picture of the page.
     pub(crate) async fn picture(&self, file: &Path) -> anyhow::Result<()> {
-        let picture = self.act(Method::Get, "/screenshot", &Value::Null).await?;
+        let picture = self
+            .session_call(Method::Get, "/screenshot", &Value::Null)
+            .await?;
         let picture = BASE64.decode(picture.as_str().unwrap_or_default().as_bytes())?;
         ensure!(!picture.is_empty(), "the picture is empty");
         if let Some(directory) = file.parent() {
@@ -167,25 +177,32 @@ impl Browser {
 
     /// Ends the browser.
     pub(crate) async fn close(self) -> anyhow::Result<()> {
-        self.act(Method::Delete, "", &Value::Null).await.map(drop)
+        self.session_call(Method::Delete, "", &Value::Null)
+            .await
+            .map(drop)
     }
 
-    async fn act(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
-        self.ask(method, &format!("{}{path}", self.session), body)
+    async fn session_call(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<Value> {
+        self.call(method, &format!("{}{path}", self.session), body)
             .await
     }
 
-    async fn ask(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
+    async fn call(&self, method: Method, path: &str, body: &Value) -> anyhow::Result<Value> {
         let mut request = HttpRequest::new(method, path)
-            .within(LIMIT)
+            .within(TIMEOUT)
             .response_limit_bytes(PICTURE_BYTES);
         if method == Method::Post {
             request = request.json_body(body);
         }
-        let answer = self.http.send(&self.address, request).await?;
-        let mut document: Value = serde_json::from_slice(answer.body())?;
+        let response = self.http.send(&self.address, request).await?;
+        let mut document: Value = serde_json::from_slice(response.body())?;
         let value = document["value"].take();
-        if !answer.is_success() {
+        if !response.is_success() {
             let message = value["message"].as_str().unwrap_or_default();
             bail!("{}", message.lines().next().unwrap_or_default());
         }

@@ -17,7 +17,7 @@ impl Member {
 
 impl Cluster {
     /// Returns the member `id`, or an error with `what` if its process runs.
-    pub(super) fn resting(&self, id: &str, what: &str) -> anyhow::Result<&Member> {
+    pub(super) fn stopped_member(&self, id: &str, what: &str) -> anyhow::Result<&Member> {
         let member = self.member(id)?;
         ensure!(member.process.is_none(), "{id} is running: {what}");
         Ok(member)
@@ -25,13 +25,13 @@ impl Cluster {
 
     /// Deletes the data directory of `id`, which must not run.
     pub(crate) fn wipe(&mut self, id: &str) -> anyhow::Result<()> {
-        let data = &self.resting(id, "its disk cannot be wiped")?.data;
+        let data = &self.stopped_member(id, "its disk cannot be wiped")?.data;
         std::fs::remove_dir_all(data).with_context(|| format!("cannot delete {}", data.display()))
     }
 
     /// Deletes the records of `id`, which must not run. Its log and its identity stay.
     pub(crate) fn lose_store(&mut self, id: &str) -> anyhow::Result<()> {
-        let store = self.resting(id, "its store cannot be lost")?.store();
+        let store = self.stopped_member(id, "its store cannot be lost")?.store();
         std::fs::remove_file(&store).with_context(|| format!("cannot delete {}", store.display()))
     }
 
@@ -39,13 +39,15 @@ impl Cluster {
     pub(crate) fn back_up_store(&mut self, id: &str) -> anyhow::Result<PathBuf> {
         let store = self.member(id)?.store();
         let backup = self.directory().join(id).join("backup");
-        self.at_rest(id, || copy(&store, &backup))?;
+        self.while_paused(id, || copy(&store, &backup))?;
         Ok(backup)
     }
 
     /// Replaces the records of `id`, which must not run, by `backup`.
     pub(crate) fn restore_store(&mut self, id: &str, backup: &Path) -> anyhow::Result<()> {
-        let store = self.resting(id, "its store cannot be replaced")?.store();
+        let store = self
+            .stopped_member(id, "its store cannot be replaced")?
+            .store();
         copy(backup, &store)
     }
 
@@ -57,7 +59,7 @@ impl Cluster {
             self.member(id)?.data.clone(),
             self.member(copy_id)?.data.clone(),
         );
-        self.at_rest(id, || {
+        self.while_paused(id, || {
             std::fs::create_dir_all(&to).context("cannot create the copy")?;
             for entry in std::fs::read_dir(&from).context("cannot read the original")? {
                 let entry = entry?;
@@ -70,7 +72,7 @@ impl Cluster {
     }
 
     /// Runs `work` while the process of `id` is paused, for a shorter time than any lease.
-    fn at_rest<T>(
+    fn while_paused<T>(
         &mut self,
         id: &str,
         work: impl FnOnce() -> anyhow::Result<T>,

@@ -3,27 +3,27 @@
 //!
 //! [`Cluster`] owns every process that it starts and ends all of them when it is dropped. So an
 //! error, a panic or Ctrl-C leaves no process behind. If `setpriv` is installed, the kernel ends
-//! them even when this program is killed. `verdict` checks the views of the nodes, and `kv` reads
+//! them even when this program is killed. `convergence` checks the views of the nodes, and `kv` reads
 //! and writes records.
 
 mod browser;
 mod build;
-mod change;
 mod containers;
 mod disk;
-mod door;
-mod end;
-mod history;
-mod lines;
-mod machine;
-mod manner;
+mod log_lines;
 mod movement;
 mod net;
+mod node_args;
 mod observe;
+mod old_builds;
+mod operator;
 mod ports;
 mod process;
 mod prometheus;
 mod secured;
+mod service_proxy;
+mod shutdown;
+mod systemd;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,22 +37,22 @@ use tempfile::TempDir;
 pub(crate) use browser::Browser;
 pub(crate) use build::ProgramArgs;
 pub(crate) use containers::Containers;
-use door::Door;
-pub(crate) use history::{Builds, check_out};
-pub(crate) use lines::Line;
-use lines::Listening;
-pub(crate) use machine::Machine;
-pub(crate) use manner::{Manner, Store};
+pub(crate) use log_lines::Line;
+use log_lines::LineCollector;
 pub(crate) use movement::{Mark, Movement};
-use net::Place;
+use net::Endpoint;
 pub(crate) use net::{Network, NetworkArg};
+pub(crate) use node_args::{NodeArgs, Store};
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
+pub(crate) use old_builds::{Builds, check_out};
 use ports::Ports;
-use process::{Process, Setting};
+use process::{Process, SpawnOptions};
 pub(crate) use prometheus::Prometheus;
 pub(crate) use secured::build_key_eraser;
+use service_proxy::ServiceProxy;
+pub(crate) use systemd::SystemdContainer;
 use tokio::sync::mpsc::Receiver;
 
 use crate::clock::Stopwatch;
@@ -65,7 +65,7 @@ const POLL_LATER_EVERY: Duration = Duration::from_millis(100);
 const POLL_CLOSELY: Duration = Duration::from_secs(2);
 
 /// Log filter with which `kv` logs the calls of its hooks.
-pub(crate) const LOG_OF_HOOKS: &str = "info,openraft=warn,kv=debug";
+pub(crate) const HOOK_LOG_FILTER: &str = "info,openraft=warn,kv=debug";
 
 /// One member of a [`Cluster`], running or not.
 #[derive(Debug)]
@@ -78,12 +78,12 @@ pub(crate) struct Member {
     pub(crate) kv_port: u16,
     /// The node id that its process uses. The copy of a node uses the id of the original.
     node_id: String,
-    place: Place,
+    endpoint: Endpoint,
     seeds: Vec<String>,
     /// Further options of its program, as environment variables.
     options: BTreeMap<&'static str, String>,
     /// The door to its key-value service, if the other nodes use one.
-    door: Option<Door>,
+    service_proxy: Option<ServiceProxy>,
     data: PathBuf,
     log: PathBuf,
     process: Option<Process>,
@@ -93,12 +93,12 @@ pub(crate) struct Member {
 impl Member {
     /// Returns the node's HTTP address.
     pub(crate) fn address(&self) -> String {
-        format!("{}:{}", self.place.host, self.http_port)
+        format!("{}:{}", self.endpoint.host, self.http_port)
     }
 
     /// Returns the address of the node's key-value service.
     pub(crate) fn kv_address(&self) -> String {
-        format!("{}:{}", self.place.host, self.kv_port)
+        format!("{}:{}", self.endpoint.host, self.kv_port)
     }
 
     /// Returns the process id while the process runs.
@@ -107,7 +107,7 @@ impl Member {
     }
 
     /// Returns every partition for which the hook of this node was called. `kv` needs a log with
-    /// [`LOG_OF_HOOKS`].
+    /// [`HOOK_LOG_FILTER`].
     pub(crate) fn partitions_with_hooks(&self) -> anyhow::Result<BTreeSet<usize>> {
         let called = self.hooks("partition")?;
         Ok(called.iter().filter_map(|it| it.parse().ok()).collect())
@@ -115,7 +115,7 @@ impl Member {
 
     /// Returns how often the hook of this node was called for the return of `node`. Only the program
     /// `hooks` logs these calls.
-    pub(crate) fn hooks_about_return(&self, node: &str) -> anyhow::Result<usize> {
+    pub(crate) fn rejoin_hook_calls(&self, node: &str) -> anyhow::Result<usize> {
         let called = self.hooks("rejoined")?;
         Ok(called.iter().filter(|it| *it == node).count())
     }
@@ -153,12 +153,12 @@ pub(crate) struct Cluster {
     /// The command-line arguments of the program.
     args: Vec<&'static str>,
     directory: Directory,
-    manner: Manner,
+    node_args: NodeArgs,
     members: BTreeMap<String, Member>,
     http: HttpClient,
     /// Whether `http` proves who sends the requests.
     is_secured: bool,
-    listening: Option<Listening>,
+    collector: Option<LineCollector>,
     network: Option<Network>,
     /// Whether all members listen on the same ports. This needs a network with one host per member.
     same_ports: bool,
@@ -175,20 +175,20 @@ enum Directory {
 
 impl Cluster {
     /// Prepares a cluster of processes of `binary` in a new temporary directory.
-    pub(crate) fn new(binary: &Path, manner: Manner) -> anyhow::Result<Self> {
+    pub(crate) fn new(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("clusterkit-")
             .tempdir()
             .context("cannot create a temporary directory")?;
         Ok(Self {
             binary: binary.to_owned(),
-            args: manner.args().to_vec(),
+            args: node_args.args().to_vec(),
             directory: Directory::Temporary(directory),
-            manner,
+            node_args,
             members: BTreeMap::new(),
             http: HttpClient::default(),
             is_secured: false,
-            listening: None,
+            collector: None,
             network: None,
             same_ports: false,
             ports: Ports::default(),
@@ -226,8 +226,8 @@ impl Cluster {
     /// Returns the output lines of nodes that are started from now on. Each has the time on `watch`
     /// at which it was read.
     pub(crate) fn listen(&mut self, watch: Stopwatch) -> Receiver<Line> {
-        let (listening, lines) = Listening::start(watch);
-        self.listening = Some(listening);
+        let (collector, lines) = LineCollector::start(watch);
+        self.collector = Some(collector);
         lines
     }
 
@@ -257,19 +257,19 @@ impl Cluster {
             Some(first) => (first.http_port, first.kv_port),
             None => (self.ports.reserve()?, self.ports.reserve()?),
         };
-        let place = match &mut self.network {
+        let endpoint = match &mut self.network {
             Some(network) => network.add(id, [http_port, kv_port])?,
-            None => Place::default(),
+            None => Endpoint::default(),
         };
         let member = Member {
             id: id.to_owned(),
             http_port,
             kv_port,
             node_id: id.to_owned(),
-            place,
+            endpoint,
             seeds: Vec::new(),
             options: BTreeMap::new(),
-            door: None,
+            service_proxy: None,
             data: home.join("data"),
             log: home.join("log.txt"),
             process: None,
@@ -285,8 +285,8 @@ impl Cluster {
     pub(crate) fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         let binary = self.binary.clone();
         let args = self.args.clone();
-        let partitions = self.manner.partitions;
-        let listening = self.listening.clone();
+        let partitions = self.node_args.partitions;
+        let collector = self.collector.clone();
         let member = self.member_mut(id)?;
         if member.process.is_some() {
             bail!("{id} is already running");
@@ -296,16 +296,16 @@ impl Cluster {
             ("NODE_ID", member.node_id.clone()),
             (
                 "HTTP_ADDR",
-                format!("{}:{}", member.place.listen, member.http_port),
+                format!("{}:{}", member.endpoint.listen, member.http_port),
             ),
             ("KV_PORT", member.kv_port.to_string()),
             ("DATA_DIR", member.data.display().to_string()),
         ];
-        if !member.place.listen.starts_with("127.") {
+        if !member.endpoint.listen.starts_with("127.") {
             // The network of the test has no strangers.
             env.push(("INSECURE_NETWORK", String::from("true")));
         }
-        if member.place.listen != member.place.host {
+        if member.endpoint.listen != member.endpoint.host {
             env.push(("ADVERTISE_ADDR", member.address()));
             env.push(("KV_ADVERTISE_ADDR", member.kv_address()));
         }
@@ -315,9 +315,9 @@ impl Cluster {
         if let Some(partitions) = partitions {
             env.push(("CLUSTERKIT_PARTITIONS", partitions.to_string()));
         }
-        let ear = listening.map(|listening| listening.ear(id));
-        if ear.is_some() {
-            env.push(("RUST_LOG", LOG_OF_HOOKS.into()));
+        let line_sender = collector.map(|collector| collector.line_sender(id));
+        if line_sender.is_some() {
+            env.push(("RUST_LOG", HOOK_LOG_FILTER.into()));
         }
         // Later variables replace earlier ones.
         env.extend(
@@ -326,14 +326,14 @@ impl Cluster {
                 .iter()
                 .map(|(name, value)| (*name, value.clone())),
         );
-        let setting = Setting {
+        let options = SpawnOptions {
             args: &args,
             env: &env,
             log: &member.log,
-            namespace: member.place.namespace.as_deref(),
-            ear,
+            namespace: member.endpoint.namespace.as_deref(),
+            line_sender,
         };
-        let process = Process::start(&binary, setting)?;
+        let process = Process::start(&binary, options)?;
         let pid = process.pid();
         member.process = Some(process);
         member.paused = false;
@@ -393,7 +393,7 @@ impl Cluster {
 
     /// Gives `id` new ports for its next start.
     pub(crate) fn readdress(&mut self, id: &str) -> anyhow::Result<()> {
-        self.resting(id, "its address cannot change")?;
+        self.stopped_member(id, "its address cannot change")?;
         let (http_port, kv_port) = (self.ports.reserve()?, self.ports.reserve()?);
         let member = self.member_mut(id)?;
         (member.http_port, member.kv_port) = (http_port, kv_port);
@@ -404,7 +404,7 @@ impl Cluster {
     pub(crate) fn swap_addresses(&mut self) -> anyhow::Result<()> {
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in &ids {
-            self.resting(id, "its address cannot change")?;
+            self.stopped_member(id, "its address cannot change")?;
         }
         let members = self.members.values();
         let mut ports: Vec<(u16, u16)> = members.map(|it| (it.http_port, it.kv_port)).collect();
@@ -492,13 +492,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Repeats `look` until it returns `Ok`, for at most `limit`. Returns the time taken. The error
+    /// Repeats `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken. The error
     /// at the limit is that of the last check.
     pub(crate) async fn wait_until<F>(
         &mut self,
         what: &str,
-        limit: Duration,
-        mut look: F,
+        timeout: Duration,
+        mut condition: F,
     ) -> anyhow::Result<Duration>
     where
         F: AsyncFnMut(&Self) -> anyhow::Result<()>,
@@ -507,12 +507,12 @@ impl Cluster {
         loop {
             self.check_alive()?;
             self.check_one_cluster()?;
-            let missing = match look(self).await {
+            let missing = match condition(self).await {
                 Ok(()) => return Ok(watch.elapsed()),
                 Err(missing) => missing,
             };
-            if watch.elapsed() > limit {
-                return Err(missing).with_context(|| format!("waited {limit:?} for {what}"));
+            if watch.elapsed() > timeout {
+                return Err(missing).with_context(|| format!("waited {timeout:?} for {what}"));
             }
             let is_close = watch.elapsed() < POLL_CLOSELY;
             tokio::time::sleep(if is_close {

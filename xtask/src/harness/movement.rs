@@ -1,7 +1,7 @@
 //! [`Movement`]: the copies that a cluster made between two moments, and the copies that its plans
 //! needed.
 //!
-//! It compares the answers of all running nodes, which must be equal. `verdict` checks whether the
+//! It compares the answers of all running nodes, which must be equal. `convergence` checks whether the
 //! number of copies was the minimum.
 
 use anyhow::{Context, ensure};
@@ -9,14 +9,14 @@ use clusterkit_core::event::{ChangeStage, EventKind, PartitionChanged};
 use clusterkit_http::api::v1::{EventsDocument, PlanDocument, PlansDocument};
 use clusterkit_http::client::HttpRequest;
 
-use super::observe::LOOK_LIMIT;
+use super::observe::REQUEST_TIMEOUT;
 use super::{Cluster, View};
 
 /// Number of events in one request.
 const PAGE: usize = 1_000;
 
 /// An event as documents show it.
-type Told = EventKind<String, String>;
+type Event = EventKind<String, String>;
 
 /// A moment from which the copies are counted.
 #[derive(Clone, Debug)]
@@ -88,11 +88,11 @@ impl Cluster {
         absent: Option<&str>,
     ) -> anyhow::Result<()> {
         for id in self.up() {
-            let left = |event: &Told| match event {
+            let left = |event: &Event| match event {
                 EventKind::NodeLeft(left) => usize::from(Some(left.node.as_str()) != absent),
                 _ => 0,
             };
-            let left = self.told_since(&id, mark, left).await?;
+            let left = self.count_events_since(&id, mark, left).await?;
             ensure!(
                 left == 0,
                 "{id} has {left} events about nodes that left, although other nodes reached them"
@@ -111,29 +111,29 @@ impl Cluster {
     }
 
     async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
-        let copied = |event: &Told| new_copies(event, &mark.view);
-        self.told_since(id, mark, copied).await
+        let copied = |event: &Event| new_copies(event, &mark.view);
+        self.count_events_since(id, mark, copied).await
     }
 
-    /// Adds up `these` over the events that the node `id` has since `mark`.
-    async fn told_since(
+    /// Adds up `count` over the events that the node `id` has since `mark`.
+    async fn count_events_since(
         &self,
         id: &str,
         mark: &Mark,
-        these: impl Fn(&Told) -> usize,
+        count: impl Fn(&Event) -> usize,
     ) -> anyhow::Result<usize> {
-        let (mut after, mut told) = (mark.event, 0);
+        let (mut after, mut total) = (mark.event, 0);
         loop {
             let page: EventsDocument = self.read(id, &events_after(after)).await?;
-            told += page
+            total += page
                 .events
                 .iter()
                 .filter_map(|event| event.kind.as_ref())
-                .map(&these)
+                .map(&count)
                 .sum::<usize>();
             after = page.next_after.0;
             if !page.has_more {
-                return Ok(told);
+                return Ok(total);
             }
         }
     }
@@ -156,9 +156,9 @@ impl Cluster {
         path: &str,
     ) -> anyhow::Result<T> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
-        let answer = self.http.json(&address, request).await;
-        answer.with_context(|| format!("{id} does not answer {path}"))
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let response = self.http.json(&address, request).await;
+        response.with_context(|| format!("{id} does not answer {path}"))
     }
 }
 
@@ -168,7 +168,7 @@ fn events_after(cursor: u64) -> String {
 
 /// Returns the number of nodes that `event` asks to copy a partition which they did not have in
 /// `before`. A member that only lacks the last writes, because it did not answer for a while, makes no new copy.
-fn new_copies(event: &Told, before: &View) -> usize {
+fn new_copies(event: &Event, before: &View) -> usize {
     let is_new = |change: &&PartitionChanged<String>| {
         let row = before.partitions.get(change.partition.index());
         let mut holders = row.into_iter().flat_map(|row| row.holders());

@@ -1,7 +1,7 @@
 //! Reads what the nodes show about their cluster, over HTTP.
 //!
 //! [`View`] is the `/v1/topology` answer of one node, with names instead of table indices.
-//! `verdict` compares several views.
+//! `convergence` compares several views.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -20,7 +20,7 @@ use super::Cluster;
 use crate::kv::decode;
 
 /// Time limit for one request to one node.
-pub(super) const LOOK_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,19 +169,19 @@ pub(crate) struct Readiness {
 }
 
 impl Cluster {
-    async fn look(&self, id: &str, path: &str) -> anyhow::Result<(u16, Value)> {
+    async fn get_json(&self, id: &str, path: &str) -> anyhow::Result<(u16, Value)> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
-        let answer = self.http.send(&address, request).await?;
-        let status = answer.status();
-        let document = serde_json::from_slice(answer.body())
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let response = self.http.send(&address, request).await?;
+        let status = response.status();
+        let document = serde_json::from_slice(response.body())
             .with_context(|| format!("{id} answered {status} to {path} without JSON"))?;
         Ok((status, document))
     }
 
     /// Asks `id` for its readiness.
     pub(crate) async fn readiness(&self, id: &str) -> anyhow::Result<Readiness> {
-        let (status, document) = self.look(id, "/ready").await?;
+        let (status, document) = self.get_json(id, "/ready").await?;
         if status != 200 && status != 503 {
             bail!("{id} answered {status} to /ready: {document}");
         }
@@ -194,7 +194,7 @@ impl Cluster {
 
     /// Returns true if `id` reports itself as healthy.
     pub(crate) async fn is_healthy(&self, id: &str) -> anyhow::Result<bool> {
-        let (_, document) = self.look(id, "/health/detailed").await?;
+        let (_, document) = self.get_json(id, "/health/detailed").await?;
         let healthy = document["healthy"].as_bool();
         healthy
             .with_context(|| format!("the answer of {id} does not contain its health: {document}"))
@@ -202,7 +202,7 @@ impl Cluster {
 
     /// Returns the leader that `id` knows.
     pub(crate) async fn leader_seen_by(&self, id: &str) -> anyhow::Result<Option<String>> {
-        let (status, document) = self.look(id, "/consensus/leader").await?;
+        let (status, document) = self.get_json(id, "/consensus/leader").await?;
         match status {
             200 => Ok(document["leader_id"].as_str().map(str::to_owned)),
             404 => Ok(None),
@@ -238,7 +238,7 @@ impl Cluster {
     /// Returns the view of `id`.
     pub(crate) async fn view_of(&self, id: &str) -> anyhow::Result<View> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get("/v1/topology").within(LOOK_LIMIT);
+        let request = HttpRequest::get("/v1/topology").within(REQUEST_TIMEOUT);
         let document: TopologyDocument = self.http.json(&address, request).await?;
         let topology = document.to_topology();
         let view =
@@ -264,7 +264,7 @@ impl Cluster {
             .flat_map(|it| it.nodes.keys().cloned())
             .collect();
         for node in known {
-            let (_, document) = self.look(&asked, &format!("/v1/nodes/{node}")).await?;
+            let (_, document) = self.get_json(&asked, &format!("/v1/nodes/{node}")).await?;
             let halvings = document["primary_halvings"].as_u64().unwrap_or_default();
             for row in views
                 .values_mut()
@@ -299,13 +299,13 @@ impl Cluster {
         key: &str,
     ) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/v1/data/{}?consistent=true", escape(key));
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
         let address = self.member(id)?.address();
-        let answer = self.http.send(&address, request).await?;
-        if answer.status() == 404 {
+        let response = self.http.send(&address, request).await?;
+        if response.status() == 404 {
             return Ok(None);
         }
-        Ok(Some(answer.require_success(&address)?.body().to_vec()))
+        Ok(Some(response.require_success(&address)?.body().to_vec()))
     }
 
     /// Reads the record `key` through the node `id`, which forwards the request if necessary.
@@ -316,13 +316,13 @@ impl Cluster {
         key: &str,
     ) -> anyhow::Result<Option<Vec<u8>>> {
         let path = format!("/kv/get?key={}", escape(key));
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
         let address = self.service(id)?;
-        let answer = self.http.send(&address, request).await?;
-        if answer.status() == 404 {
+        let response = self.http.send(&address, request).await?;
+        if response.status() == 404 {
             return Ok(None);
         }
-        let document: Value = answer.require_success(&address)?.json(&address)?;
+        let document: Value = response.require_success(&address)?.json(&address)?;
         document["value"].as_str().map(decode).transpose()
     }
 
@@ -336,13 +336,13 @@ impl Cluster {
     }
 
     /// Reads every record of `partition` in the copy of `id`.
-    pub(crate) async fn holdings(
+    pub(crate) async fn replica_records(
         &self,
         id: &str,
         partition: usize,
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let path = format!("/kv/migrate?partition=partition-{partition}");
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
         let document: Value = self.http.json(&self.service(id)?, request).await?;
         let keys = document["keys"]
             .as_object()

@@ -17,7 +17,7 @@ use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::lines::{Ear, copy_and_tell};
+use super::log_lines::{LineSender, tee};
 
 /// A running process.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) struct Process {
 
 /// The settings for starting a process, besides the program.
 #[derive(Debug)]
-pub(super) struct Setting<'a> {
+pub(super) struct SpawnOptions<'a> {
     pub(super) args: &'a [&'a str],
     pub(super) env: &'a [(&'a str, String)],
     /// The file to which standard output and standard error are appended.
@@ -37,19 +37,19 @@ pub(super) struct Setting<'a> {
     /// The network namespace of the process, if it has its own.
     pub(super) namespace: Option<&'a str>,
     /// Receives every output line, if set.
-    pub(super) ear: Option<Ear>,
+    pub(super) line_sender: Option<LineSender>,
 }
 
 impl Process {
     /// Starts `binary`.
-    pub(super) fn start(binary: &Path, setting: Setting<'_>) -> anyhow::Result<Self> {
-        let Setting {
+    pub(super) fn start(binary: &Path, options: SpawnOptions<'_>) -> anyhow::Result<Self> {
+        let SpawnOptions {
             args,
             env,
             log,
             namespace,
-            ear,
-        } = setting;
+            line_sender,
+        } = options;
         let output = OpenOptions::new()
             .create(true)
             .append(true)
@@ -80,7 +80,7 @@ impl Process {
             .stdin(Stdio::null())
             .process_group(0);
         let cannot = || format!("cannot start {}", binary.display());
-        let Some(ear) = ear else {
+        let Some(line_sender) = line_sender else {
             let errors = output.try_clone().context("cannot share the log")?;
             let child = command.stdout(output).stderr(errors).spawn();
             let child = child.with_context(cannot)?;
@@ -93,7 +93,7 @@ impl Process {
         // The command holds the writing ends of the pipe, which must close when the process ends.
         drop(command);
         let child = child.with_context(cannot)?;
-        let listener = std::thread::spawn(move || copy_and_tell(reader, output, &ear));
+        let listener = std::thread::spawn(move || tee(reader, output, &line_sender));
         let listener = Some(listener);
         Ok(Self { child, listener })
     }
@@ -215,14 +215,14 @@ mod tests {
     fn a_dropped_process_has_ended() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log.txt");
-        let setting = Setting {
+        let options = SpawnOptions {
             args: &["60"],
             env: &[],
             log: &log,
             namespace: None,
-            ear: None,
+            line_sender: None,
         };
-        let process = Process::start(Path::new("/bin/sleep"), setting).unwrap();
+        let process = Process::start(Path::new("/bin/sleep"), options).unwrap();
         let pid = Pid::from_raw(i32::try_from(process.pid()).unwrap());
         assert!(kill(pid, None).is_ok(), "the process runs");
         process.pause().unwrap();

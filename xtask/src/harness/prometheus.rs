@@ -10,9 +10,9 @@ use clusterkit_http::query::escape;
 use serde_json::{Value, json};
 
 use super::Cluster;
-use super::observe::LOOK_LIMIT;
+use super::observe::REQUEST_TIMEOUT;
 use super::ports::Ports;
-use super::process::{Process, Setting, installed};
+use super::process::{Process, SpawnOptions, installed};
 use crate::workspace;
 
 /// The files of the workspace with the alerts, and with their tests in simulated time.
@@ -62,25 +62,25 @@ impl Prometheus {
             &option("storage.tsdb.path", &directory.join("prometheus")),
             &format!("--web.listen-address={address}"),
         ];
-        let setting = Setting {
+        let options = SpawnOptions {
             args: &args.map(String::as_str),
             env: &[],
             log: &directory.join("prometheus.log"),
             namespace: None,
-            ear: None,
+            line_sender: None,
         };
         let program = installed("prometheus", "prometheus")?;
         Ok(Self {
             http: HttpClient::default(),
             address,
-            _process: Process::start(&program, setting)?,
+            _process: Process::start(&program, options)?,
             _ports: ports,
         })
     }
 
     /// Returns the names of the alerts that fire.
     pub(crate) async fn firing(&self) -> anyhow::Result<BTreeSet<String>> {
-        let alerts = self.ask("/api/v1/alerts").await?;
+        let alerts = self.call("/api/v1/alerts").await?;
         let alerts = alerts["alerts"].as_array().context("no alerts")?;
         let firing = alerts.iter().filter(|alert| alert["state"] == "firing");
         let names = firing.filter_map(|alert| alert["labels"]["alertname"].as_str());
@@ -89,7 +89,7 @@ impl Prometheus {
 
     /// Returns how many nodes answered the last scrape.
     pub(crate) async fn scraped(&self) -> anyhow::Result<usize> {
-        let targets = self.ask("/api/v1/targets").await?;
+        let targets = self.call("/api/v1/targets").await?;
         let targets = targets["activeTargets"].as_array().context("no targets")?;
         let up = targets.iter().filter(|target| target["health"] == "up");
         Ok(up.count())
@@ -98,19 +98,19 @@ impl Prometheus {
     /// Returns how many series `query` finds.
     pub(crate) async fn count(&self, query: &str) -> anyhow::Result<usize> {
         let path = format!("/api/v1/query?query={}", escape(query));
-        let found = self.ask(&path).await.with_context(|| query.to_owned())?;
+        let found = self.call(&path).await.with_context(|| query.to_owned())?;
         Ok(found["result"].as_array().context("no result")?.len())
     }
 
-    async fn ask(&self, path: &str) -> anyhow::Result<Value> {
-        let request = HttpRequest::get(path).within(LOOK_LIMIT);
-        let answer = self.http.send(&self.address, request).await?;
+    async fn call(&self, path: &str) -> anyhow::Result<Value> {
+        let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
+        let response = self.http.send(&self.address, request).await?;
         ensure!(
-            answer.is_success(),
+            response.is_success(),
             "Prometheus answers {}",
-            answer.status()
+            response.status()
         );
-        let mut document: Value = serde_json::from_slice(answer.body())?;
+        let mut document: Value = serde_json::from_slice(response.body())?;
         Ok(document["data"].take())
     }
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::Cluster;
 use super::build::{AS_IN_TESTS, build};
-use super::observe::LOOK_LIMIT;
+use super::observe::REQUEST_TIMEOUT;
 use crate::workspace::root;
 
 /// Builds the program that deletes the key of the authority in a data directory, and returns its path.
@@ -22,7 +22,7 @@ pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {
 
 impl Cluster {
     /// Sends `token` with all requests from now on.
-    pub(crate) fn prove_with(&mut self, token: &str) -> anyhow::Result<()> {
+    pub(crate) fn authenticate_with(&mut self, token: &str) -> anyhow::Result<()> {
         (self.http, self.is_secured) = (secured_http(token)?, true);
         Ok(())
     }
@@ -37,7 +37,7 @@ impl Cluster {
         let member = self.member(id)?;
         let operator = std::fs::read_to_string(member.data.join("operator"));
         let http = secured_http(&operator.context("the node has no file `operator`")?)?;
-        let request = HttpRequest::post("/v1/tokens").within(LOOK_LIMIT);
+        let request = HttpRequest::post("/v1/tokens").within(REQUEST_TIMEOUT);
         let request = request.json_body(&json!({ "name": name, "grant": grant }));
         let made: serde_json::Value = http.json(&member.address(), request).await?;
         let token = made["token"].as_str();
@@ -45,7 +45,7 @@ impl Cluster {
     }
 
     /// Replaces the authority through `id`. Returns until when clients accept the former one.
-    pub(crate) async fn rotate_authority(
+    pub(crate) async fn rotate_ca(
         &self,
         id: &str,
         overlap: Duration,
@@ -59,23 +59,23 @@ impl Cluster {
     }
 
     /// Returns the certificates of the authorities, as `id` shows them to every caller.
-    pub(crate) async fn authorities(&self, id: &str) -> anyhow::Result<Vec<String>> {
+    pub(crate) async fn ca_certificates(&self, id: &str) -> anyhow::Result<Vec<String>> {
         let address = self.member(id)?.address();
-        let request = HttpRequest::get("/v1/authority").within(LOOK_LIMIT);
-        let answer = self.http.send(&address, request).await?;
-        let text = String::from_utf8(answer.require_success(&address)?.body().to_vec())?;
+        let request = HttpRequest::get("/v1/authority").within(REQUEST_TIMEOUT);
+        let response = self.http.send(&address, request).await?;
+        let text = String::from_utf8(response.require_success(&address)?.body().to_vec())?;
         let parts = text.split_inclusive("-----END CERTIFICATE-----\n");
         Ok(parts.map(str::to_owned).collect())
     }
 
     /// Returns how many running nodes have a copy of the key of the authority.
-    pub(crate) async fn authority_copies(&self) -> anyhow::Result<usize> {
+    pub(crate) async fn ca_key_copies(&self) -> anyhow::Result<usize> {
         let mut copies = 0;
         for id in self.up() {
             let address = self.member(&id)?.address();
-            let request = HttpRequest::get("/metrics").within(LOOK_LIMIT);
-            let answer = self.http.send(&address, request).await?;
-            let text = String::from_utf8(answer.require_success(&address)?.body().to_vec())?;
+            let request = HttpRequest::get("/metrics").within(REQUEST_TIMEOUT);
+            let response = self.http.send(&address, request).await?;
+            let text = String::from_utf8(response.require_success(&address)?.body().to_vec())?;
             copies += usize::from(text.contains("clusterkit_authority_copies 1"));
         }
         Ok(copies)
@@ -83,8 +83,8 @@ impl Cluster {
 
     /// Deletes the key of the authority on the disk of `id`, which must not run. `program` is that of
     /// [`build_key_eraser`].
-    pub(crate) fn lose_authority(&self, id: &str, program: &Path) -> anyhow::Result<()> {
-        let data = &self.resting(id, "its keys cannot be lost")?.data;
+    pub(crate) fn erase_ca_key(&self, id: &str, program: &Path) -> anyhow::Result<()> {
+        let data = &self.stopped_member(id, "its keys cannot be lost")?.data;
         let erased = Command::new(program).arg(data).output();
         let erased = erased.with_context(|| format!("cannot run {}", program.display()))?;
         let errors = String::from_utf8_lossy(&erased.stderr);

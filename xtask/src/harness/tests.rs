@@ -21,12 +21,12 @@ fn cluster_of(script: &str) -> (TempDir, Cluster) {
             .unwrap()
             .success()
     );
-    let manner = Manner {
+    let node_args = NodeArgs {
         store: Store::Memory,
-        profile: manner::Profile::Lan,
+        profile: node_args::Profile::Lan,
         partitions: None,
     };
-    let mut cluster = Cluster::new(&program, manner).unwrap();
+    let mut cluster = Cluster::new(&program, node_args).unwrap();
     cluster.add("node-1").unwrap();
     (directory, cluster)
 }

@@ -16,7 +16,7 @@ use clusterkit_http::query::escape;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
 
-use crate::harness::{Cluster, Manner, ProgramArgs, Store};
+use crate::harness::{Cluster, NodeArgs, ProgramArgs, Store};
 use crate::runtime;
 use crate::ui::headline;
 
@@ -54,12 +54,12 @@ async fn record_sample(
     secured: bool,
     folder: &Path,
 ) -> anyhow::Result<()> {
-    let manner = Manner {
+    let node_args = NodeArgs {
         store: Store::Disk,
         profile: clap::ValueEnum::from_str("lan", false).map_err(anyhow::Error::msg)?,
         partitions: Some(PARTITIONS),
     };
-    let mut cluster = Cluster::new(kv, manner)?;
+    let mut cluster = Cluster::new(kv, node_args)?;
     let join = secured.then(|| Token::generate(Grant::Join)).transpose()?;
     let join = join.map(|token| token.to_string());
     let mut manifest = json!({"commit": commit, "commands": start(&mut cluster, join.as_deref())?});

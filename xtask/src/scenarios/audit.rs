@@ -1,6 +1,6 @@
 //! Checks every acknowledged record at the end of a scenario, through the client and on every copy.
 //!
-//! Before that, `verdict` has checked that all nodes agree and that every partition has its copies.
+//! Before that, `convergence` has checked that all nodes agree and that every partition has its copies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use crate::harness::{Cluster, View};
 use crate::kv::{Records, encode};
 
-const READ_LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const IN_FLIGHT: usize = 16;
 
 /// Reads every acknowledged record through the client.
@@ -20,7 +20,7 @@ pub(super) async fn readable(
     acknowledged: &[(String, Vec<u8>)],
 ) -> anyhow::Result<()> {
     let mut reads = stream::iter(acknowledged)
-        .map(async |(key, value)| (key, value, records.get(key, READ_LIMIT).await))
+        .map(async |(key, value)| (key, value, records.get(key, READ_TIMEOUT).await))
         .buffer_unordered(IN_FLIGHT);
     let mut wrong = Vec::new();
     while let Some((key, value, read)) = reads.next().await {
@@ -34,7 +34,7 @@ pub(super) async fn readable(
             Err(error) => wrong.push(format!("{error:#}")),
         }
     }
-    complain(&wrong, acknowledged.len(), "acknowledged records")
+    fail_if_any(&wrong, acknowledged.len(), "acknowledged records")
 }
 
 /// Reads every acknowledged record through every running node. `read` gets the node and the key.
@@ -56,13 +56,13 @@ pub(super) async fn readable_through_every_node(
                 Err(error) => wrong.push(format!("`{key}` through {id}: {error:#}")),
             }
         }
-        complain(&wrong, acknowledged.len(), "acknowledged records")?;
+        fail_if_any(&wrong, acknowledged.len(), "acknowledged records")?;
     }
     Ok(())
 }
 
 /// Compares the copies of every partition with the acknowledged records.
-pub(super) async fn on_every_copy(
+pub(super) async fn on_every_replica(
     cluster: &Cluster,
     records: &Records,
     view: &View,
@@ -88,7 +88,7 @@ pub(super) async fn on_every_copy(
     let count = copies.len();
     let mut looks = stream::iter(copies)
         .map(async |(partition, holder, records)| {
-            let held = cluster.holdings(holder, partition).await?;
+            let held = cluster.replica_records(holder, partition).await?;
             let lost =
                 |record: &&&(String, Vec<u8>)| held.get(&record.0) != Some(&encode(&record.1));
             let missing: Vec<&str> = records
@@ -107,15 +107,15 @@ pub(super) async fn on_every_copy(
         })
         .buffer_unordered(IN_FLIGHT);
     let mut wrong = Vec::new();
-    while let Some(look) = looks.next().await {
-        if let Err(error) = look {
+    while let Some(condition) = looks.next().await {
+        if let Err(error) = condition {
             wrong.push(format!("{error:#}"));
         }
     }
-    complain(&wrong, count, "copies")
+    fail_if_any(&wrong, count, "copies")
 }
 
-fn complain(wrong: &[String], of: usize, what: &str) -> anyhow::Result<()> {
+fn fail_if_any(wrong: &[String], of: usize, what: &str) -> anyhow::Result<()> {
     if wrong.is_empty() {
         return Ok(());
     }

@@ -7,16 +7,16 @@
 //! scenarios, grouped by theme.
 
 mod alerts;
+mod bootstrap;
 mod changes;
-mod contact;
 mod containers;
 mod crashes;
-mod crowd;
 mod cuts;
 mod dashboard;
 mod data;
-mod everyday;
+mod handshake_flood;
 mod load;
+mod restarts;
 mod scenario;
 mod secured;
 mod strangers;
@@ -36,18 +36,18 @@ use super::audit;
 use super::register::Registers;
 use super::writer::Writer;
 use crate::clock::human;
-use crate::harness::{Cluster, Manner, Mark, Network, NetworkArg, Store};
+use crate::convergence;
+use crate::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
 use crate::kv::Records;
-use crate::verdict;
 
-use contact::Seeds;
+use bootstrap::Seeds;
 pub(super) use dashboard::renew_pictures;
 pub(super) use scenario::Scenario;
 
 /// Time limit for a cluster to recover.
-const HEAL_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit until every partition has a live primary after a failure.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of further writes that must be acknowledged before a scenario continues.
 const WRITES: usize = 40;
 
@@ -64,7 +64,7 @@ pub(super) struct Test {
     /// The moment since which the cluster may copy only the minimum.
     mark: Option<Mark>,
     registers: Option<Registers>,
-    manner: Manner,
+    node_args: NodeArgs,
     /// Description of the network between the nodes.
     network: &'static str,
     /// Measured times, the slowest of each kind.
@@ -76,7 +76,7 @@ impl Test {
     /// Prepares a run. With 0 `nodes` the cluster has the usual number of the scenario.
     pub(super) fn new(
         binary: &Path,
-        mut manner: Manner,
+        mut node_args: NodeArgs,
         network: NetworkArg,
         scenario: Scenario,
         seed: u64,
@@ -91,9 +91,9 @@ impl Test {
         };
         // All processes end, so records in memory would be lost and the checks would be pointless.
         if scenario == Scenario::KillAllRestartAll {
-            manner.store = Store::Disk;
+            node_args.store = Store::Disk;
         }
-        let mut cluster = Cluster::new(binary, manner)?;
+        let mut cluster = Cluster::new(binary, node_args)?;
         let mut kind = "";
         if scenario.needs_network() || scenario.needs_hosts() {
             let only = scenario.needs_hosts().then_some(NetworkArg::Namespaces);
@@ -119,7 +119,7 @@ impl Test {
             writer: Writer::new(seed),
             mark: None,
             registers: None,
-            manner,
+            node_args,
             network: kind,
             figures: BTreeMap::new(),
             progress,
@@ -197,7 +197,7 @@ impl Test {
             Scenario::Containers => return self.containers().await,
             Scenario::Dashboard => self.dashboard().await?,
             Scenario::DashboardLarge => self.dashboard_large().await?,
-            Scenario::ReplaceAuthority => self.replace_authority().await?,
+            Scenario::ReplaceAuthority => self.replace_ca().await?,
             Scenario::RollingRestart => self.rolling_restart().await?,
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
@@ -239,7 +239,7 @@ impl Test {
         };
         let movement = self.cluster.moved_since(&mark).await?;
         let view = self.cluster.newest_view().await?;
-        verdict::moved_the_minimum(&mark.view, &view, &movement)?;
+        convergence::moved_the_minimum(&mark.view, &view, &movement)?;
         Ok(())
     }
 
@@ -264,7 +264,7 @@ impl Test {
         self.note("waiting for writes");
         let writer = &self.writer;
         let wanted = writer.acknowledged() + WRITES;
-        let look = async |_: &Cluster| {
+        let condition = async |_: &Cluster| {
             let done = writer.acknowledged();
             ensure!(
                 done >= wanted,
@@ -274,7 +274,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("writes to be acknowledged", HEAL_LIMIT, look)
+            .wait_until("writes to be acknowledged", RECOVERY_TIMEOUT, condition)
             .await?;
         Ok(())
     }
@@ -282,24 +282,28 @@ impl Test {
     /// Waits until every partition has a live primary other than `victim`.
     async fn failed_over(&mut self, victim: &str) -> anyhow::Result<()> {
         self.note(&format!("waiting for the failover of {victim}"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let views = cluster.views().await?;
-            verdict::agreed(&views)?;
+            convergence::agreed(&views)?;
             views
                 .values()
-                .try_for_each(|view| verdict::served(view, victim))
+                .try_for_each(|view| convergence::served(view, victim))
         };
         let what = format!("every partition of {victim} to be served by another node");
-        self.cluster.wait_until(&what, FAILOVER_LIMIT, look).await?;
+        self.cluster
+            .wait_until(&what, FAILOVER_TIMEOUT, condition)
+            .await?;
         Ok(())
     }
 
     /// Waits until every running node shows the same recovered cluster.
     async fn healed(&mut self, what: &str) -> anyhow::Result<()> {
         self.note(&format!("waiting for {what}"));
-        let look =
-            async |cluster: &Cluster| verdict::healed(&cluster.views().await?, &cluster.up());
-        self.cluster.wait_until(what, HEAL_LIMIT, look).await?;
+        let condition =
+            async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
+        self.cluster
+            .wait_until(what, RECOVERY_TIMEOUT, condition)
+            .await?;
         Ok(())
     }
 
@@ -312,7 +316,7 @@ impl Test {
         self.moved_the_minimum().await?;
         let ready = async |cluster: &Cluster| cluster.all_ready().await;
         self.cluster
-            .wait_until("every node to be ready", FAILOVER_LIMIT, ready)
+            .wait_until("every node to be ready", FAILOVER_TIMEOUT, ready)
             .await?;
         let records = Arc::clone(self.records.as_ref().context("no client")?);
         self.note(&format!("reading {} records", acknowledged.len()));
@@ -322,14 +326,14 @@ impl Test {
         audit::readable_through_every_node(cluster, &acknowledged, read).await?;
         self.note("comparing every copy");
         let view = self.cluster.newest_view().await?;
-        audit::on_every_copy(&self.cluster, &records, &view, &acknowledged).await?;
+        audit::on_every_replica(&self.cluster, &records, &view, &acknowledged).await?;
         self.cluster.check_no_panic()
     }
 
     async fn leader(&mut self) -> anyhow::Result<String> {
-        let look = async |cluster: &Cluster| cluster.leader().await.map(|_| ());
+        let condition = async |cluster: &Cluster| cluster.leader().await.map(|_| ());
         self.cluster
-            .wait_until("one leader", FAILOVER_LIMIT, look)
+            .wait_until("one leader", FAILOVER_TIMEOUT, condition)
             .await?;
         self.cluster.leader().await
     }

@@ -22,7 +22,7 @@ use super::writer::Destination;
 /// Pause of a reader between two rounds.
 const READ_EVERY: Duration = Duration::from_millis(50);
 /// Time limit for one request of a reader.
-const READ_LIMIT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of different keys that the readers ask for.
 const KEYS: u64 = 64;
 /// Number of answers that a node must give before its lookups count as continued.
@@ -52,7 +52,7 @@ impl Destination for CustomData {
     const PACE: Duration = Duration::from_millis(150);
 
     /// Tries the next node if one cannot be reached, because nothing was sent then.
-    async fn put(&self, key: &str, value: &[u8], limit: Duration) -> anyhow::Result<()> {
+    async fn put(&self, key: &str, value: &[u8], timeout: Duration) -> anyhow::Result<()> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let nodes = self.addresses.iter().cycle();
         for address in nodes
@@ -60,11 +60,11 @@ impl Destination for CustomData {
             .take(self.addresses.len())
         {
             let request = HttpRequest::new(Method::Put, format!("/v1/data/{}", escape(key)));
-            let request = request.body(value.to_vec()).within(limit);
+            let request = request.body(value.to_vec()).within(timeout);
             match self.http.send(address, request).await {
                 Err(HttpError::Unreachable { .. }) => {}
-                answer => {
-                    answer?.require_success(address)?;
+                response => {
+                    response?.require_success(address)?;
                     return Ok(());
                 }
             }
@@ -168,11 +168,11 @@ async fn ask(
     key: &str,
     known: usize,
 ) -> anyhow::Result<(KeyDocument, EventsDocument)> {
-    let lookup = HttpRequest::get(format!("/partitions/key?key={key}")).within(READ_LIMIT);
+    let lookup = HttpRequest::get(format!("/partitions/key?key={key}")).within(READ_TIMEOUT);
     let events = HttpRequest::get(format!("/v1/events?after={known}&limit=1000"));
     Ok((
         http.json(address, lookup).await?,
-        http.json(address, events.within(READ_LIMIT)).await?,
+        http.json(address, events.within(READ_TIMEOUT)).await?,
     ))
 }
 

@@ -18,7 +18,7 @@ use clap::{Args, ValueEnum};
 use console::style;
 
 use crate::clock::{Stopwatch, human, seed_of_now};
-use crate::harness::{Manner, NetworkArg, ProgramArgs};
+use crate::harness::{NetworkArg, NodeArgs, ProgramArgs};
 use crate::{runtime, ui};
 use catalog::{Scenario, Test};
 
@@ -42,7 +42,7 @@ pub(crate) struct ClusterTestArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     repeat: u64,
     #[command(flatten)]
-    manner: Manner,
+    node_args: NodeArgs,
     #[command(flatten)]
     program: ProgramArgs,
     /// How to cut links between nodes. Each run prints what it uses.
@@ -159,7 +159,7 @@ async fn run_one(
     let nodes = args.nodes.map_or(0, usize::from);
     let mut test = Test::new(
         binary,
-        args.manner,
+        args.node_args,
         args.network,
         scenario,
         seed,
@@ -191,7 +191,7 @@ fn command(args: &ClusterTestArgs, scenario: Scenario, seed: u64) -> String {
     if args.network != NetworkArg::Auto {
         command.push_str(&format!(" --network {}", args.network.name()));
     }
-    command.push_str(&args.manner.shown());
+    command.push_str(&args.node_args.shown());
     command.push_str(&args.program.shown());
     command
 }

@@ -34,7 +34,7 @@ const REGISTERS: u64 = 24;
 /// Pause between two writes to a register.
 const PACE: Duration = Duration::from_millis(60);
 /// Time limit for a write, after which its outcome counts as unknown.
-const WRITE_LIMIT: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A write that the cluster acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Registers {
 
     /// Considers the registers in partitions for which `count` returns true. Returns how many of
     /// them have accepted no write that was sent at `since` or later, and their total number.
-    pub(super) fn silent_since(
+    pub(super) fn stalled_since(
         &self,
         since: Duration,
         count: impl Fn(u64) -> bool,
@@ -165,7 +165,7 @@ async fn write(
 ) {
     let sent = watch.elapsed();
     let written = records
-        .write(key, value.to_string().as_bytes(), WRITE_LIMIT)
+        .write(key, value.to_string().as_bytes(), WRITE_TIMEOUT)
         .await;
     let acked = watch.elapsed();
     let mut history = lock(history);
@@ -246,8 +246,16 @@ fn tokens_never_overlap(partition: u64, accepted: &[&Accepted]) -> anyhow::Resul
 fn claims(partition: PartitionId, by_token: &BTreeMap<u64, Vec<&Accepted>>) -> Vec<PrimaryClaim> {
     let mut until = Duration::ZERO;
     let claim = |(&token, writes): (&u64, &Vec<&Accepted>)| {
-        let first_response = writes.iter().map(|write| write.acked).min().unwrap_or_default();
-        let last_request = writes.iter().map(|write| write.sent).max().unwrap_or_default();
+        let first_response = writes
+            .iter()
+            .map(|write| write.acked)
+            .min()
+            .unwrap_or_default();
+        let last_request = writes
+            .iter()
+            .map(|write| write.sent)
+            .max()
+            .unwrap_or_default();
         // If all writes were concurrent, they prove only one instant between the last request and the first response.
         // The checker ignores empty claims, so the token gets a nanosecond, as early as the previous token allows.
         let from = until.max(last_request).min(first_response);
@@ -379,7 +387,11 @@ mod tests {
         let old = |seq, at| accepted(seq, (5, seq), "a", at);
         let new = |seq, at| accepted(seq, (6, seq), "b", at);
         let right = vec![old(1, (0, 10)), old(2, (20, 40)), new(1, (15, 30))];
-        assert_eq!(outcome(right), "right", "the old token may have ended at 25");
+        assert_eq!(
+            outcome(right),
+            "right",
+            "the old token may have ended at 25"
+        );
         let forged = vec![old(1, (0, 10)), new(1, (15, 30)), old(2, (31, 40))];
         let wrong = outcome(forged);
         assert!(
@@ -408,7 +420,9 @@ mod tests {
             };
             let writes: Vec<Accepted> = (0..2 + seed % 5).map(draw).collect();
             let is_late = |old: &Accepted| {
-                writes.iter().any(|new| old.by.token < new.by.token && new.acked < old.sent)
+                writes
+                    .iter()
+                    .any(|new| old.by.token < new.by.token && new.acked < old.sent)
             };
             let expected = writes.iter().any(is_late);
             let found = tokens_never_overlap(7, &Vec::from_iter(&writes));

@@ -16,7 +16,7 @@ use crate::kv::Records;
 const WORKERS: u64 = 4;
 /// Time limit for a write, after which its outcome counts as unknown. This is the default of the
 /// client.
-const WRITE_LIMIT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The place where a [`Writer`] writes its records.
 pub(super) trait Destination: Send + Sync + 'static {
@@ -29,7 +29,7 @@ pub(super) trait Destination: Send + Sync + 'static {
         &self,
         key: &str,
         value: &[u8],
-        limit: Duration,
+        timeout: Duration,
     ) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
@@ -38,8 +38,8 @@ impl Destination for Records {
     /// cluster.
     const PACE: Duration = Duration::from_millis(8);
 
-    async fn put(&self, key: &str, value: &[u8], limit: Duration) -> anyhow::Result<()> {
-        Self::put(self, key, value, limit).await
+    async fn put(&self, key: &str, value: &[u8], timeout: Duration) -> anyhow::Result<()> {
+        Self::put(self, key, value, timeout).await
     }
 }
 
@@ -94,13 +94,7 @@ impl Writer {
                 let mut number = 0;
                 while !stop.load(Ordering::Relaxed) {
                     number += 1;
-                    write(
-                        &*records,
-                        &ledger,
-                        format!("{prefix}/{number}"),
-                        &mut rng,
-                    )
-                    .await;
+                    write(&*records, &ledger, format!("{prefix}/{number}"), &mut rng).await;
                     tokio::time::sleep(D::PACE).await;
                 }
             });
@@ -141,7 +135,7 @@ impl Writer {
         let mut written = lock(&self.ledger).acknowledged.clone();
         for (key, value) in &mut written {
             value.push(b'2');
-            records.put(key, value, WRITE_LIMIT).await?;
+            records.put(key, value, WRITE_TIMEOUT).await?;
         }
         lock(&self.ledger).acknowledged = written;
         Ok(())
@@ -177,7 +171,7 @@ async fn write(
         .flat_map(|_| rng.u64(..).to_le_bytes())
         .collect();
     let watch = Stopwatch::start();
-    let written = records.put(&key, &value, WRITE_LIMIT).await;
+    let written = records.put(&key, &value, WRITE_TIMEOUT).await;
     let took = watch.elapsed();
     let mut ledger = lock(ledger);
     match written {

@@ -20,26 +20,26 @@ const EVERY_STATE: u32 = u32::MAX;
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
 const HEADER_BYTES: usize = 16;
-const QUESTION_BYTES: u32 = 72;
+const REQUEST_BYTES: u32 = 72;
 /// Position of the inode in an answer: after the header, the addresses and five numbers.
 const INODE_AT: usize = HEADER_BYTES + 4 + 48 + 4 * 4;
 /// Time limit for the answer, which normally comes at once.
-const LIMIT: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the inode of the TCP socket that is bound to `local` and connected to `remote`.
 pub(super) fn inode(local: SocketAddrV4, remote: SocketAddrV4) -> std::io::Result<u32> {
     let domain = Domain::from(AF_NETLINK);
     let mut socket = Socket::new(domain, Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
-    socket.set_read_timeout(Some(LIMIT))?;
-    socket.write_all(&question(local, remote))?;
-    let mut answer = [0; 1_024];
-    let length = socket.read(&mut answer)?;
-    read(&answer[..length])
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.write_all(&request(local, remote))?;
+    let mut response = [0; 1_024];
+    let length = socket.read(&mut response)?;
+    read(&response[..length])
 }
 
-fn question(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
+fn request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
     let mut bytes = Vec::new();
-    bytes.extend(QUESTION_BYTES.to_ne_bytes());
+    bytes.extend(REQUEST_BYTES.to_ne_bytes());
     bytes.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     bytes.extend(NLM_F_REQUEST.to_ne_bytes());
     // Sequence number and port are 0, because there is only one request.
@@ -58,12 +58,12 @@ fn question(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
     bytes
 }
 
-fn read(answer: &[u8]) -> std::io::Result<u32> {
+fn read(response: &[u8]) -> std::io::Result<u32> {
     let number = |at: usize| {
-        let bytes = answer.get(at..at + 4)?;
+        let bytes = response.get(at..at + 4)?;
         bytes.try_into().ok().map(u32::from_ne_bytes)
     };
-    let kind = answer.get(4..6).and_then(|bytes| bytes.try_into().ok());
+    let kind = response.get(4..6).and_then(|bytes| bytes.try_into().ok());
     if kind.map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
         return Err(Error::from(ErrorKind::NotFound));
     }

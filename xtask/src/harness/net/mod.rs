@@ -6,8 +6,8 @@
 //! between nodes. This process reaches every node all the time, like an external client.
 
 mod diag;
+mod endpoint;
 mod namespaces;
-mod place;
 mod proxy;
 
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 
+pub(super) use endpoint::Endpoint;
 use namespaces::Namespaces;
-pub(super) use place::Place;
 use proxy::Proxies;
 
 /// The kind of network.
@@ -45,7 +45,7 @@ impl NetworkArg {
 #[derive(Debug)]
 pub(crate) struct Network {
     kind: Kind,
-    places: BTreeMap<String, Place>,
+    endpoints: BTreeMap<String, Endpoint>,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Network {
         };
         Ok(Self {
             kind,
-            places: BTreeMap::new(),
+            endpoints: BTreeMap::new(),
         })
     }
 
@@ -80,14 +80,14 @@ impl Network {
     }
 
     /// Adds `id` to the network.
-    pub(super) fn add(&mut self, id: &str, ports: [u16; 2]) -> anyhow::Result<Place> {
-        let number = u8::try_from(self.places.len() + 1).context("at most 255 nodes")?;
-        let place = match &mut self.kind {
+    pub(super) fn add(&mut self, id: &str, ports: [u16; 2]) -> anyhow::Result<Endpoint> {
+        let number = u8::try_from(self.endpoints.len() + 1).context("at most 255 nodes")?;
+        let endpoint = match &mut self.kind {
             Kind::Namespaces(namespaces) => namespaces.add(number)?,
             Kind::Proxy(proxies) => proxies.add(id, number, ports)?,
         };
-        self.places.insert(id.to_owned(), place.clone());
-        Ok(place)
+        self.endpoints.insert(id.to_owned(), endpoint.clone());
+        Ok(endpoint)
     }
 
     /// Records that the process `pid` runs the node `id`.
@@ -97,14 +97,14 @@ impl Network {
         }
     }
 
-    fn place(&self, id: &str) -> anyhow::Result<&Place> {
-        let place = self.places.get(id);
-        place.with_context(|| format!("{id} is not on the network"))
+    fn endpoint(&self, id: &str) -> anyhow::Result<&Endpoint> {
+        let endpoint = self.endpoints.get(id);
+        endpoint.with_context(|| format!("{id} is not on the network"))
     }
 
     /// Drops all messages from `from` to `to`.
     pub(crate) fn cut(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        let (source, target) = (self.place(from)?, self.place(to)?);
+        let (source, target) = (self.endpoint(from)?, self.endpoint(to)?);
         match &self.kind {
             Kind::Namespaces(_) => namespaces::cut(source, target),
             Kind::Proxy(proxies) => {
@@ -116,27 +116,27 @@ impl Network {
 
     /// Drops all messages between `id` and the other nodes.
     pub(crate) fn isolate(&self, id: &str) -> anyhow::Result<()> {
-        self.mute(id)?;
-        self.deafen(id)
+        self.cut_outbound(id)?;
+        self.cut_inbound(id)
     }
 
     /// Drops all messages from `id` to the other nodes.
-    pub(crate) fn mute(&self, id: &str) -> anyhow::Result<()> {
-        let mut others = self.places.keys().filter(|other| *other != id);
+    pub(crate) fn cut_outbound(&self, id: &str) -> anyhow::Result<()> {
+        let mut others = self.endpoints.keys().filter(|other| *other != id);
         others.try_for_each(|other| self.cut(id, other))
     }
 
     /// Drops all messages from the other nodes to `id`.
-    pub(crate) fn deafen(&self, id: &str) -> anyhow::Result<()> {
-        let mut others = self.places.keys().filter(|other| *other != id);
+    pub(crate) fn cut_inbound(&self, id: &str) -> anyhow::Result<()> {
+        let mut others = self.endpoints.keys().filter(|other| *other != id);
         others.try_for_each(|other| self.cut(other, id))
     }
 
     /// Lets `name` resolve to the addresses of all nodes, in processes that start from now on.
     pub(crate) fn name_all(&self, name: &str) -> anyhow::Result<()> {
-        let places: Vec<&Place> = self.places.values().collect();
+        let endpoints: Vec<&Endpoint> = self.endpoints.values().collect();
         match &self.kind {
-            Kind::Namespaces(_) => namespaces::name_all(name, &places),
+            Kind::Namespaces(_) => namespaces::name_all(name, &endpoints),
             Kind::Proxy(_) => bail!("one name for all nodes needs network namespaces"),
         }
     }
@@ -145,8 +145,8 @@ impl Network {
     pub(crate) fn heal(&self) -> anyhow::Result<()> {
         match &self.kind {
             Kind::Namespaces(_) => {
-                let places: Vec<&Place> = self.places.values().collect();
-                namespaces::heal(&places)
+                let endpoints: Vec<&Endpoint> = self.endpoints.values().collect();
+                namespaces::heal(&endpoints)
             }
             Kind::Proxy(proxies) => {
                 proxies.heal();

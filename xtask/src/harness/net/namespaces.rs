@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context, bail};
 
-use super::place::Place;
+use super::endpoint::Endpoint;
 
 /// Prefix of all names that the harness creates.
 const PREFIX: &str = "ck";
@@ -44,7 +44,7 @@ pub(super) struct Namespaces {
 impl Namespaces {
     /// Creates the bridge and gives this process an address on it.
     pub(super) fn new() -> anyhow::Result<Self> {
-        remove_what_is_left();
+        remove_orphans();
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}{:x}n{number:x}", std::process::id());
         let network = Self {
@@ -81,7 +81,7 @@ impl Namespaces {
         format!("{SUBNET}.{}.{last}", self.third)
     }
 
-    pub(super) fn add(&mut self, number: u8) -> anyhow::Result<Place> {
+    pub(super) fn add(&mut self, number: u8) -> anyhow::Result<Endpoint> {
         if number > 253 {
             bail!("at most 253 nodes fit on the network");
         }
@@ -100,7 +100,7 @@ impl Namespaces {
         ip(&["-n", &namespace, "addr", "add", &address, "dev", INTERFACE])?;
         ip(&["-n", &namespace, "link", "set", INTERFACE, "up"])?;
         ip(&["-n", &namespace, "link", "set", "lo", "up"])?;
-        Ok(Place {
+        Ok(Endpoint {
             listen: host.clone(),
             host,
             namespace: Some(namespace),
@@ -123,7 +123,7 @@ impl Drop for Namespaces {
 }
 
 /// Drops all messages from `source` to `target`.
-pub(super) fn cut(source: &Place, target: &Place) -> anyhow::Result<()> {
+pub(super) fn cut(source: &Endpoint, target: &Endpoint) -> anyhow::Result<()> {
     let namespace = source.namespace.as_deref().unwrap_or_default();
     ip(&[
         "-n",
@@ -140,14 +140,14 @@ pub(super) fn cut(source: &Place, target: &Place) -> anyhow::Result<()> {
     ])
 }
 
-/// Lets `name` resolve to the addresses of all `places`, in processes that start there from now on.
-pub(super) fn name_all(name: &str, places: &[&Place]) -> anyhow::Result<()> {
+/// Lets `name` resolve to the addresses of all `endpoints`, in processes that start there from now on.
+pub(super) fn name_all(name: &str, endpoints: &[&Endpoint]) -> anyhow::Result<()> {
     let mut hosts = String::from("127.0.0.1 localhost\n");
-    for place in places {
-        hosts.push_str(&format!("{} {name}\n", place.host));
+    for endpoint in endpoints {
+        hosts.push_str(&format!("{} {name}\n", endpoint.host));
     }
-    for place in places {
-        let files = files_of(place.namespace.as_deref().unwrap_or_default());
+    for endpoint in endpoints {
+        let files = files_of(endpoint.namespace.as_deref().unwrap_or_default());
         let written = std::fs::create_dir_all(&files)
             .and_then(|()| std::fs::write(files.join("hosts"), &hosts));
         written.with_context(|| format!("cannot write to {}", files.display()))?;
@@ -159,10 +159,10 @@ fn files_of(namespace: &str) -> PathBuf {
     Path::new(FILES).join(namespace)
 }
 
-/// Removes every cut between `places`.
-pub(super) fn heal(places: &[&Place]) -> anyhow::Result<()> {
-    for place in places {
-        let namespace = place.namespace.as_deref().unwrap_or_default();
+/// Removes every cut between `endpoints`.
+pub(super) fn heal(endpoints: &[&Endpoint]) -> anyhow::Result<()> {
+    for endpoint in endpoints {
+        let namespace = endpoint.namespace.as_deref().unwrap_or_default();
         ip(&[
             "-n",
             namespace,
@@ -202,29 +202,29 @@ fn free_subnet() -> anyhow::Result<u8> {
 }
 
 /// Removes the namespaces, files and links that killed harnesses have left behind.
-fn remove_what_is_left() {
+fn remove_orphans() {
     for line in output(&["netns", "list"]).unwrap_or_default().lines() {
         let name = line.split(' ').next().unwrap_or_default();
-        if is_left(name) {
+        if is_orphaned(name) {
             let _ = ip(&["netns", "del", name]);
         }
     }
     for entry in std::fs::read_dir(FILES).into_iter().flatten().flatten() {
-        if is_left(&entry.file_name().to_string_lossy()) {
+        if is_orphaned(&entry.file_name().to_string_lossy()) {
             let _ = std::fs::remove_dir_all(entry.path());
         }
     }
     for line in output(&["-o", "link"]).unwrap_or_default().lines() {
         let name = line.split([' ', '@']).nth(1).unwrap_or_default();
         let name = name.trim_end_matches(':');
-        if is_left(name) {
+        if is_orphaned(name) {
             let _ = ip(&["link", "del", name]);
         }
     }
 }
 
 /// Returns true if a harness whose process has ended created `name`.
-fn is_left(name: &str) -> bool {
+fn is_orphaned(name: &str) -> bool {
     let owner = name
         .strip_prefix(PREFIX)
         .and_then(|rest| rest.split_once('n'))
@@ -239,11 +239,11 @@ mod tests {
     #[test]
     fn only_names_of_dead_processes_are_removed() {
         let own = format!("{PREFIX}{:x}n0-1", std::process::id());
-        assert!(!is_left(&own));
+        assert!(!is_orphaned(&own));
         // This number is larger than any process id of Linux.
-        assert!(is_left("ck7fffffffn0-1"));
-        for stranger in ["eth0", "lo", "docker0", "ckn1", "ckxyzn1"] {
-            assert!(!is_left(stranger), "{stranger}");
+        assert!(is_orphaned("ck7fffffffn0-1"));
+        for foreign in ["eth0", "lo", "docker0", "ckn1", "ckxyzn1"] {
+            assert!(!is_orphaned(foreign), "{foreign}");
         }
     }
 
@@ -260,8 +260,8 @@ mod tests {
             Ok(network) => network,
             Err(error) => return assert!(format!("{error:#}").contains("ip"), "{error:#}"),
         };
-        let place = network.add(1).unwrap();
-        let namespace = place.namespace.unwrap();
+        let endpoint = network.add(1).unwrap();
+        let namespace = endpoint.namespace.unwrap();
         let (switch, here) = (network.switch(), network.here());
         let there = |what: &[&str], name: &str| output(what).unwrap().contains(name);
         assert!(there(&["netns", "list"], &namespace) && there(&["netns", "list"], &switch));

@@ -16,7 +16,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
 use super::diag;
-use super::place::Place;
+use super::endpoint::Endpoint;
 
 /// Address on which the nodes listen. The proxies use other addresses in 127.0.0.0/8.
 const NODES: Ipv4Addr = Ipv4Addr::LOCALHOST;
@@ -33,7 +33,7 @@ pub(super) struct Proxies {
 
 /// The data that one proxy uses.
 #[derive(Clone, Debug)]
-struct Gate {
+struct ProxyState {
     /// The node behind the proxy.
     to: String,
     cuts: watch::Receiver<Cuts>,
@@ -50,21 +50,26 @@ impl Proxies {
     }
 
     /// Starts a proxy for each of the `ports` of node `id`, on the present runtime.
-    pub(super) fn add(&mut self, id: &str, number: u8, ports: [u16; 2]) -> anyhow::Result<Place> {
+    pub(super) fn add(
+        &mut self,
+        id: &str,
+        number: u8,
+        ports: [u16; 2],
+    ) -> anyhow::Result<Endpoint> {
         let host = Ipv4Addr::new(127, 77, 0, number);
         for port in ports {
             let listener = std::net::TcpListener::bind((host, port))
                 .with_context(|| format!("cannot listen on {host}:{port}"))?;
             listener.set_nonblocking(true)?;
             let listener = TcpListener::from_std(listener)?;
-            let gate = Gate {
+            let state = ProxyState {
                 to: id.to_owned(),
                 cuts: self.cuts.subscribe(),
                 pids: Arc::clone(&self.pids),
             };
-            self.listeners.spawn(serve(listener, port, gate));
+            self.listeners.spawn(serve(listener, port, state));
         }
-        Ok(Place {
+        Ok(Endpoint {
             host: host.to_string(),
             listen: NODES.to_string(),
             namespace: None,
@@ -77,9 +82,9 @@ impl Proxies {
     }
 
     pub(super) fn cut(&self, from: &str, to: &str) {
-        let way = (from.to_owned(), to.to_owned());
+        let direction = (from.to_owned(), to.to_owned());
         self.cuts.send_modify(|cuts| {
-            cuts.insert(way);
+            cuts.insert(direction);
         });
     }
 
@@ -88,13 +93,13 @@ impl Proxies {
     }
 }
 
-async fn serve(listener: TcpListener, port: u16, gate: Gate) {
+async fn serve(listener: TcpListener, port: u16, state: ProxyState) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 if let Ok((stream, from)) = accepted {
-                    connections.spawn(carry(stream, from, port, gate.clone()));
+                    connections.spawn(forward(stream, from, port, state.clone()));
                 }
             }
             Some(_) = connections.join_next() => {}
@@ -103,17 +108,21 @@ async fn serve(listener: TcpListener, port: u16, gate: Gate) {
 }
 
 /// Forwards one connection in both directions until either end closes it.
-async fn carry(client: TcpStream, from: SocketAddr, port: u16, gate: Gate) {
+async fn forward(client: TcpStream, from: SocketAddr, port: u16, state: ProxyState) {
     let Ok(here) = client.local_addr() else {
         return;
     };
-    let line = Connection {
+    let connection = Connection {
         from,
         here,
-        gate,
+        state,
         source: OnceCell::new(),
     };
-    if line.pass(&[Way::There, Way::Back]).await.is_err() {
+    if connection
+        .pass(&[Direction::Inbound, Direction::Outbound])
+        .await
+        .is_err()
+    {
         return;
     }
     let Ok(node) = TcpStream::connect((NODES, port)).await else {
@@ -124,21 +133,21 @@ async fn carry(client: TcpStream, from: SocketAddr, port: u16, gate: Gate) {
     let (node_read, node_write) = node.into_split();
     // The end of one direction is passed on. An error in one direction ends both.
     let _ = tokio::try_join!(
-        pump(client_read, node_write, &line, Way::There),
-        pump(node_read, client_write, &line, Way::Back)
+        pump(client_read, node_write, &connection, Direction::Inbound),
+        pump(node_read, client_write, &connection, Direction::Outbound)
     );
 }
 
 async fn pump(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    line: &Connection,
-    way: Way,
+    connection: &Connection,
+    direction: Direction,
 ) -> std::io::Result<()> {
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = from.read(&mut buffer).await?;
-        line.pass(&[way]).await?;
+        connection.pass(&[direction]).await?;
         if length == 0 {
             return to.shutdown().await;
         }
@@ -148,11 +157,11 @@ async fn pump(
 
 /// A direction of a connection.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum Direction {
     /// From the connecting side to the node.
-    There,
+    Inbound,
     /// From the node to the connecting side.
-    Back,
+    Outbound,
 }
 
 /// A connection through a proxy.
@@ -160,34 +169,34 @@ enum Way {
 struct Connection {
     from: SocketAddr,
     here: SocketAddr,
-    gate: Gate,
+    state: ProxyState,
     /// The node that connected, or `None` for an external client. Determined at the first cut.
     source: OnceCell<Option<String>>,
 }
 
 impl Connection {
-    /// Waits until none of `ways` is cut. Returns an error if the network has ended.
-    async fn pass(&self, ways: &[Way]) -> std::io::Result<()> {
-        let mut cuts = self.gate.cuts.clone();
+    /// Waits until none of `directions` is cut. Returns an error if the network has ended.
+    async fn pass(&self, directions: &[Direction]) -> std::io::Result<()> {
+        let mut cuts = self.state.cuts.clone();
         if cuts.borrow().is_empty() {
             return Ok(());
         }
-        let look = async || {
-            let (gate, from, here) = (self.gate.clone(), self.from, self.here);
-            let found = tokio::task::spawn_blocking(move || gate.owner_of(from, here));
+        let find_source = async || {
+            let (state, from, here) = (self.state.clone(), self.from, self.here);
+            let found = tokio::task::spawn_blocking(move || state.owner_of(from, here));
             found.await.ok().flatten()
         };
-        let Some(source) = self.source.get_or_init(look).await else {
+        let Some(source) = self.source.get_or_init(find_source).await else {
             return Ok(());
         };
-        let is_cut = |cuts: &Cuts, way: &Way| {
-            let (from, to) = match way {
-                Way::There => (source, &self.gate.to),
-                Way::Back => (&self.gate.to, source),
+        let is_cut = |cuts: &Cuts, direction: &Direction| {
+            let (from, to) = match direction {
+                Direction::Inbound => (source, &self.state.to),
+                Direction::Outbound => (&self.state.to, source),
             };
             cuts.contains(&(from.clone(), to.clone()))
         };
-        let open = |cuts: &Cuts| !ways.iter().any(|way| is_cut(cuts, way));
+        let open = |cuts: &Cuts| !directions.iter().any(|direction| is_cut(cuts, direction));
         let waited = cuts.wait_for(open).await;
         waited
             .map(drop)
@@ -195,7 +204,7 @@ impl Connection {
     }
 }
 
-impl Gate {
+impl ProxyState {
     /// Returns the node whose process connected from `from` to the proxy at `here`.
     fn owner_of(&self, from: SocketAddr, here: SocketAddr) -> Option<String> {
         let (SocketAddr::V4(from), SocketAddr::V4(here)) = (from, here) else {
@@ -224,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
     const MOMENT: Duration = Duration::from_millis(100);
 
     async fn say(stream: &mut TcpStream, word: &[u8; 4]) {
@@ -233,7 +242,7 @@ mod tests {
 
     async fn hear(stream: &mut TcpStream) -> [u8; 4] {
         let mut word = [0; 4];
-        let read = timeout(LIMIT, stream.read_exact(&mut word)).await;
+        let read = timeout(TIMEOUT, stream.read_exact(&mut word)).await;
         read.unwrap().unwrap();
         word
     }
@@ -247,9 +256,9 @@ mod tests {
         proxies.runs_as("a", std::process::id());
         let other = TcpListener::bind((NODES, 0)).await.unwrap();
         let spare = other.local_addr().unwrap().port();
-        let place = proxies.add("b", 201, [port, spare]).unwrap();
+        let endpoint = proxies.add("b", 201, [port, spare]).unwrap();
 
-        let mut a = TcpStream::connect((place.host.as_str(), port))
+        let mut a = TcpStream::connect((endpoint.host.as_str(), port))
             .await
             .unwrap();
         let (mut b, _) = node.accept().await.unwrap();
@@ -262,7 +271,7 @@ mod tests {
         assert_eq!(&hear(&mut a).await, b"back", "the other direction is open");
         let mut word = [0; 4];
         assert!(timeout(MOMENT, b.read_exact(&mut word)).await.is_err());
-        let _refused = TcpStream::connect((place.host.as_str(), port))
+        let _refused = TcpStream::connect((endpoint.host.as_str(), port))
             .await
             .unwrap();
         assert!(
@@ -276,7 +285,7 @@ mod tests {
             b"two ",
             "the message is late, but not lost"
         );
-        assert!(timeout(LIMIT, node.accept()).await.is_ok());
+        assert!(timeout(TIMEOUT, node.accept()).await.is_ok());
     }
 
     #[tokio::test]
@@ -288,13 +297,13 @@ mod tests {
             (client.local_addr().unwrap(), client.peer_addr().unwrap())
         };
         let pids = BTreeMap::from([("me".to_owned(), std::process::id())]);
-        let gate = Gate {
+        let state = ProxyState {
             to: "b".into(),
             cuts: watch::Sender::new(Cuts::new()).subscribe(),
             pids: Arc::new(Mutex::new(pids)),
         };
-        assert_eq!(gate.owner_of(address, here).as_deref(), Some("me"));
-        gate.pids.lock().unwrap().clear();
-        assert_eq!(gate.owner_of(address, here), None);
+        assert_eq!(state.owner_of(address, here).as_deref(), Some("me"));
+        state.pids.lock().unwrap().clear();
+        assert_eq!(state.owner_of(address, here), None);
     }
 }

@@ -6,22 +6,22 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use super::{HEAL_LIMIT, Test};
+use super::{RECOVERY_TIMEOUT, Test};
 use crate::harness::{Cluster, Prometheus};
 use crate::workspace;
 
 /// The board for Grafana.
-const BOARD: &str = "deploy/grafana/clusterkit.json";
+const GRAFANA_DASHBOARD: &str = "deploy/grafana/clusterkit.json";
 
 /// Time limit for an alert: `ClusterKitNodeDown` waits for 1 minute after the node was marked down.
-const ALERT_LIMIT: Duration = Duration::from_secs(100);
+const ALERT_TIMEOUT: Duration = Duration::from_secs(100);
 
 impl Test {
     pub(super) async fn alerts(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         let prometheus = Prometheus::start(&self.cluster)?;
         let count = self.ids.len();
-        let look = async |_: &Cluster| {
+        let condition = async |_: &Cluster| {
             let scraped = prometheus.scraped().await?;
             ensure!(
                 scraped == count,
@@ -30,10 +30,10 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("Prometheus", HEAL_LIMIT, look)
+            .wait_until("Prometheus", RECOVERY_TIMEOUT, condition)
             .await?;
 
-        self.fills_the_board(&prometheus).await?;
+        self.check_grafana_queries(&prometheus).await?;
 
         let ids = self.shuffled_ids();
         let [first, second, ..] = &ids[..] else {
@@ -54,8 +54,8 @@ impl Test {
     }
 
     /// Checks that Prometheus understands every query of the board, and has data for it.
-    async fn fills_the_board(&mut self, prometheus: &Prometheus) -> anyhow::Result<()> {
-        let board = std::fs::read_to_string(workspace::root()?.join(BOARD))?;
+    async fn check_grafana_queries(&mut self, prometheus: &Prometheus) -> anyhow::Result<()> {
+        let board = std::fs::read_to_string(workspace::root()?.join(GRAFANA_DASHBOARD))?;
         let board: Value = serde_json::from_str(&board)?;
         let panels = board["panels"].as_array().context("no panels")?;
         let targets = panels
@@ -68,13 +68,15 @@ impl Test {
             .map(|query| query.replace("$cluster", ".*").replace("$job", ".*"))
             .collect();
         ensure!(queries.len() > 10, "the board has too few queries");
-        let look = async |_: &Cluster| {
+        let condition = async |_: &Cluster| {
             for query in &queries {
                 ensure!(prometheus.count(query).await? > 0, "no data for {query}");
             }
             Ok(())
         };
-        let waited = self.cluster.wait_until("the board", ALERT_LIMIT, look);
+        let waited = self
+            .cluster
+            .wait_until("the board", ALERT_TIMEOUT, condition);
         waited.await.map(drop)
     }
 
@@ -85,13 +87,15 @@ impl Test {
         let mut expected = prometheus.firing().await?;
         expected.extend(wanted.iter().cloned());
         let mut seen = BTreeSet::new();
-        let look = async |_: &Cluster| {
+        let condition = async |_: &Cluster| {
             let firing = prometheus.firing().await?;
             seen.extend(firing.iter().cloned());
             ensure!(firing == wanted, "{firing:?} fire, not {wanted:?}");
             Ok(())
         };
-        let waited = self.cluster.wait_until("the alerts", ALERT_LIMIT, look);
+        let waited = self
+            .cluster
+            .wait_until("the alerts", ALERT_TIMEOUT, condition);
         waited.await?;
         let unexpected: Vec<_> = seen.difference(&expected).collect();
         ensure!(unexpected.is_empty(), "{unexpected:?} fired, too");

@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 
-use super::{HEAL_LIMIT, Test};
+use super::{RECOVERY_TIMEOUT, Test};
 use crate::harness::Cluster;
 
 impl Test {
@@ -35,17 +35,17 @@ impl Test {
         self.mark().await?;
         self.cluster.drain(&victim).await?;
         self.note(&format!("draining {victim}"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
             let holds = view.primaries_of(&victim) + view.replicas_of(&victim);
             ensure!(holds == 0, "{victim} still has {holds} copies");
             Ok(())
         };
         self.cluster
-            .wait_until("the drained node to be empty", HEAL_LIMIT, look)
+            .wait_until("the drained node to be empty", RECOVERY_TIMEOUT, condition)
             .await?;
         self.more_writes().await?;
-        self.cluster.leave(&victim, HEAL_LIMIT).await?;
+        self.cluster.leave(&victim, RECOVERY_TIMEOUT).await?;
         Ok(())
     }
 
@@ -54,7 +54,7 @@ impl Test {
         let victim = self.any()?;
         self.mark().await?;
         self.note(&format!("{victim} leaves"));
-        self.cluster.leave(&victim, HEAL_LIMIT).await?;
+        self.cluster.leave(&victim, RECOVERY_TIMEOUT).await?;
         let view = self.cluster.newest_view().await?;
         ensure!(
             !view.nodes.contains_key(&victim),
@@ -69,7 +69,7 @@ impl Test {
         for weight in [3, 1] {
             self.mark().await?;
             self.cluster.set_weight(&node, weight).await?;
-            let look = async |cluster: &Cluster| {
+            let condition = async |cluster: &Cluster| {
                 let row = cluster.newest_view().await?.nodes.remove(&node);
                 let present = row.map_or(0, |row| row.weight);
                 ensure!(present == weight, "{node} has weight {present}");
@@ -77,7 +77,7 @@ impl Test {
             };
             self.rebalanced(
                 &format!("{node} to have its share for weight {weight}"),
-                look,
+                condition,
             )
             .await?;
         }
@@ -94,13 +94,13 @@ impl Test {
         {
             self.mark().await?;
             self.cluster.set_zone(node, zone).await?;
-            let look = async |cluster: &Cluster| {
+            let condition = async |cluster: &Cluster| {
                 let row = cluster.newest_view().await?.nodes.remove(node);
                 let present = row.map(|row| row.zone).unwrap_or_default();
                 ensure!(present == *zone, "{node} is in zone `{present}`");
                 Ok(())
             };
-            self.rebalanced(&format!("{node} to be in zone {zone}"), look)
+            self.rebalanced(&format!("{node} to be in zone {zone}"), condition)
                 .await?;
         }
         Ok(())
@@ -111,12 +111,12 @@ impl Test {
         for copies in [2, 4, 3] {
             self.mark().await?;
             self.cluster.set_replication_factor(copies).await?;
-            let look = async |cluster: &Cluster| {
+            let condition = async |cluster: &Cluster| {
                 let wanted = cluster.newest_view().await?.replication_factor;
                 ensure!(wanted == copies, "the replication factor is {wanted}");
                 Ok(())
             };
-            self.rebalanced(&format!("{copies} copies of every partition"), look)
+            self.rebalanced(&format!("{copies} copies of every partition"), condition)
                 .await?;
         }
         Ok(())
@@ -128,7 +128,9 @@ impl Test {
     where
         F: AsyncFnMut(&Cluster) -> anyhow::Result<()>,
     {
-        self.cluster.wait_until(what, HEAL_LIMIT, known).await?;
+        self.cluster
+            .wait_until(what, RECOVERY_TIMEOUT, known)
+            .await?;
         self.healed(what).await?;
         self.more_writes().await?;
         self.moved_the_minimum().await

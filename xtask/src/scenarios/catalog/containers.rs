@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::{HEAL_LIMIT, Test};
+use super::{RECOVERY_TIMEOUT, Test};
 use crate::clock::Stopwatch;
 use crate::harness::Containers;
 use crate::kv::Records;
@@ -156,7 +156,7 @@ impl Test {
                 return Ok(());
             }
             ensure!(
-                watch.elapsed() < HEAL_LIMIT,
+                watch.elapsed() < RECOVERY_TIMEOUT,
                 "the status does not say `{text}`: {told}"
             );
             tokio::time::sleep(Duration::from_millis(200)).await;

@@ -1,12 +1,12 @@
 //! Scenarios in which processes are killed or paused, and return on their own disks.
 //!
-//! `everyday` has clean shutdowns.
+//! `restarts` has clean shutdowns.
 
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 
-use super::{FAILOVER_LIMIT, Test};
+use super::{FAILOVER_TIMEOUT, Test};
 use crate::clock::Stopwatch;
 use crate::harness::Cluster;
 use crate::scenarios::audit;
@@ -118,8 +118,10 @@ impl Test {
             Ok(())
         };
         let what = "the survivors to notice";
-        self.cluster.wait_until(what, FAILOVER_LIMIT, unled).await?;
-        let (newest, damaged) = self.cluster.give_up(lost, survivors).await?;
+        self.cluster
+            .wait_until(what, FAILOVER_TIMEOUT, unled)
+            .await?;
+        let (newest, damaged) = self.cluster.force_recovery(lost, survivors).await?;
         self.note(&format!("{newest} goes on without {}", lost.join(", ")));
         let watch = Stopwatch::start();
         self.cluster.kill(&newest)?;
@@ -129,7 +131,7 @@ impl Test {
 
         let ghost = lost.first().context("no node")?;
         self.cluster.restart(ghost)?;
-        let refusal = self.cluster.refused(ghost, FAILOVER_LIMIT).await?;
+        let refusal = self.cluster.refused(ghost, FAILOVER_TIMEOUT).await?;
         let expected = "went on without this node";
         ensure!(refusal.contains(expected), "{ghost} ended with: {refusal}");
 
@@ -161,7 +163,7 @@ impl Test {
         let seeds = self.cluster.seeds();
         self.cluster.start(&last, &seeds)?;
         self.note("waiting for a move");
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let moving = cluster
                 .newest_view()
                 .await?
@@ -172,7 +174,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("a move", FAILOVER_LIMIT, look)
+            .wait_until("a move", FAILOVER_TIMEOUT, condition)
             .await?;
         let victim = self.any()?;
         self.kill_and_restart(&victim).await

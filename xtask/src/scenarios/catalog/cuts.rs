@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::{FAILOVER_LIMIT, HEAL_LIMIT, Test, WRITES};
+use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test, WRITES};
+use crate::convergence;
 use crate::harness::{Cluster, Network};
 use crate::kv::Records;
 use crate::scenarios::audit;
 use crate::scenarios::register::{self, Registers};
-use crate::verdict;
 
 /// Time limit for reading one register at the end.
-const READ_LIMIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shortest duration of a fault, in multiples of the time until a silent node is marked down.
 const REMOVALS: u32 = 3;
 /// Shortest time for which the leader and one follower are cut off from each other.
@@ -32,9 +32,9 @@ const CUTS: [Duration; 3] = [
 const EVERY_LINK_CUT: Duration = Duration::from_secs(3);
 /// Time limit after the leases of the old leader have ended. By then there must be a leader that
 /// hears all nodes, and every primary must have a lease again.
-const BACK_LIMIT: Duration = Duration::from_secs(10);
+const LEASE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a primary to go on without a copy that it does not reach.
-const GOES_ON_LIMIT: Duration = Duration::from_secs(2);
+const ISR_SHRINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Test {
     pub(super) async fn cut_leader_one_way(&mut self) -> anyhow::Result<()> {
@@ -42,10 +42,10 @@ impl Test {
         let leader = self.leader().await?;
         if self.rng.bool() {
             self.note(&format!("no node hears the leader {leader}"));
-            self.cluster.network()?.mute(&leader)?;
+            self.cluster.network()?.cut_outbound(&leader)?;
         } else {
             self.note(&format!("the leader {leader} hears no node"));
-            self.cluster.network()?.deafen(&leader)?;
+            self.cluster.network()?.cut_inbound(&leader)?;
         }
         self.replaced_and_healed(&leader).await
     }
@@ -71,7 +71,7 @@ impl Test {
         let network = self.cluster.network()?;
         network.cut(&leader, &victim)?;
         network.cut(&victim, &leader)?;
-        let removal = self.manner.profile.removal();
+        let removal = self.node_args.profile.removal();
         tokio::time::sleep(removal).await;
         let registers = self.registers.as_ref().context("no writer runs")?;
         let since = registers.elapsed();
@@ -85,18 +85,20 @@ impl Test {
                 .iter()
                 .all(|id| row.is_some_and(|row| row.holders().any(|holder| *holder == **id)))
         };
-        let look = async |_: &Cluster| {
-            let (silent, of) = registers.silent_since(since, |partition| !torn(partition));
+        let condition = async |_: &Cluster| {
+            let (stalled, of) = registers.stalled_since(since, |partition| !torn(partition));
             let error = registers.last_error();
             ensure!(of > 0, "every register is on both {leader} and {victim}");
             ensure!(
-                silent == 0,
-                "{silent} of {of} registers accept no writes; {error}"
+                stalled == 0,
+                "{stalled} of {of} registers accept no writes; {error}"
             );
             Ok(())
         };
         let what = "every register that does not need the cut link to accept writes again";
-        self.cluster.wait_until(what, BACK_LIMIT, look).await?;
+        self.cluster
+            .wait_until(what, LEASE_RECOVERY_TIMEOUT, condition)
+            .await?;
         let least = CUT_LASTS.max(removal * REMOVALS);
         tokio::time::sleep(least.saturating_sub(watch.elapsed())).await;
         let led_by = self.leader().await?;
@@ -126,13 +128,15 @@ impl Test {
         network.cut(&other, &one)?;
         let registers = self.registers.as_ref().context("no writer runs")?;
         let since = registers.elapsed();
-        let look = async |_: &Cluster| {
-            let (silent, of) = registers.silent_since(since, |_| true);
-            ensure!(silent == 0, "{silent} of {of} registers accept no writes");
+        let condition = async |_: &Cluster| {
+            let (stalled, of) = registers.stalled_since(since, |_| true);
+            ensure!(stalled == 0, "{stalled} of {of} registers accept no writes");
             Ok(())
         };
         let what = "every register to accept writes again";
-        self.cluster.wait_until(what, GOES_ON_LIMIT, look).await?;
+        self.cluster
+            .wait_until(what, ISR_SHRINK_TIMEOUT, condition)
+            .await?;
         self.more_accepted().await?;
         self.note("restoring the network");
         self.cluster.network().and_then(Network::heal)?;
@@ -240,19 +244,21 @@ impl Test {
             .cloned()
             .collect();
         self.note(&format!("waiting for the other nodes to replace {victim}"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let mut views = BTreeMap::new();
             for id in &others {
                 views.insert(id.clone(), cluster.view_of(id).await?);
             }
-            verdict::agreed(&views)?;
+            convergence::agreed(&views)?;
             let mut views = views.values();
-            views.try_for_each(|view| verdict::served(view, victim))
+            views.try_for_each(|view| convergence::served(view, victim))
         };
         let what = format!("every partition of {victim} to be served by another node");
-        self.cluster.wait_until(&what, FAILOVER_LIMIT, look).await?;
+        self.cluster
+            .wait_until(&what, FAILOVER_TIMEOUT, condition)
+            .await?;
         self.more_accepted().await?;
-        let least = self.manner.profile.removal() * REMOVALS;
+        let least = self.node_args.profile.removal() * REMOVALS;
         tokio::time::sleep(least.saturating_sub(watch.elapsed())).await;
         self.more_accepted().await
     }
@@ -261,14 +267,14 @@ impl Test {
     async fn more_accepted(&mut self) -> anyhow::Result<()> {
         let registers = self.registers.as_ref().context("no writer runs")?;
         let wanted = registers.accepted() + WRITES;
-        let look = async |_: &Cluster| {
+        let condition = async |_: &Cluster| {
             let done = registers.accepted();
             let error = registers.last_error();
             ensure!(done >= wanted, "{done} of {wanted} accepted; {error}");
             Ok(())
         };
         self.cluster
-            .wait_until("writes to be accepted", HEAL_LIMIT, look)
+            .wait_until("writes to be accepted", RECOVERY_TIMEOUT, condition)
             .await?;
         Ok(())
     }
@@ -288,14 +294,14 @@ impl Test {
             if found.contains_key(&write.key) {
                 continue;
             }
-            let value = records.get(&write.key, READ_LIMIT).await?;
+            let value = records.get(&write.key, READ_TIMEOUT).await?;
             let text = value.as_deref().map(String::from_utf8_lossy);
             found.insert(write.key.clone(), text.and_then(|text| text.parse().ok()));
             held.extend(value.map(|value| (write.key.clone(), value)));
         }
         register::check_final(&history, &found)?;
         let view = self.cluster.newest_view().await?;
-        audit::on_every_copy(&self.cluster, &records, &view, &held).await?;
+        audit::on_every_replica(&self.cluster, &records, &view, &held).await?;
         self.cluster.check_no_panic()
     }
 }

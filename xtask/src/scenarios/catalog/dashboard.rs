@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::{HEAL_LIMIT, Test};
+use super::{RECOVERY_TIMEOUT, Test};
 use crate::clock::Stopwatch;
 use crate::harness::{Browser, Cluster};
 use crate::workspace;
@@ -79,7 +79,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("the page", HEAL_LIMIT, look)
+            .wait_until("the page", RECOVERY_TIMEOUT, look)
             .await?;
         let drawn = browser.run("return drawn", &[]).await?;
         ensure!(
@@ -160,7 +160,7 @@ impl Test {
         self.follows_the_keyboard(browser, killed).await?;
 
         let (_, light) = browser.look().await?;
-        browser.be_a_telephone().await?;
+        browser.emulate_phone().await?;
         self.shows(browser, "#headline", healthy, "telephone")
             .await?;
         let (width, dark) = browser.look().await?;
@@ -211,7 +211,7 @@ impl Test {
             self.cluster.hand_over(id, true).await?;
             let gone = async |cluster: &Cluster| is_primary(cluster, false).await;
             self.cluster
-                .wait_until("the handover", HEAL_LIMIT, gone)
+                .wait_until("the handover", RECOVERY_TIMEOUT, gone)
                 .await?;
             self.cluster.hand_over(id, false).await?;
             browser.click("section", "Preview a rebalance").await?;
@@ -221,14 +221,14 @@ impl Test {
             }
             // The cluster was faster.
             ensure!(
-                watch.elapsed() < HEAL_LIMIT,
+                watch.elapsed() < RECOVERY_TIMEOUT,
                 "the cluster is always balanced"
             );
             browser.click("dialog", "Close").await?;
         }
         let back = async |cluster: &Cluster| is_primary(cluster, true).await;
         self.cluster
-            .wait_until("the cluster to balance itself", HEAL_LIMIT, back)
+            .wait_until("the cluster to balance itself", RECOVERY_TIMEOUT, back)
             .await?;
         browser.click("dialog", "Change the primaries").await?;
         let refused = "The cluster has changed nothing";
@@ -257,7 +257,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("the dashboard", HEAL_LIMIT, look)
+            .wait_until("the dashboard", RECOVERY_TIMEOUT, look)
             .await?;
         let file = format!("{PICTURES}/{name}.png");
         browser.picture(&workspace::root()?.join(file)).await

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::{FAILOVER_LIMIT, Test};
+use super::{FAILOVER_TIMEOUT, Test};
 
 impl Test {
     pub(super) async fn lose_one_store(&mut self) -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ impl Test {
         let seeds = self.cluster.seeds();
         self.note(&format!("a copy of {original} starts"));
         self.cluster.start(&copy, &seeds)?;
-        self.cluster.refused(&copy, FAILOVER_LIMIT).await?;
+        self.cluster.refused(&copy, FAILOVER_TIMEOUT).await?;
         self.more_writes().await
     }
 
@@ -71,8 +71,8 @@ impl Test {
         if self.rng.bool() {
             return self.kill_all();
         }
-        let limit = Duration::from_secs(2);
-        self.cluster.stop_together(&self.ids, limit).await?;
+        let timeout = Duration::from_secs(2);
+        self.cluster.stop_together(&self.ids, timeout).await?;
         Ok(())
     }
 

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 
-use super::{HEAL_LIMIT, Test};
+use super::{RECOVERY_TIMEOUT, Test};
 use crate::bench::Burners;
 use crate::clock::Stopwatch;
-use crate::harness::{Cluster, LOG_OF_HOOKS};
+use crate::harness::{Cluster, HOOK_LOG_FILTER};
 
 /// Number of threads that compute beside the cluster, and their duration.
 const BUSY_THREADS: usize = 14;
@@ -28,7 +28,7 @@ impl Test {
 
     pub(super) async fn many_partitions(&mut self) -> anyhow::Result<()> {
         for id in &self.ids {
-            self.cluster.set_option(id, "RUST_LOG", LOG_OF_HOOKS)?;
+            self.cluster.set_option(id, "RUST_LOG", HOOK_LOG_FILTER)?;
             self.cluster
                 .set_option(id, "CLUSTERKIT_PARTITIONS", "16384")?;
         }
@@ -44,7 +44,7 @@ impl Test {
         let view = self.cluster.newest_view().await?;
         let ids = self.ids.clone();
         // The view shows the copies before the hooks of the program are called.
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             for id in &ids {
                 let told = cluster.member(id)?.partitions_with_hooks()?;
                 let held = view.partitions.iter().enumerate();
@@ -60,7 +60,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("the hook of every partition", HEAL_LIMIT, look)
+            .wait_until("the hook of every partition", RECOVERY_TIMEOUT, condition)
             .await?;
         Ok(())
     }

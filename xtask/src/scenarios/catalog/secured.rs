@@ -12,21 +12,21 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::net::TcpNetwork;
 use tokio::task::JoinSet;
 
-use super::{FAILOVER_LIMIT, HEAL_LIMIT, Test};
+use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
 use crate::harness::{Cluster, build_key_eraser};
 use crate::kv::Records;
 
 /// How long clients accept the former authority. The nodes get new certificates in the first quarter.
 const OVERLAP: Duration = Duration::from_secs(20);
 /// Time limit for one request of the load.
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
 const REQUEST_EVERY: Duration = Duration::from_millis(100);
 /// Time limit for nodes to end after SIGTERM, also if all of them stop.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
-    pub(super) async fn replace_authority(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn replace_ca(&mut self) -> anyhow::Result<()> {
         let first = self.ids.first().context("no node")?.clone();
         let eraser = build_key_eraser()?;
         self.form_secured(&first).await?;
@@ -62,13 +62,13 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until("a token", FAILOVER_LIMIT, make)
+            .wait_until("a token", FAILOVER_TIMEOUT, make)
             .await?;
         if grant != "join" {
-            self.cluster.prove_with(&made)?;
+            self.cluster.authenticate_with(&made)?;
             let known = async |cluster: &Cluster| cluster.views().await.map(drop);
             self.cluster
-                .wait_until("all nodes to know the token", FAILOVER_LIMIT, known)
+                .wait_until("all nodes to know the token", FAILOVER_TIMEOUT, known)
                 .await?;
         }
         Ok(made)
@@ -93,12 +93,12 @@ impl Test {
 
     async fn replace_under_load(&mut self, first: &str) -> anyhow::Result<()> {
         let leader = self.leader().await?;
-        let old = self.cluster.authorities(first).await?;
+        let old = self.cluster.ca_certificates(first).await?;
         let addresses = self.addresses(&self.ids.clone())?;
         let token = self.new_token(first, "operate", "old").await?;
         let old_clients = Requests::start(&token, &addresses);
         self.note("the authority is replaced");
-        let until = self.cluster.rotate_authority(first, OVERLAP).await?;
+        let until = self.cluster.rotate_ca(first, OVERLAP).await?;
         ensure!(until.is_some(), "the former authority does not count");
         let token = self.new_token(first, "operate", "new").await?;
         let new_clients = Requests::start(&token, &addresses);
@@ -110,14 +110,18 @@ impl Test {
         self.note("waiting for the end of the former authority");
         let is_alone = async |cluster: &Cluster| {
             for id in cluster.up() {
-                let now = cluster.authorities(&id).await?;
+                let now = cluster.ca_certificates(&id).await?;
                 ensure!(now.len() == 1, "{id} shows {} authorities", now.len());
                 ensure!(now != old, "{id} shows the former authority");
             }
             Ok(())
         };
         self.cluster
-            .wait_until("only the new authority to be left", HEAL_LIMIT, is_alone)
+            .wait_until(
+                "only the new authority to be left",
+                RECOVERY_TIMEOUT,
+                is_alone,
+            )
             .await?;
         self.more_writes().await?;
         let answered = answered + new_clients.end()?;
@@ -140,11 +144,11 @@ impl Test {
         self.cluster.pause(&victim)?;
         self.cluster.remove(&victim).await?;
         self.cluster.resume(&victim)?;
-        let took = self.cluster.gone(&victim, FAILOVER_LIMIT).await?;
+        let took = self.cluster.gone(&victim, FAILOVER_TIMEOUT).await?;
         self.measured("removed", took);
         let seeds = self.cluster.seeds();
         self.cluster.start("thief", &seeds)?;
-        let log = self.cluster.refused("thief", FAILOVER_LIMIT).await?;
+        let log = self.cluster.refused("thief", FAILOVER_TIMEOUT).await?;
         ensure!(log.contains("it was removed"), "{log}");
         self.healed("the other nodes to replace it").await
     }
@@ -154,15 +158,15 @@ impl Test {
         self.writer.finish().await?;
         self.no_write_failed()?;
         self.note("every copy of the authority's key is lost");
-        self.cluster.stop_together(&rest, STOP_LIMIT).await?;
+        self.cluster.stop_together(&rest, SHUTDOWN_TIMEOUT).await?;
         for id in &rest {
-            self.cluster.lose_authority(id, eraser)?;
+            self.cluster.erase_ca_key(id, eraser)?;
         }
         for id in &rest {
             self.cluster.restart(id)?;
         }
         self.healed("the cluster to return without the key").await?;
-        let copies = self.cluster.authority_copies().await?;
+        let copies = self.cluster.ca_key_copies().await?;
         ensure!(copies == 0, "{copies} nodes still have the key");
         let records = Arc::clone(self.records.as_ref().context("no client")?);
         self.writer.start(&records, "without");
@@ -171,7 +175,7 @@ impl Test {
         self.writer.finish().await?;
         self.no_write_failed()?;
 
-        let until = self.cluster.rotate_authority(first, OVERLAP).await?;
+        let until = self.cluster.rotate_ca(first, OVERLAP).await?;
         ensure!(until.is_none(), "no node could sign for the new authority");
         let token = self.new_token(first, "operate", "again").await?;
         self.write_with(&token).await?;
@@ -182,12 +186,12 @@ impl Test {
         self.cluster.start("late", &seeds)?;
         self.healed("a new node to join").await?;
         let all = async |cluster: &Cluster| {
-            let (copies, nodes) = (cluster.authority_copies().await?, cluster.up().len());
+            let (copies, nodes) = (cluster.ca_key_copies().await?, cluster.up().len());
             ensure!(copies == nodes, "{copies} of {nodes} nodes have the key");
             Ok(())
         };
         self.cluster
-            .wait_until("every node to have the key", FAILOVER_LIMIT, all)
+            .wait_until("every node to have the key", FAILOVER_TIMEOUT, all)
             .await?;
         Ok(())
     }
@@ -255,7 +259,7 @@ async fn ask(http: &HttpClient, address: &str, number: usize) -> anyhow::Result<
         0 => HttpRequest::new(Method::Put, "/v1/data/load").body(vec![1]),
         _ => HttpRequest::get("/v1/topology"),
     };
-    let answer = http.send(address, request.within(REQUEST_LIMIT)).await?;
-    answer.require_success(address)?;
+    let response = http.send(address, request.within(REQUEST_TIMEOUT)).await?;
+    response.require_success(address)?;
     Ok(())
 }

@@ -8,8 +8,8 @@ use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::json;
 
-use super::crowd::Crowd;
-use super::{FAILOVER_LIMIT, Test};
+use super::handshake_flood::HandshakeFlood;
+use super::{FAILOVER_TIMEOUT, Test};
 use crate::harness::Cluster;
 
 /// Requests that change or end a cluster that is not secured.
@@ -26,14 +26,14 @@ const HARMFUL: [(Method, &str); 9] = [
 ];
 
 /// How long a node tries to join.
-const PATIENCE_MS: &str = "3000";
+const JOIN_TIMEOUT_MS: &str = "3000";
 
 /// Shows a program another time: Debian's package `faketime`.
-const CLOCK: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
+const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// By how much clocks are wrong. Certificates of members are valid for 30 days. A node whose clock is behind would refuse this
 /// program: its certificate begins in the future of that node.
-const WRONG: &str = "+100d";
+const CLOCK_SKEW: &str = "+100d";
 
 impl Test {
     pub(super) async fn strangers(&mut self) -> anyhow::Result<()> {
@@ -41,8 +41,8 @@ impl Test {
         self.form_secured(&first).await?;
         self.without_encryption(&first).await?;
         self.with_wrong_tokens(&first).await?;
-        self.past_a_false_seed(&first).await?;
-        self.in_a_crowd().await?;
+        self.through_impostor_seed(&first).await?;
+        self.during_handshake_flood().await?;
         self.with_wrong_clocks().await
     }
 
@@ -62,7 +62,7 @@ impl Test {
     /// Lets nodes start with tokens that do not count, or not any more.
     async fn with_wrong_tokens(&mut self, first: &str) -> anyhow::Result<()> {
         let foreign = Token::generate(Grant::Join)?.to_string();
-        self.turned_away("foreign", &foreign, "does not know the token")
+        self.assert_rejected("foreign", &foreign, "does not know the token")
             .await?;
         let once = json!({ "name": "once", "grant": "join", "uses": 1 });
         let made = self
@@ -72,19 +72,19 @@ impl Test {
         let once = once.context("the answer has no token")?;
         self.join_with("guest", &once)?;
         self.healed("the guest to join").await?;
-        self.turned_away("second", &once, "the token `once` is used up")
+        self.assert_rejected("second", &once, "the token `once` is used up")
             .await?;
         let leaked = self.new_token(first, "join", "leaked").await?;
         let path = "/v1/tokens/leaked";
         self.cluster.send(Method::Delete, first, path, None).await?;
-        self.turned_away("late", &leaked, "the token `leaked` was revoked")
+        self.assert_rejected("late", &leaked, "the token `leaked` was revoked")
             .await
     }
 
     /// Lets a node join through another cluster that poses as this one.
-    async fn past_a_false_seed(&mut self, first: &str) -> anyhow::Result<()> {
+    async fn through_impostor_seed(&mut self, first: &str) -> anyhow::Result<()> {
         self.note("another cluster poses as this one");
-        let mut other = Cluster::new(self.cluster.binary(), self.manner)?;
+        let mut other = Cluster::new(self.cluster.binary(), self.node_args)?;
         other.add("impostor")?;
         let foreign = Token::generate(Grant::Join)?.to_string();
         other.set_option("impostor", "TOKEN", foreign)?;
@@ -94,7 +94,7 @@ impl Test {
             made.map(drop)
         };
         other
-            .wait_until("the false cluster", FAILOVER_LIMIT, formed)
+            .wait_until("the false cluster", FAILOVER_TIMEOUT, formed)
             .await?;
         let token = self.new_token(first, "join", "victim").await?;
         let seeds = other.seeds();
@@ -104,18 +104,18 @@ impl Test {
     }
 
     /// Begins more handshakes than a node may answer, while a member returns.
-    async fn in_a_crowd(&mut self) -> anyhow::Result<()> {
+    async fn during_handshake_flood(&mut self) -> anyhow::Result<()> {
         let leader = self.leader().await?;
         let address = self.cluster.member(&leader)?.address();
         let mut others = self.ids.iter().filter(|id| **id != leader);
         let member = others.next().context("no other member")?.clone();
         self.note(&format!("strangers crowd around {leader}"));
-        let crowd = Crowd::gather(&address).await?;
+        let flood = HandshakeFlood::start(&address).await?;
         self.cluster.kill(&member)?;
         self.cluster.restart(&member)?;
         self.healed("the node to return").await?;
         self.more_writes().await?;
-        let (greeted, lasted) = crowd.leave()?;
+        let (greeted, lasted) = flood.leave()?;
         let most = 1_500.0 + 500.0 * lasted.as_secs_f64();
         ensure!(
             f64::from(greeted) < most,
@@ -132,7 +132,7 @@ impl Test {
     /// Restarts members whose clocks are so wrong that all certificates have expired. The log knows their keys.
     async fn with_wrong_clocks(&mut self) -> anyhow::Result<()> {
         ensure!(
-            Path::new(CLOCK).exists(),
+            Path::new(LIBFAKETIME).exists(),
             "clocks cannot be changed here: install the package `faketime`"
         );
         let leader = self.leader().await?;
@@ -144,10 +144,10 @@ impl Test {
             .collect();
         for id in &others {
             self.note(&format!(
-                "{id} returns with a clock that is wrong by {WRONG}"
+                "{id} returns with a clock that is wrong by {CLOCK_SKEW}"
             ));
-            self.cluster.set_option(id, "LD_PRELOAD", CLOCK)?;
-            self.cluster.set_option(id, "FAKETIME", WRONG)?;
+            self.cluster.set_option(id, "LD_PRELOAD", LIBFAKETIME)?;
+            self.cluster.set_option(id, "FAKETIME", CLOCK_SKEW)?;
             self.cluster
                 .set_option(id, "FAKETIME_DONT_FAKE_MONOTONIC", "1")?;
             self.cluster.kill(id)?;
@@ -166,12 +166,12 @@ impl Test {
         self.cluster.add(id)?;
         self.cluster.set_option(id, "TOKEN", token)?;
         self.cluster
-            .set_option(id, "CLUSTERKIT_JOIN_TIMEOUT_MS", PATIENCE_MS)?;
+            .set_option(id, "CLUSTERKIT_JOIN_TIMEOUT_MS", JOIN_TIMEOUT_MS)?;
         self.cluster.start(id, seeds)
     }
 
     /// Checks that the node `id` does not get in with `token`, and that its log says why.
-    async fn turned_away(&mut self, id: &str, token: &str, why: &str) -> anyhow::Result<()> {
+    async fn assert_rejected(&mut self, id: &str, token: &str, why: &str) -> anyhow::Result<()> {
         let seeds = self.cluster.seeds();
         self.refused_at(id, token, &seeds, why).await
     }
@@ -185,7 +185,7 @@ impl Test {
     ) -> anyhow::Result<()> {
         self.note(&format!("{id} tries to join"));
         self.start_with(id, token, seeds)?;
-        let log = self.cluster.refused(id, FAILOVER_LIMIT).await?;
+        let log = self.cluster.refused(id, FAILOVER_TIMEOUT).await?;
         ensure!(log.contains(why), "expected `{why}`:\n{log}");
         Ok(())
     }

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 
 use super::Test;
-use crate::harness::Machine;
+use crate::harness::SystemdContainer;
 
 const VARIABLES: &str = "NODE_ID=node-1\nHTTP_ADDR=127.0.0.1:7300\nPORT=7301\n";
 /// Asks until the node answers.
@@ -14,7 +14,7 @@ impl Test {
     pub(super) fn systemd(&self) -> anyhow::Result<()> {
         self.note("booting a container with systemd");
         let directory = self.cluster.directory();
-        let machine = Machine::boot(directory, self.cluster.binary(), VARIABLES)?;
+        let machine = SystemdContainer::boot(directory, self.cluster.binary(), VARIABLES)?;
         let curl =
             |more: &[&str]| machine.run(&[CURL.split(' ').collect(), more.to_vec()].concat());
         let read = || curl(&["127.0.0.1:7301/kv/get?key=user:1"]);

@@ -8,14 +8,14 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clusterkit_core::level::FEATURE_LEVEL;
 
-use super::{FAILOVER_LIMIT, HEAL_LIMIT, Test};
+use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
 use crate::harness::{Builds, Cluster};
 use crate::scenarios::audit;
 use crate::scenarios::embedded::{CustomData, Readers};
 
 /// Time limit for a node to end after SIGTERM. It is longer than the limit of the node itself, 2 s,
 /// for which the older build waits if a write through it is in progress.
-const STOP_LIMIT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
     /// Takes a secured `kv` from a release to this build with the feature level held, back to the
@@ -59,7 +59,7 @@ impl Test {
         self.complete(&builds.new, FEATURE_LEVEL).await?;
         drop(readers);
 
-        self.cluster = Cluster::new(&builds.old, self.manner)?;
+        self.cluster = Cluster::new(&builds.old, self.node_args)?;
         for id in &self.ids {
             self.cluster.add(id)?;
         }
@@ -91,10 +91,10 @@ impl Test {
 
     async fn restart_as(&mut self, id: &str, program: &Path) -> anyhow::Result<()> {
         self.note(&format!("{id} stops"));
-        let took = self.cluster.stop(id, STOP_LIMIT).await?;
+        let took = self.cluster.stop(id, SHUTDOWN_TIMEOUT).await?;
         self.measured("stop", took);
         self.cluster.run_program(program);
-        self.start_well(id).await
+        self.start_until_ready(id).await
     }
 
     async fn recovered_from(&mut self, id: &str) -> anyhow::Result<()> {
@@ -107,16 +107,14 @@ impl Test {
     async fn replace(&mut self, id: &str, program: &Path, readers: &Readers) -> anyhow::Result<()> {
         let told = |cluster: &Cluster| -> anyhow::Result<Vec<usize>> {
             let members = cluster.members();
-            members
-                .map(|member| member.hooks_about_return(id))
-                .collect()
+            members.map(|member| member.rejoin_hook_calls(id)).collect()
         };
         let (told_before, read_before) = (told(&self.cluster)?, readers.progress());
         readers.set_away(id, true);
         self.restart_as(id, program).await?;
         readers.set_away(id, false);
         self.recovered_from(id).await?;
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let told = told(cluster)?;
             let mut calls = told.iter().zip(&told_before);
             ensure!(
@@ -127,7 +125,9 @@ impl Test {
             readers.check_continued(&read_before)
         };
         let what = format!("hooks, lookups and events after the restart of {id}");
-        self.cluster.wait_until(&what, FAILOVER_LIMIT, look).await?;
+        self.cluster
+            .wait_until(&what, FAILOVER_TIMEOUT, condition)
+            .await?;
         self.more_writes().await
     }
 
@@ -139,7 +139,9 @@ impl Test {
         self.every_hook_called().await?;
         let ready = async |cluster: &Cluster| cluster.all_ready().await;
         let what = "every node to be ready";
-        self.cluster.wait_until(what, HEAL_LIMIT, ready).await?;
+        self.cluster
+            .wait_until(what, RECOVERY_TIMEOUT, ready)
+            .await?;
         self.note(&format!("reading {} values", acknowledged.len()));
         let cluster = &self.cluster;
         let read = async |id: &str, key: &str| cluster.data_through(id, key).await;

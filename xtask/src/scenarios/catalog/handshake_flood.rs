@@ -1,4 +1,4 @@
-//! [`Crowd`]: strangers who begin handshakes and never end them.
+//! [`HandshakeFlood`]: strangers who begin handshakes and never end them.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,35 +18,35 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::clock::Stopwatch;
 
 /// Number of strangers. Together they begin 2,000 handshakes in a second, if the machine can.
-const STRANGERS: u8 = 100;
+const CLIENTS: u8 = 100;
 /// How often each of them begins one.
 const EVERY: Duration = Duration::from_millis(50);
 /// How long a stranger waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Strangers at one node. Each has an address of its own.
-pub(super) struct Crowd {
+pub(super) struct HandshakeFlood {
     greeted: Arc<AtomicU32>,
     since: Stopwatch,
     _tasks: JoinSet<()>,
 }
 
-impl Crowd {
+impl HandshakeFlood {
     /// Lets the strangers come to the node at `address`.
-    pub(super) async fn gather(address: &str) -> anyhow::Result<Self> {
+    pub(super) async fn start(address: &str) -> anyhow::Result<Self> {
         let to: SocketAddr = address.parse()?;
         let hello: Arc<[u8]> = hello().await?.into();
         let greeted = Arc::new(AtomicU32::new(0));
         let mut tasks = JoinSet::new();
-        for stranger in 1..=STRANGERS {
-            let from = Ipv4Addr::new(127, 9, 9, stranger);
+        for client in 1..=CLIENTS {
+            let from = Ipv4Addr::new(127, 9, 9, client);
             let (hello, greeted) = (Arc::clone(&hello), Arc::clone(&greeted));
             tasks.spawn(async move {
                 let mut turns = interval(EVERY);
                 turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 loop {
                     turns.tick().await;
-                    if matches!(knock(to, from, &hello).await, Ok(true)) {
+                    if matches!(begin_handshake(to, from, &hello).await, Ok(true)) {
                         greeted.fetch_add(1, Ordering::Relaxed);
                     }
                 }
@@ -68,13 +68,13 @@ impl Crowd {
 }
 
 /// Begins a handshake, and returns whether the node has answered.
-async fn knock(to: SocketAddr, from: Ipv4Addr, hello: &[u8]) -> io::Result<bool> {
+async fn begin_handshake(to: SocketAddr, from: Ipv4Addr, hello: &[u8]) -> io::Result<bool> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
     let mut stream = socket.connect(to).await?;
     stream.write_all(hello).await?;
-    let mut answer = [0];
-    let answered = timeout(PATIENCE, stream.read(&mut answer)).await;
+    let mut response = [0];
+    let answered = timeout(HANDSHAKE_TIMEOUT, stream.read(&mut response)).await;
     Ok(matches!(answered, Ok(Ok(1))))
 }
 
@@ -92,6 +92,6 @@ async fn hello() -> anyhow::Result<Vec<u8>> {
     };
     tokio::select! {
         heard = hears => heard.context("cannot record a handshake"),
-        answer = http.send(&address, HttpRequest::get("/")) => bail!("unexpected answer: {answer:?}"),
+        response = http.send(&address, HttpRequest::get("/")) => bail!("unexpected answer: {response:?}"),
     }
 }

@@ -26,7 +26,7 @@ pub(crate) enum Profile {
 
 /// Options of every node in a cluster.
 #[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Manner {
+pub(crate) struct NodeArgs {
     /// Where the nodes store their records.
     #[arg(long, value_enum, default_value = "disk")]
     pub(crate) store: Store,
@@ -39,7 +39,7 @@ pub(crate) struct Manner {
     pub(crate) partitions: Option<u32>,
 }
 
-impl Manner {
+impl NodeArgs {
     /// Returns the command-line arguments of a node.
     pub(super) fn args(self) -> [&'static str; 4] {
         [
@@ -101,13 +101,13 @@ mod tests {
 
     #[test]
     fn only_options_without_default_values_are_repeated() {
-        let usual = Manner {
+        let usual = NodeArgs {
             store: Store::Disk,
             profile: Profile::Lan,
             partitions: None,
         };
         assert_eq!(usual.shown(), "");
-        let other = Manner {
+        let other = NodeArgs {
             store: Store::Memory,
             profile: Profile::Fast,
             partitions: Some(64),

@@ -1,8 +1,8 @@
-//! [`Place`]: the addresses of a node on the network.
+//! [`Endpoint`]: the addresses of a node on the network.
 
 /// The addresses of a node on the network.
 #[derive(Clone, Debug)]
-pub(in crate::harness) struct Place {
+pub(in crate::harness) struct Endpoint {
     /// The host at which the other nodes reach it.
     pub(in crate::harness) host: String,
     /// The host on which its process listens.
@@ -11,7 +11,7 @@ pub(in crate::harness) struct Place {
     pub(in crate::harness) namespace: Option<String>,
 }
 
-impl Default for Place {
+impl Default for Endpoint {
     /// Returns the loopback address of this machine.
     fn default() -> Self {
         Self {

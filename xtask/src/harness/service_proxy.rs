@@ -1,4 +1,4 @@
-//! [`Door`]: a proxy to the key-value service of a node. Closing it looks to the other nodes like a
+//! [`ServiceProxy`]: a proxy to the key-value service of a node. Closing it looks to the other nodes like a
 //! program that stops its web server before its node.
 
 use std::net::Ipv4Addr;
@@ -11,11 +11,11 @@ use super::Cluster;
 
 /// Forwards connections. Dropping it refuses new connections and closes the open ones.
 #[derive(Debug)]
-pub(super) struct Door {
+pub(super) struct ServiceProxy {
     _serving: JoinSet<()>,
 }
 
-impl Door {
+impl ServiceProxy {
     /// Forwards connections from the returned address to `port`.
     async fn open(port: u16) -> anyhow::Result<(Self, String)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
@@ -48,16 +48,16 @@ async fn serve(listener: TcpListener, port: u16) {
 
 impl Cluster {
     /// Lets the other nodes reach the service of `id` through a door, from its next start on.
-    pub(crate) async fn open_door(&mut self, id: &str) -> anyhow::Result<()> {
-        let (door, address) = Door::open(self.member(id)?.kv_port).await?;
+    pub(crate) async fn start_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
+        let (service_proxy, address) = ServiceProxy::open(self.member(id)?.kv_port).await?;
         self.set_option(id, "KV_ADVERTISE_ADDR", address)?;
-        self.member_mut(id)?.door = Some(door);
+        self.member_mut(id)?.service_proxy = Some(service_proxy);
         Ok(())
     }
 
     /// Closes every connection to the service of `id` and refuses new ones. Its process continues.
-    pub(crate) fn close_door(&mut self, id: &str) -> anyhow::Result<()> {
-        self.member_mut(id)?.door = None;
+    pub(crate) fn stop_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
+        self.member_mut(id)?.service_proxy = None;
         Ok(())
     }
 }

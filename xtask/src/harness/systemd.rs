@@ -1,4 +1,4 @@
-//! [`Machine`]: a container with a real systemd, which runs a program with the unit of `deploy/`.
+//! [`SystemdContainer`]: a container with a real systemd, which runs a program with the unit of `deploy/`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use super::containers::run;
 use crate::clock::Stopwatch;
 use crate::workspace;
 
-const BOOT_LIMIT: Duration = Duration::from_secs(10);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running container. Its disk shows the files of this machine, and keeps changes in memory. Dropping it stops it.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct SystemdContainer {
     root: PathBuf,
     layers: PathBuf,
     boot: Option<Child>,
@@ -23,7 +23,7 @@ pub(crate) struct Machine {
     init: String,
 }
 
-impl Machine {
+impl SystemdContainer {
     /// Boots a container in which `program` is the service, with these lines in its file of variables.
     pub(crate) fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
         let (root, layers) = (directory.join("root"), directory.join("layers"));
@@ -69,7 +69,10 @@ impl Machine {
             .run(&["systemctl", "is-active", "my-service"])
             .is_err()
         {
-            ensure!(watch.elapsed() < BOOT_LIMIT, "the container does not boot");
+            ensure!(
+                watch.elapsed() < BOOT_TIMEOUT,
+                "the container does not boot"
+            );
             let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
             let children = children.context("the container has ended")?;
             machine.init = children.trim().to_owned();
@@ -85,7 +88,7 @@ impl Machine {
     }
 }
 
-impl Drop for Machine {
+impl Drop for SystemdContainer {
     fn drop(&mut self) {
         if let Some(mut boot) = self.boot.take() {
             let _ = run(Command::new("kill").arg(boot.id().to_string()));

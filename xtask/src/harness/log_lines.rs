@@ -27,35 +27,35 @@ pub(crate) struct Line {
 
 /// Receives the output lines of one node.
 #[derive(Debug)]
-pub(super) struct Ear {
+pub(super) struct LineSender {
     node: String,
-    listening: Listening,
+    collector: LineCollector,
 }
 
 /// Receives the output lines of all nodes of a cluster.
 #[derive(Clone, Debug)]
-pub(super) struct Listening {
+pub(super) struct LineCollector {
     watch: Stopwatch,
     lines: Sender<Line>,
 }
 
-impl Listening {
+impl LineCollector {
     /// Returns the sending and the receiving end. Times come from `watch`.
     pub(super) fn start(watch: Stopwatch) -> (Self, Receiver<Line>) {
         let (lines, received) = channel(LINES_MAX);
         (Self { watch, lines }, received)
     }
 
-    pub(super) fn ear(&self, node: &str) -> Ear {
-        Ear {
+    pub(super) fn line_sender(&self, node: &str) -> LineSender {
+        LineSender {
             node: node.to_owned(),
-            listening: self.clone(),
+            collector: self.clone(),
         }
     }
 }
 
-/// Copies `output` to `log` and sends every line to `ear`, until the process ends.
-pub(super) fn copy_and_tell(output: PipeReader, mut log: File, ear: &Ear) {
+/// Copies `output` to `log` and sends every line to `line_sender`, until the process ends.
+pub(super) fn tee(output: PipeReader, mut log: File, line_sender: &LineSender) {
     let mut output = BufReader::new(output);
     let mut bytes = Vec::new();
     loop {
@@ -64,15 +64,15 @@ pub(super) fn copy_and_tell(output: PipeReader, mut log: File, ear: &Ear) {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        let at = ear.listening.watch.elapsed();
+        let at = line_sender.collector.watch.elapsed();
         // A full disk of this machine must not stop the node.
         let _ = log.write_all(&bytes);
         let line = Line {
-            node: ear.node.clone(),
+            node: line_sender.node.clone(),
             at,
             text: String::from_utf8_lossy(&bytes).trim_end().to_owned(),
         };
         // Never waits, because a full pipe would stop the node.
-        let _ = ear.listening.lines.try_send(line);
+        let _ = line_sender.collector.lines.try_send(line);
     }
 }

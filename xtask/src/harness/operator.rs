@@ -9,7 +9,7 @@ use clusterkit_http::client::HttpRequest;
 use serde_json::{Value, json};
 
 use super::Cluster;
-use super::observe::LOOK_LIMIT;
+use super::observe::REQUEST_TIMEOUT;
 
 impl Cluster {
     /// Drains `id`: its data moves to other nodes.
@@ -20,7 +20,7 @@ impl Cluster {
 
     /// Lets `id` leave the cluster after its data has moved to other nodes. Its process then ends
     /// by itself.
-    pub(super) async fn ask_to_leave(&self, id: &str) -> anyhow::Result<()> {
+    pub(super) async fn request_leave(&self, id: &str) -> anyhow::Result<()> {
         let path = format!("/v1/nodes/{id}/drain?leave=true");
         self.change(&self.other_than(id)?, &path, None).await
     }
@@ -65,24 +65,24 @@ impl Cluster {
 
     /// Orders the one of `survivors` that has the newest log to go on without the nodes `lost`. Returns this node, and the
     /// partitions that lose writes.
-    pub(crate) async fn give_up(
+    pub(crate) async fn force_recovery(
         &self,
         lost: &[String],
         survivors: &[String],
     ) -> anyhow::Result<(String, BTreeSet<usize>)> {
         let mut newest = None;
         for id in survivors {
-            let request = HttpRequest::get("/consensus/stats").within(LOOK_LIMIT);
-            let answer = self.http.send(&self.member(id)?.address(), request).await?;
-            let stats: Value = serde_json::from_slice(answer.body())?;
+            let request = HttpRequest::get("/consensus/stats").within(REQUEST_TIMEOUT);
+            let response = self.http.send(&self.member(id)?.address(), request).await?;
+            let stats: Value = serde_json::from_slice(response.body())?;
             let log = ["last_log_term", "last_log_index"].map(|field| stats[field].as_u64());
             newest = newest.max(Some((log, id)));
         }
         let (_, id) = newest.context("no survivor")?;
         let order = json!({"lost": lost});
         let sent = self.send(Method::Post, id, "/v1/recovery", Some(order));
-        let answer = sent.await?;
-        let partitions = answer["partitions"].as_array().context("no partitions")?;
+        let response = sent.await?;
+        let partitions = response["partitions"].as_array().context("no partitions")?;
         let partitions = partitions.iter().filter_map(Value::as_u64);
         let partitions = partitions.map(usize::try_from).collect::<Result<_, _>>()?;
         Ok((id.clone(), partitions))
@@ -106,16 +106,16 @@ impl Cluster {
         body: Option<Value>,
     ) -> anyhow::Result<Value> {
         let address = self.member(through)?.address();
-        let request = HttpRequest::new(method, path).within(LOOK_LIMIT);
+        let request = HttpRequest::new(method, path).within(REQUEST_TIMEOUT);
         let request = match &body {
             Some(body) => request.json_body(body),
             None => request,
         };
-        let answer = self.http.send(&address, request).await?;
-        if !answer.is_success() {
-            let body = String::from_utf8_lossy(answer.body()).into_owned();
-            bail!("{through} answered {} to {path}: {body}", answer.status());
+        let response = self.http.send(&address, request).await?;
+        if !response.is_success() {
+            let body = String::from_utf8_lossy(response.body()).into_owned();
+            bail!("{through} answered {} to {path}: {body}", response.status());
         }
-        serde_json::from_slice(answer.body()).context("the answer is not JSON")
+        serde_json::from_slice(response.body()).context("the answer is not JSON")
     }
 }

@@ -27,7 +27,7 @@ impl Test {
             }
             self.cluster.set_seeds(id, &seeds)?;
         }
-        self.meet().await
+        self.bootstrap().await
     }
 
     pub(super) async fn seeds_one_name(&mut self) -> anyhow::Result<()> {
@@ -36,7 +36,7 @@ impl Test {
             let seed = format!("{NAME}:{}", self.cluster.member(id)?.http_port);
             self.cluster.set_seeds(id, &[seed])?;
         }
-        self.meet().await
+        self.bootstrap().await
     }
 
     pub(super) async fn seeds_in_order(&mut self) -> anyhow::Result<()> {
@@ -66,11 +66,11 @@ impl Test {
                 .set_option(id, "KV_ADVERTISE_ADDR", format!("{host}:{kv}"))?;
             self.cluster.set_seeds(id, &seeds)?;
         }
-        self.meet().await
+        self.bootstrap().await
     }
 
     /// Starts all nodes for the first time.
-    async fn meet(&mut self) -> anyhow::Result<()> {
+    async fn bootstrap(&mut self) -> anyhow::Result<()> {
         self.start_in_any_order().await?;
         self.met().await
     }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::{FAILOVER_LIMIT, Test};
+use super::{FAILOVER_TIMEOUT, Test};
 use crate::harness::Cluster;
 
 /// Time limit for nodes to end after SIGTERM, also if all of them stop.
-const STOP_LIMIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Test {
     pub(super) async fn restart_first_node(&mut self) -> anyhow::Result<()> {
@@ -17,16 +17,16 @@ impl Test {
             .await?;
         self.mark().await?;
         let first = self.ids.first().context("no node")?.clone();
-        self.stop_well(&first).await?;
+        self.stop_gracefully(&first).await?;
         self.more_writes().await?;
-        self.start_well(&first).await
+        self.start_until_ready(&first).await
     }
 
     pub(super) async fn stop_in_turn(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         self.mark().await?;
         for id in self.shuffled_ids() {
-            self.stop_well(&id).await?;
+            self.stop_gracefully(&id).await?;
         }
         self.start_in_any_order().await
     }
@@ -35,23 +35,26 @@ impl Test {
         self.form().await?;
         self.mark().await?;
         self.note("all nodes stop");
-        let took = self.cluster.stop_together(&self.ids, STOP_LIMIT).await?;
+        let took = self
+            .cluster
+            .stop_together(&self.ids, SHUTDOWN_TIMEOUT)
+            .await?;
         self.measured("stop", took);
         self.start_in_any_order().await
     }
 
     pub(super) async fn web_server_first(&mut self) -> anyhow::Result<()> {
         for id in &self.ids {
-            self.cluster.open_door(id).await?;
+            self.cluster.start_service_proxy(id).await?;
         }
         self.form().await?;
         self.mark().await?;
         for id in self.shuffled_ids() {
-            self.cluster.close_door(&id)?;
-            self.stop_well(&id).await?;
+            self.cluster.stop_service_proxy(&id)?;
+            self.stop_gracefully(&id).await?;
         }
         for id in &self.ids {
-            self.cluster.open_door(id).await?;
+            self.cluster.start_service_proxy(id).await?;
         }
         self.start_in_any_order().await
     }
@@ -60,8 +63,8 @@ impl Test {
         self.form().await?;
         for id in [self.ids.clone(), self.ids.clone()].concat() {
             let mark = self.cluster.mark().await?;
-            self.stop_well(&id).await?;
-            self.start_well(&id).await?;
+            self.stop_gracefully(&id).await?;
+            self.start_until_ready(&id).await?;
             self.cluster.nothing_copied_since(&mark).await?;
         }
         let (failed, error) = (self.writer.failed(), self.writer.last_error());
@@ -77,7 +80,7 @@ impl Test {
             self.cluster.kill(id)?;
         }
         self.note(&format!("only {survivor} runs"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let seen = cluster.readiness(&survivor).await?;
             ensure!(!seen.ready, "{survivor} is ready, but cannot accept writes");
             ensure!(
@@ -89,7 +92,9 @@ impl Test {
             Ok(())
         };
         let what = "the remaining node to report that it cannot serve";
-        self.cluster.wait_until(what, FAILOVER_LIMIT, look).await?;
+        self.cluster
+            .wait_until(what, FAILOVER_TIMEOUT, condition)
+            .await?;
         dead.iter().try_for_each(|id| self.cluster.restart(id))
     }
 
@@ -104,36 +109,41 @@ impl Test {
         self.note(&format!(
             "the only copies of some partitions are on {victim}, which is down"
         ));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
             let lost = view.partitions.iter().any(|row| row.primary.is_none());
             ensure!(lost, "every partition still has a primary");
             cluster.all_ready().await
         };
         let what = "the other nodes to be ready although partitions have no primary";
-        self.cluster.wait_until(what, FAILOVER_LIMIT, look).await?;
+        self.cluster
+            .wait_until(what, FAILOVER_TIMEOUT, condition)
+            .await?;
         self.cluster.restart(&victim)
     }
 
     /// Stops `id`, which must end by itself within the limit.
-    async fn stop_well(&mut self, id: &str) -> anyhow::Result<()> {
+    async fn stop_gracefully(&mut self, id: &str) -> anyhow::Result<()> {
         self.note(&format!("{id} stops"));
-        let took = self.cluster.stop(id, STOP_LIMIT).await?;
+        let took = self.cluster.stop(id, SHUTDOWN_TIMEOUT).await?;
         self.measured("stop", took);
         Ok(())
     }
 
     /// Starts `id` again and waits until it is ready.
-    pub(super) async fn start_well(&mut self, id: &str) -> anyhow::Result<()> {
+    pub(super) async fn start_until_ready(&mut self, id: &str) -> anyhow::Result<()> {
         self.cluster.restart(id)?;
         self.note(&format!("{id} starts again"));
-        let look = async |cluster: &Cluster| {
+        let condition = async |cluster: &Cluster| {
             let seen = cluster.readiness(id).await?;
             ensure!(seen.ready, "{id} is not ready: {}", seen.reason);
             Ok(())
         };
         let what = format!("{id} to be ready again");
-        let took = self.cluster.wait_until(&what, FAILOVER_LIMIT, look).await?;
+        let took = self
+            .cluster
+            .wait_until(&what, FAILOVER_TIMEOUT, condition)
+            .await?;
         self.measured("return", took);
         Ok(())
     }

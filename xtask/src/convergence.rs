@@ -149,7 +149,7 @@ pub(crate) fn moved_the_minimum(
 
 /// Returns the number of in-sync copies on the right nodes, and the number that there should be.
 /// This shows the progress of the recovery. Copies beyond a node's share by weight do not count.
-pub(crate) fn copies_in_place(view: &View, expected: &[String]) -> (usize, usize) {
+pub(crate) fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usize) {
     let nodes = expected.len().max(1);
     let wanted = view.partitions.len() * view.replication_factor.min(nodes);
     let weight = |id: &String| view.nodes.get(id).map_or(1, |node| node.weight as usize);
@@ -223,7 +223,7 @@ pub(crate) mod tests {
     }
 
     /// Checks a cluster whose nodes all show a good view with `change` applied.
-    fn judge(change: impl Fn(&mut View)) -> String {
+    fn check_after(change: impl Fn(&mut View)) -> String {
         let mut view = good();
         change(&mut view);
         let ids = ["a", "b", "c"].map(str::to_owned);
@@ -233,29 +233,31 @@ pub(crate) mod tests {
 
     #[test]
     fn the_first_problem_is_named() {
-        assert_eq!(judge(|_| {}), "healed");
+        assert_eq!(check_after(|_| {}), "healed");
         assert_eq!(
-            judge(|v| v.partitions[1].primary = None),
+            check_after(|v| v.partitions[1].primary = None),
             "partition 1 has no primary"
         );
         assert_eq!(
-            judge(|v| v.partitions[0].replicas = vec![]),
+            check_after(|v| v.partitions[0].replicas = vec![]),
             "partition 0 has 1 copies, expected 2"
         );
         assert_eq!(
-            judge(|v| v.partitions[0].replicas = vec!["a".into()]),
+            check_after(|v| v.partitions[0].replicas = vec!["a".into()]),
             "partition 0 names a node twice: [\"a\", \"a\"]"
         );
         assert_eq!(
-            judge(|v| v.partitions[2].behind = vec!["a".into()]),
+            check_after(|v| v.partitions[2].behind = vec!["a".into()]),
             "partition 2 has copies that are behind on [\"a\"]"
         );
-        assert!(judge(|v| v.partitions[2].joining = vec!["b".into()]).contains("is moving"));
+        assert!(check_after(|v| v.partitions[2].joining = vec!["b".into()]).contains("is moving"));
         assert!(
-            judge(|v| v.nodes.get_mut("b").unwrap().status = "down".into())
+            check_after(|v| v.nodes.get_mut("b").unwrap().status = "down".into())
                 .starts_with("the active nodes are")
         );
-        assert!(judge(|v| v.partitions[1].primary = Some("a".into())).contains("not balanced"));
+        assert!(
+            check_after(|v| v.partitions[1].primary = Some("a".into())).contains("not balanced")
+        );
     }
 
     #[test]
@@ -287,33 +289,33 @@ pub(crate) mod tests {
             "copies": 2, "minimum": 2, "primary_changes": 1,
         }))
         .unwrap();
-        let judge = |copied, plans: &[PlanDocument]| {
+        let check_after = |copied, plans: &[PlanDocument]| {
             let plans = plans.to_vec();
             moved_the_minimum(&before, &after, &Movement { copied, plans })
                 .map_err(|wrong| wrong.to_string())
         };
-        assert_eq!(judge(2, std::slice::from_ref(&plan)), Ok(2));
+        assert_eq!(check_after(2, std::slice::from_ref(&plan)), Ok(2));
         assert_eq!(
-            judge(3, std::slice::from_ref(&plan)),
+            check_after(3, std::slice::from_ref(&plan)),
             Err("the cluster made 3 copies, the minimum is 2; plans: [NodeJoin]".to_owned())
         );
-        let twice = judge(4, &[plan.clone(), plan.clone()]).unwrap_err();
+        let twice = check_after(4, &[plan.clone(), plan.clone()]).unwrap_err();
         assert!(twice.contains("prove a minimum of 4"), "{twice}");
         let mut unproven = plan;
         unproven.minimum = None;
-        let refused = judge(2, &[unproven]).unwrap_err();
+        let refused = check_after(2, &[unproven]).unwrap_err();
         assert!(refused.contains("is not proven"), "{refused}");
     }
 
     #[test]
     fn progress_counts_in_sync_copies_up_to_the_share() {
         let ids = ["a", "b", "c"].map(str::to_owned);
-        assert_eq!(copies_in_place(&good(), &ids), (6, 6));
+        assert_eq!(replicas_in_place(&good(), &ids), (6, 6));
         let uneven = view(&["a", "b", "c"], &[&["a", "b"], &["a", "b"], &["a", "b"]]);
-        assert_eq!(copies_in_place(&uneven, &ids), (4, 6));
+        assert_eq!(replicas_in_place(&uneven, &ids), (4, 6));
         let mut behind = good();
         behind.partitions[0].behind = vec!["b".into()];
-        assert_eq!(copies_in_place(&behind, &ids), (5, 6));
+        assert_eq!(replicas_in_place(&behind, &ids), (5, 6));
     }
 
     #[test]

@@ -23,58 +23,63 @@ impl Cluster {
     }
 
     /// Stops `id`, like [`Self::stop_together`].
-    pub(crate) async fn stop(&mut self, id: &str, limit: Duration) -> anyhow::Result<Duration> {
-        self.stop_together(&[id.to_owned()], limit).await
+    pub(crate) async fn stop(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
+        self.stop_together(&[id.to_owned()], timeout).await
     }
 
-    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `limit` until
+    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` until
     /// all have ended by themselves. Returns the time until the last end. The nodes stay members.
     pub(crate) async fn stop_together(
         &mut self,
         ids: &[String],
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Duration> {
         for id in ids {
             let process = self.member(id)?.process.as_ref();
             let process = process.with_context(|| format!("{id} is not running"))?;
             process.terminate()?;
         }
-        self.end_well(ids, "SIGTERM", limit).await
+        self.wait_for_clean_exit(ids, "SIGTERM", timeout).await
     }
 
-    /// Asks another node to remove `id` from the cluster for good, and waits up to `limit` until
+    /// Asks another node to remove `id` from the cluster for good, and waits up to `timeout` until
     /// its process has ended by itself.
-    pub(crate) async fn leave(&mut self, id: &str, limit: Duration) -> anyhow::Result<Duration> {
-        self.ask_to_leave(id).await?;
-        self.end_well(&[id.to_owned()], "being asked to leave", limit)
+    pub(crate) async fn leave(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
+        self.request_leave(id).await?;
+        self.wait_for_clean_exit(&[id.to_owned()], "being asked to leave", timeout)
             .await
     }
 
-    /// Waits up to `limit` until the process of `id` has ended with an error, and returns the end
+    /// Waits up to `timeout` until the process of `id` has ended with an error, and returns the end
     /// of its log.
-    pub(crate) async fn refused(&mut self, id: &str, limit: Duration) -> anyhow::Result<String> {
-        for (id, status) in self.ends(&[id.to_owned()], "its start", limit).await? {
+    pub(crate) async fn refused(&mut self, id: &str, timeout: Duration) -> anyhow::Result<String> {
+        for (id, status) in self
+            .wait_for_exit(&[id.to_owned()], "its start", timeout)
+            .await?
+        {
             ensure!(!status.success(), "{id} ended with {status}, not an error");
         }
         Ok(log_tail(&self.member(id)?.log, 4))
     }
 
-    /// Waits up to `limit` until the process of `id`, which was removed, has ended by itself. Returns
+    /// Waits up to `timeout` until the process of `id`, which was removed, has ended by itself. Returns
     /// the time taken.
-    pub(crate) async fn gone(&mut self, id: &str, limit: Duration) -> anyhow::Result<Duration> {
+    pub(crate) async fn gone(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
-        let ended = self.ends(&[id.to_owned()], "its removal", limit).await;
+        let ended = self
+            .wait_for_exit(&[id.to_owned()], "its removal", timeout)
+            .await;
         ended.map(|_| watch.elapsed())
     }
 
-    async fn end_well(
+    async fn wait_for_clean_exit(
         &mut self,
         ids: &[String],
         after: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
-        for (id, status) in self.ends(ids, after, limit).await? {
+        for (id, status) in self.wait_for_exit(ids, after, timeout).await? {
             ensure!(status.success(), "{id} ended with {status} after {after}");
         }
         Ok(watch.elapsed())
@@ -82,11 +87,11 @@ impl Cluster {
 
     /// Waits until the processes of `ids` have ended by themselves. Kills those that still run at
     /// the limit.
-    async fn ends(
+    async fn wait_for_exit(
         &mut self,
         ids: &[String],
         after: &str,
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Vec<(String, ExitStatus)>> {
         let (watch, mut ended) = (Stopwatch::start(), Vec::new());
         let mut running = Vec::new();
@@ -104,10 +109,10 @@ impl Cluster {
             if left.is_empty() {
                 return Ok(ended);
             }
-            if watch.elapsed() >= limit {
+            if watch.elapsed() >= timeout {
                 let names: Vec<&str> = left.iter().map(|(id, _)| id.as_str()).collect();
                 bail!(
-                    "{} did not end within {limit:?} after {after}",
+                    "{} did not end within {timeout:?} after {after}",
                     names.join(", ")
                 );
             }
