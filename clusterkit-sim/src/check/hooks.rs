@@ -163,13 +163,13 @@ pub fn check(
         let mut through = BTreeSet::new();
         let mut missed = Vec::new();
         for process in &processes {
-            let mut judge = Judge::new(&log, process);
+            let mut checker = Checker::new(&log, process);
             for call in &process.calls {
-                judge.take(call)?;
+                checker.take(call)?;
             }
-            through.append(&mut judge.through);
-            through.append(&mut judge.later);
-            missed.append(&mut judge.missed);
+            through.append(&mut checker.through);
+            through.append(&mut checker.later);
+            missed.append(&mut checker.missed);
         }
         // Everything up to a cursor must have been handled. This also holds for a process that
         // ended during its start, or that was refused because it ran on a copied disk.
@@ -320,8 +320,8 @@ impl<'a> Log<'a> {
         };
         let primaries = change.old_primary.iter().chain(&change.new_primary);
         let mut nodes = primaries.chain(&change.sources).chain([&change.target]);
-        let judged = verdicts.iter().map(|judged| &judged.partition);
-        let mut held = partitions_before_leave.iter().chain(judged);
+        let decided = verdicts.iter().map(|decided| &decided.partition);
+        let mut held = partitions_before_leave.iter().chain(decided);
         *node == me || held.any(|held| *held == change.partition) || nodes.any(|n| n == node)
     }
 }
@@ -334,7 +334,7 @@ struct Last {
 }
 
 /// Checks the hook calls of one process, one after another.
-struct Judge<'a> {
+struct Checker<'a> {
     log: &'a Log<'a>,
     node: RaftId,
     after: EventSeq,
@@ -348,7 +348,7 @@ struct Judge<'a> {
     rejoined: BTreeMap<Place, Duration>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> Checker<'a> {
     const fn new(log: &'a Log<'a>, process: &HookedProcess) -> Self {
         Self {
             log,

@@ -174,7 +174,7 @@ mod tests {
     }
     use Said::{Acknowledged, Applied, Committed};
 
-    fn judge(all: &[Said]) -> Result<(), String> {
+    fn run_checker(all: &[Said]) -> Result<(), String> {
         let mut replicas = Replicas::new();
         let mut told = all.iter().map(|said| match *said {
             Applied(node, index, hash) => replicas.applied(RaftId(node), LogIndex(index), hash, AT),
@@ -183,9 +183,9 @@ mod tests {
             }
             Acknowledged(index, hash) => replicas.acknowledged(LogIndex(index), hash, AT),
         });
-        let judged = told.try_for_each(|said| said);
-        let judged = judged.and_then(|()| replicas.finish(AT));
-        judged.map_err(|violation| violation.rule)
+        let checked = told.try_for_each(|said| said);
+        let checked = checked.and_then(|()| replicas.finish(AT));
+        checked.map_err(|violation| violation.rule)
     }
 
     #[test]
@@ -201,7 +201,7 @@ mod tests {
             Committed(2, 1, 7),
             Committed(2, 2, 8),
         ];
-        assert_eq!(judge(&restarted), Ok(()));
+        assert_eq!(run_checker(&restarted), Ok(()));
         let mut replicas = Replicas::new();
         assert_eq!(replicas.last_committed(), None);
         replicas.committed(RaftId(1), LogIndex(4), 1, AT).unwrap();
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn every_difference_is_found() {
-        let check = |all: &[Said], rule: &str| assert_eq!(judge(all), Err(rule.to_owned()));
+        let check = |all: &[Said], rule: &str| assert_eq!(run_checker(all), Err(rule.to_owned()));
         check(&[Applied(1, 2, 20), Applied(2, 2, 21)], "states-differ");
         check(&[Committed(1, 2, 20), Committed(1, 2, 21)], "log-changed");
         check(&[Committed(1, 2, 20), Acknowledged(2, 21)], "ack-lost");

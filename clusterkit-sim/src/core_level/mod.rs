@@ -6,7 +6,7 @@
 //! changes, loses proposals and accepts late ones. `net` delivers reports, proposals and questions,
 //! and `mesh` probes. `process` has processes that start, join, announce themselves and die. `app`
 //! is a program that writes, copies and deletes data, and sometimes fails. Every node has its own
-//! view, which is as old as the network makes it. `judge` checks every command from outside, and
+//! view, which is as old as the network makes it. `oracle` checks every command from outside, and
 //! `settle` checks the final state after the last fault.
 //!
 //! The simulation does not poll: it jumps from one event to the next.
@@ -29,7 +29,7 @@ pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
     let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);
-    outcome.open_checks.excused = world.judge.excused.len() as u64;
+    outcome.open_checks.excused = world.oracle.excused.len() as u64;
     // The checks of leases assume clocks within their margin.
     outcome.open_checks.skipped = u64::from(!world.trusts_clocks);
     let (faults, trace) = world.into_parts();

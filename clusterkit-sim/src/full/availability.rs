@@ -61,7 +61,7 @@ impl World {
                 _ => return None,
             });
         }
-        let (state, voters) = (self.judge.newest()?, self.first_voters.as_ref()?);
+        let (state, voters) = (self.oracle.newest()?, self.first_voters.as_ref()?);
         let numbers = voters.iter().filter_map(|&it| number(&state.name_of(it)));
         let sound = numbers.filter(|it| !impaired.contains(it)).count();
         let config = state.config();

@@ -15,7 +15,7 @@ const REGROUPED: Duration = Duration::from_secs(4);
 impl World {
     /// Shows the newest state to `durability`.
     pub(super) fn watch_durability(&mut self) {
-        let Some(state) = self.judge.newest() else {
+        let Some(state) = self.oracle.newest() else {
             return;
         };
         self.durability.observe(state, self.now);
@@ -147,7 +147,7 @@ impl World {
     /// Returns true if the log names a live member besides node `index`.
     fn has_other_members(&self, index: usize) -> bool {
         let me = self.nodes[index].member;
-        self.judge.newest().is_some_and(|state| {
+        self.oracle.newest().is_some_and(|state| {
             let mut nodes = state.nodes();
             nodes.any(|node| node.status.is_live() && Some(node.raft_id) != me)
         })
@@ -179,7 +179,7 @@ impl World {
     /// Returns true if another live member has an in-sync copy of every partition that node `index`
     /// has in sync.
     fn others_hold(&self, index: usize) -> bool {
-        let (Some(me), Some(state)) = (self.nodes[index].member, self.judge.newest()) else {
+        let (Some(me), Some(state)) = (self.nodes[index].member, self.oracle.newest()) else {
             return false;
         };
         let live = |node: &RaftId| *node != me && state.is_live(*node);
@@ -206,7 +206,7 @@ impl World {
             let gone = voters.iter().filter(|id| is_gone(id));
             gone.count() * 2 >= voters.len()
         });
-        self.is_lost |= self.judge.newest().is_some_and(|state| {
+        self.is_lost |= self.oracle.newest().is_some_and(|state| {
             let mut members = state.nodes().map(|node| node.raft_id);
             members.len() > 0 && members.all(|id| is_gone(&id))
         });

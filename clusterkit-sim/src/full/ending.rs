@@ -67,7 +67,7 @@ impl World {
                 .skip(format_args!("recovery and hooks: the quorum is lost")),
             false => self.check_hooks()?,
         }
-        let excuses = self.durability.excuses(self.judge.newest());
+        let excuses = self.durability.excuses(self.oracle.newest());
         if excuses.partitions() > 0 {
             self.note(format_args!("excused: {excuses}"));
         }
@@ -197,7 +197,7 @@ impl World {
         };
         // A removed node that does not know that yet may receive the event later, or never.
         let is_member = |member: Option<RaftId>| {
-            let known = self.judge.newest().zip(member);
+            let known = self.oracle.newest().zip(member);
             known.is_some_and(|(state, member)| state.node(member).is_some())
         };
         let living: Vec<_> = self

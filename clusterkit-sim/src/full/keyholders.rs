@@ -15,9 +15,9 @@ const STRANGER: KeyId = KeyId::from_bytes([7; 32]);
 
 /// The keys of all members that were ever seen.
 #[derive(Debug, Default)]
-pub(super) struct KeyJudge(BTreeMap<RaftId, KeyId>);
+pub(super) struct KeyOracle(BTreeMap<RaftId, KeyId>);
 
-impl KeyJudge {
+impl KeyOracle {
     /// Checks that a node with the state `state` lets members in, those that it does not know yet, too, and neither removed
     /// members nor strangers.
     pub(super) fn see(&mut self, state: &ClusterState, now: Duration) -> Result<(), Violation> {

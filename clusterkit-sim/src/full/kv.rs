@@ -137,11 +137,11 @@ impl Program for Kv {
         check_balanced(&client, &router).await?;
         let until = client.true_time() + COPIES_MAX;
         loop {
-            let judged = match self.copies(&client, &router).await {
+            let checked = match self.copies(&client, &router).await {
                 Ok(copies) => records::check_final(&history, &losses, &copies, client.true_time()),
                 Err(unreadable) => Err(unreadable),
             };
-            match judged {
+            match checked {
                 // The primary finishes a write that some copies lack. A drained member may leave
                 // while it is asked.
                 Err(found)
@@ -150,7 +150,7 @@ impl Program for Kv {
                 {
                     tokio::time::sleep(COPIES_PAUSE).await;
                 }
-                judged => return judged,
+                checked => return checked,
             }
         }
     }

@@ -19,7 +19,7 @@
 //! This level does not use turmoil, which cannot stop a process, drift its timers, or send again
 //! what a cut held back.
 //!
-//! `world` injects the faults and checks every node after every turn (`judge`). A [`Program`] runs
+//! `world` injects the faults and checks every node after every turn (`oracle`). A [`Program`] runs
 //! on its machines: `kv` for `cargo xtask sim`, whose clients (`workload`) record what they saw, or
 //! a user's program through [`Simulation`].
 
@@ -31,12 +31,12 @@ mod ending;
 mod fabric;
 mod faults;
 mod hooks;
-mod judge;
 mod keyholders;
 mod keys;
 mod kv;
 mod machine;
 mod net;
+mod oracle;
 mod owners;
 mod program;
 mod scenes;

@@ -14,7 +14,7 @@ use clusterkit_core::id::{ClusterId, Epoch, LogIndex, PartitionId, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 
-use super::keyholders::KeyJudge;
+use super::keyholders::KeyOracle;
 use crate::Violation;
 
 /// Number of states that are kept for comparison.
@@ -22,9 +22,9 @@ const STATES_KEPT: usize = 256;
 
 /// What the nodes have shown so far.
 #[derive(Debug, Default)]
-pub(crate) struct Judge {
+pub(crate) struct Oracle {
     cluster: Option<ClusterId>,
-    keys: KeyJudge,
+    keys: KeyOracle,
     states: BTreeMap<LogIndex, (RaftId, Arc<ClusterState>)>,
     owners: BTreeMap<(PartitionId, Epoch), RaftId>,
     /// The node that was the leader of each term, by its own view.
@@ -39,7 +39,7 @@ pub(crate) struct Judge {
     unseen: Option<u64>,
 }
 
-impl Judge {
+impl Oracle {
     /// Records what a present or recent leader shows of the log.
     pub(crate) fn see_leader(&mut self, view: &View) {
         self.committed = self.committed.max(view.committed);

@@ -18,10 +18,10 @@ use super::durability::{DESTROY_DATA, Durability};
 use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
-use super::judge::Judge;
 use super::keys::Keys;
 use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
+use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
 use super::program::{self, Cast, End, HTTP_PORT, Probe, Shared, SimClient, Start};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
@@ -126,7 +126,7 @@ pub(super) struct World {
     clients_wanted: u32,
     /// Description of the program for the trace.
     about: String,
-    pub(super) judge: Judge,
+    pub(super) oracle: Oracle,
     /// Every event of the log.
     pub(super) committed: Vec<Event>,
     /// The hook record of every process.
@@ -216,7 +216,7 @@ impl World {
             clients: Vec::new(),
             clients_wanted: cast.clients,
             about: cast.about,
-            judge: Judge::default(),
+            oracle: Oracle::default(),
             committed: Vec::new(),
             notes: Vec::new(),
             tokens: Tokens::default(),
@@ -467,7 +467,7 @@ impl World {
     /// Returns true if node `number` is a member in the newest state that any node has shown.
     fn is_member(&self, number: u32) -> bool {
         let id = format!("node-{number}");
-        let newest = self.judge.newest();
+        let newest = self.oracle.newest();
         newest.is_some_and(|state| state.node_by_id(&id).is_some())
     }
 
@@ -486,7 +486,7 @@ impl World {
         let leads = view.leadership.is_leader || leader.is_some() && leader == node.member;
         let led = leads.then_some(view.leadership.term);
         if std::mem::replace(&mut node.led, led).is_some() || leads {
-            self.judge.see_leader(&view);
+            self.oracle.see_leader(&view);
         }
         Some((cluster, view))
     }
@@ -494,7 +494,7 @@ impl World {
     /// Records that node `index` cannot be checked any more.
     fn miss_leader(&mut self, index: usize) {
         if let Some(term) = self.nodes[index].led.take() {
-            self.judge.miss_leader(term);
+            self.oracle.miss_leader(term);
         }
     }
 
@@ -565,7 +565,7 @@ impl World {
                     self.trace.comment(self.now, &format!("{event:?}"));
                 }
                 if clocks_agree {
-                    self.judge.check_decision(event, self.now)?;
+                    self.oracle.check_decision(event, self.now)?;
                 }
                 self.committed.push(Event::clone(event));
             }
@@ -575,7 +575,7 @@ impl World {
         self.nodes[index].known_since = known_since;
         self.check_copies(index, me)?;
         let leader_waits = self.leader_waits();
-        self.judge.see(me, &view, changed, leader_waits, self.now)
+        self.oracle.see(me, &view, changed, leader_waits, self.now)
     }
 
     /// Checks that no other process than that of node `index` runs as the member `me`.
@@ -601,7 +601,7 @@ impl World {
     /// and no node because the leader itself was cut off.
     fn check_removals(&self, known: usize) -> Result<(), Violation> {
         let timing = LeaseTiming::FAST;
-        let since = self.now.saturating_sub(FaultSchedule::judged_after(timing));
+        let since = self.now.saturating_sub(FaultSchedule::stable_for(timing));
         // A previous leader may not know its successor yet.
         let leader = self.nodes.iter().max_by_key(|node| node.led);
         let Some(leader) = leader.filter(|leader| leader.is_up_since(since)) else {
@@ -649,7 +649,7 @@ impl World {
             return;
         }
         let number = node.number;
-        let newest = self.judge.newest();
+        let newest = self.oracle.newest();
         let earlier = newest
             .zip(node.member)
             .and_then(|(state, me)| state.node(me));

@@ -31,7 +31,7 @@ impl Side {
 
 impl FaultSchedule {
     /// Returns how long a process must have been a member before its removal is judged.
-    pub(crate) fn judged_after(timing: LeaseTiming) -> Duration {
+    pub(crate) fn stable_for(timing: LeaseTiming) -> Duration {
         timing.wait() * CALM
     }
 
@@ -45,7 +45,7 @@ impl FaultSchedule {
         timing: LeaseTiming,
         now: Duration,
     ) -> Option<&'static str> {
-        let since = now.saturating_sub(Self::judged_after(timing));
+        let since = now.saturating_sub(Self::stable_for(timing));
         if !self.runs(node.0, since, now) || !self.runs(leader.0, since, now) {
             return None;
         }
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removal_is_judged_by_the_connections_of_the_node() {
+    fn a_removal_is_checked_against_the_connections_of_the_node() {
         let check = |faults: &str, millis: u64, expected: Option<&str>| {
             let faults: FaultSchedule = faults.parse().unwrap();
             let (leader, others) = ((1, 0), [(2, 0), (3, 0)]);

@@ -77,7 +77,7 @@ fn process(after: u64, lives: bool, calls: Vec<HookCall>) -> HookedProcess {
     }
 }
 
-fn judge(committed: &[Event], processes: &[HookedProcess]) -> Result<(), String> {
+fn run_checker(committed: &[Event], processes: &[HookedProcess]) -> Result<(), String> {
     let until = committed.last().map_or(EventSeq(0), |event| event.seq);
     check(committed, processes, until, NOW).map_err(|violation| violation.rule)
 }
@@ -95,13 +95,13 @@ fn a_running_process_receives_every_event_in_order() {
         let at_index = usize::try_from(at).unwrap();
         call(&log[at_index], at * 10, at * 10 + 5, DONE)
     });
-    let living = |calls: &[HookCall]| judge(&log, &[process(0, true, calls.to_vec())]);
+    let living = |calls: &[HookCall]| run_checker(&log, &[process(0, true, calls.to_vec())]);
     assert_eq!(living(&[a, b, c]), Ok(()));
     // Partitions do not wait for each other.
     assert_eq!(living(&[a, c, call(&log[1], 30, 40, DONE)]), Ok(()));
     assert_eq!(living(&[a, c]), broken("hook-lost"));
-    assert_eq!(judge(&log, &[process(0, false, vec![a])]), Ok(()));
-    assert_eq!(judge(&log, &[process(1, true, vec![b, c])]), Ok(()));
+    assert_eq!(run_checker(&log, &[process(0, false, vec![a])]), Ok(()));
+    assert_eq!(run_checker(&log, &[process(1, true, vec![b, c])]), Ok(()));
     let early = call(&log[2], 0, 5, DONE);
     let late = call(&log[0], 10, 15, DONE);
     assert_eq!(living(&[early, late, b]), broken("hook-order"));
@@ -124,7 +124,7 @@ fn a_new_process_continues_after_its_cursor() {
         ..call(&log[1], 6, 7, DONE)
     };
     let rest = |after, calls| {
-        judge(
+        run_checker(
             &log,
             &[process(0, false, vec![a, cut]), process(after, true, calls)],
         )
@@ -140,7 +140,7 @@ fn a_new_process_continues_after_its_cursor() {
     // The cursor is already after a call that was cut short.
     assert_eq!(rest(2, vec![]), broken("hook-lost"));
     assert_eq!(
-        judge(
+        run_checker(
             &log,
             &[process(0, false, vec![a, cut]), process(2, false, vec![])]
         ),
@@ -158,17 +158,17 @@ fn only_requests_to_this_node_are_repeated() {
             failed(&log[0], 5),
             call(&log[0], 9, 10, DONE),
         ];
-        judge(log, &[process(0, true, calls)])
+        run_checker(log, &[process(0, true, calls)])
     };
     assert_eq!(twice(&asked), Ok(()));
     assert_eq!(twice(&[switched(1, 0)]), broken("hook-repeated"));
     let told_once = vec![failed(&asked[0], 0)];
     assert_eq!(
-        judge(&asked, &[process(0, true, told_once.clone())]),
+        run_checker(&asked, &[process(0, true, told_once.clone())]),
         broken("hook-lost")
     );
     assert_eq!(
-        judge(
+        run_checker(
             &[switched(1, 0)],
             &[process(0, true, vec![failed(&switched(1, 0), 0)])]
         ),
@@ -178,10 +178,10 @@ fn only_requests_to_this_node_are_repeated() {
     let log = [asked[0].clone(), switched(2, 0)];
     let rest = call(&log[1], 9, 10, DONE);
     assert_eq!(
-        judge(&log, &[process(0, true, [told_once, vec![rest]].concat())]),
+        run_checker(&log, &[process(0, true, [told_once, vec![rest]].concat())]),
         Ok(())
     );
-    assert_eq!(judge(&log, &[process(0, true, vec![rest])]), Ok(()));
+    assert_eq!(run_checker(&log, &[process(0, true, vec![rest])]), Ok(()));
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_rejoin_hook_ends_before_the_changes_it_causes() {
         let rejoin = call(&log[0], 0, 50, DONE);
         let (during, later) = (call(&log[1], 20, 30, DONE), call(&log[1], 50, 60, DONE));
         assert_eq!(
-            judge(&log, &[process(0, true, vec![rejoin, later])]),
+            run_checker(&log, &[process(0, true, vec![rejoin, later])]),
             Ok(())
         );
         let expected = if is_bound {
@@ -199,7 +199,7 @@ fn a_rejoin_hook_ends_before_the_changes_it_causes() {
             Ok(())
         };
         assert_eq!(
-            judge(&log, &[process(0, true, vec![rejoin, during])]),
+            run_checker(&log, &[process(0, true, vec![rejoin, during])]),
             expected
         );
     };
@@ -213,7 +213,7 @@ fn a_rejoin_hook_ends_before_the_changes_it_causes() {
         process(0, false, vec![call(&log[0], 0, 5, DONE)]),
         process(1, true, vec![call(&log[1], 20, 30, DONE)]),
     ];
-    assert_eq!(judge(&log, &processes), Ok(()));
+    assert_eq!(run_checker(&log, &processes), Ok(()));
 }
 
 #[test]
@@ -231,9 +231,12 @@ fn events_reported_as_missed_need_no_delivery() {
     // A request that is still open after missed events is delivered as a cleanup.
     let stage = change(2, 1, ME.0, ChangeStage::Cleanup);
     let calls = vec![missed, call(&log[2], 1, 2, DONE), call(&stage, 3, 4, DONE)];
-    assert_eq!(judge(&log, &[process(0, true, calls.clone())]), Ok(()));
     assert_eq!(
-        judge(&log, &[process(0, true, calls[1..].to_vec())]),
+        run_checker(&log, &[process(0, true, calls.clone())]),
+        Ok(())
+    );
+    assert_eq!(
+        run_checker(&log, &[process(0, true, calls[1..].to_vec())]),
         broken("hook-lost")
     );
 }
@@ -313,7 +316,7 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
     for seed in 0..1_500 {
         let mut rng = Rng::new(seed).split("hooks");
         let (log, mut processes) = run(&mut rng);
-        assert_eq!(judge(&log, &processes), Ok(()), "seed {seed}");
+        assert_eq!(run_checker(&log, &processes), Ok(()), "seed {seed}");
         let Some(last) = processes.last_mut().filter(|last| !last.calls.is_empty()) else {
             continue;
         };
@@ -357,19 +360,19 @@ fn calls_of_crashing_nodes_pass_and_spoiled_calls_fail() {
             }
         };
         let told_before = processes.len() > 1;
-        let judged = judge(&log, &processes);
+        let checked = run_checker(&log, &processes);
         match expected {
             // A rejoin hook that does not end delays partitions too, and one of those may be
             // reported first.
             Some("hook-overlap") if matches!(spoiled.told, Told::Rejoined(..)) => {
                 let found = [broken("hook-overlap"), broken("rejoin-late")];
-                assert!(found.contains(&judged), "seed {seed}: {judged:?}");
+                assert!(found.contains(&checked), "seed {seed}: {checked:?}");
             }
-            Some(rule) => assert_eq!(judged, broken(rule), "seed {seed}"),
-            None if !told_before => assert!(judged.is_err(), "seed {seed}"),
+            Some(rule) => assert_eq!(checked, broken(rule), "seed {seed}"),
+            None if !told_before => assert!(checked.is_err(), "seed {seed}"),
             None => {}
         }
-        if let Err(rule) = judged {
+        if let Err(rule) = checked {
             *found.entry(rule).or_insert(0) += 1;
         }
     }

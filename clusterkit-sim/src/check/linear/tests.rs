@@ -26,7 +26,7 @@ const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
 const OK: Ending = Ending::Done(Answer::Written(None));
 
 /// Judges operations on one key. Each has the times of its call and its end.
-fn judge(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violation> {
+fn run_checker(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violation> {
     let mut history = History::new();
     for &(call, from, to, outcome) in operations {
         let ticket = history.invoke(1, "k", call, Duration::from_millis(from));
@@ -36,11 +36,11 @@ fn judge(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violat
 }
 
 fn holds(operations: &[(ClientCall, u64, u64, Ending)]) {
-    assert_eq!(judge(operations), Ok(Linear::Holds));
+    assert_eq!(run_checker(operations), Ok(Linear::Holds));
 }
 
 fn breaks(operations: &[(ClientCall, u64, u64, Ending)], at: u64) -> String {
-    let violation = judge(operations).unwrap_err();
+    let violation = run_checker(operations).unwrap_err();
     assert_eq!(violation.at, Duration::from_millis(at), "{violation}");
     violation.detail
 }

@@ -36,8 +36,8 @@ fn made(operations: &[(ClientCall, u64, u64, Ending)]) -> History {
 }
 
 fn rule(operations: &[(ClientCall, u64, u64, Ending)]) -> Option<String> {
-    let judged = check(&made(operations), &Losses::new());
-    judged.err().map(|violation| violation.rule)
+    let checked = check(&made(operations), &Losses::new());
+    checked.err().map(|violation| violation.rule)
 }
 
 fn rule_final(
@@ -49,8 +49,8 @@ fn rule_final(
         key: String::from("k"),
         copies: copies.collect(),
     }];
-    let judged = check_final(&made(operations), &Losses::new(), &all, at(1_000));
-    judged.err().map(|violation| violation.rule)
+    let checked = check_final(&made(operations), &Losses::new(), &all, at(1_000));
+    checked.err().map(|violation| violation.rule)
 }
 
 fn some(rule: &str) -> Option<String> {
@@ -114,22 +114,22 @@ fn a_read_returns_only_written_values() {
 
 #[test]
 fn a_loss_excuses_only_earlier_writes() {
-    let judge = |operations: &[_], lost_at| {
+    let run_checker = |operations: &[_], lost_at| {
         let mut losses = Losses::new();
         losses.add("k", at(lost_at));
         check(&made(operations), &losses).map_err(|violation| violation.rule)
     };
     let lost = [write(1, 0, OK), write(2, 2, OK), read(10, found(1))];
-    assert_eq!(judge(&lost, 5), Ok(()));
+    assert_eq!(run_checker(&lost, 5), Ok(()));
     assert_eq!(
-        judge(&lost, 20),
+        run_checker(&lost, 20),
         Err(String::from("record-stale")),
         "the loss comes after the read"
     );
     let after = [lost[0], write(3, 7, OK), read(10, found(1))];
-    assert_eq!(judge(&after, 5), Err(String::from("record-stale")));
+    assert_eq!(run_checker(&after, 5), Err(String::from("record-stale")));
     assert_eq!(
-        judge(&[read(10, found(9))], 5),
+        run_checker(&[read(10, found(9))], 5),
         Err(String::from("value-from-nowhere"))
     );
 }
@@ -174,8 +174,8 @@ fn a_history_that_fails_here_is_never_linearizable() {
         let history = testing::history(&all);
         if let Err(violation) = check(&history, &Losses::new()) {
             wrong += 1;
-            let judged = linear::check(&history, 100_000);
-            assert_ne!(judged, Ok(Linear::Holds), "seed {seed}: {violation}");
+            let checked = linear::check(&history, 100_000);
+            assert_ne!(checked, Ok(Linear::Holds), "seed {seed}: {violation}");
         }
     }
     assert!(wrong > 150, "{wrong}");

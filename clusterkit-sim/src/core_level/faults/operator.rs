@@ -194,7 +194,7 @@ impl World {
     /// stay undone.
     pub(crate) fn make_up(&mut self) -> Check {
         self.agenda.plan(self.now + LOOK_EVERY, Event::MakeUp);
-        if self.judge.is_plan_cancelled() {
+        if self.oracle.is_plan_cancelled() {
             return self.rebalance();
         }
         Ok(())

@@ -20,7 +20,7 @@ use clusterkit_core::member::{
 use clusterkit_core::placement::{MinimalMove, Placement};
 use clusterkit_core::time::{Instant, UnixMillis};
 
-use super::parts::Judged;
+use super::parts::LeaderHistory;
 use super::process::Phase;
 use crate::core_level::faults::cloned_disk::RESTART_PAUSE;
 use crate::core_level::oracles::violation::{Broken, Check, ensure};
@@ -135,7 +135,7 @@ impl World {
         }
         if let Some(member) = &mut self.process_mut(slot).member {
             member.handle(input, time);
-            return self.go_on(slot);
+            return self.poll_outputs(slot);
         }
         Ok(())
     }
@@ -153,11 +153,11 @@ impl World {
             return self.show(slot);
         }
         self.confirm_leadership(slot, self.time_of(slot));
-        self.go_on(slot)
+        self.poll_outputs(slot)
     }
 
     /// Carries out what the member of `slot` asks for, until it has nothing to do.
-    fn go_on(&mut self, slot: Slot) -> Check {
+    fn poll_outputs(&mut self, slot: Slot) -> Check {
         let time = self.time_of(slot);
         let lease = |world: &Self| {
             let member = world.process(slot).member.as_ref();
@@ -221,8 +221,11 @@ impl World {
                 command,
                 term,
             } => {
-                let fresh = self.judge_decision(slot, &command)?;
-                self.process_mut(slot).judged.open.insert(ticket, fresh);
+                let fresh = self.check_decision(slot, &command)?;
+                self.process_mut(slot)
+                    .leader_history
+                    .open
+                    .insert(ticket, fresh);
                 self.propose_as_leader(slot, term, command, Purpose::Member(ticket));
             }
             Output::Place { ticket, request } => {
@@ -447,7 +450,7 @@ impl World {
         ticket: Ticket,
         result: Answer,
     ) -> Check {
-        self.process_mut(slot).judged.close(ticket, &result);
+        self.process_mut(slot).leader_history.close(ticket, &result);
         let result = match result {
             Answer::Applied(applied) => Ok(*applied),
             Answer::Rejected(rejected) => Err(ProposeError::Rejected(*rejected)),
@@ -497,7 +500,7 @@ impl World {
         self.catch_up(slot)?;
         let process = self.process_mut(slot);
         process.leads = Some(term);
-        process.judged = Judged::default();
+        process.leader_history = LeaderHistory::default();
         self.show(slot)
     }
 
@@ -506,7 +509,7 @@ impl World {
         if self.process(slot).leads != Some(term) {
             return Ok(());
         }
-        if !self.reaches_majority(slot) {
+        if !self.reaches_quorum(slot) {
             // While cut off, it still believes that it is the leader.
             self.plan(slot, DEPOSED_RETRY, What::Deposed { term });
             return Ok(());

@@ -60,7 +60,7 @@ impl World {
     /// Checks what `slot` reports as released: a later owner than that of a running job may not begin yet.
     pub(crate) fn check_released(&self, slot: Slot, released: Epoch) -> Check {
         for (&id, job) in &self.process(slot).jobs {
-            let ownerships = self.judge.ownerships.get(&id);
+            let ownerships = self.oracle.ownerships.get(&id);
             let mut later = ownerships.into_iter().flatten();
             let next = later.find(|&&epoch| epoch > job.epoch);
             ensure(

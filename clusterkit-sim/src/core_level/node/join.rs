@@ -9,7 +9,7 @@ use clusterkit_core::member::{GREET_EVERY, Input};
 use clusterkit_core::store::Label;
 
 use super::disk::Disk;
-use super::parts::{Copies, Judged};
+use super::parts::{Copies, LeaderHistory};
 use super::process::{NEWER, Phase};
 use crate::core_level::faults::cloned_disk::RESTART_PAUSE;
 use crate::core_level::oracles::violation::{Check, ensure};
@@ -73,7 +73,7 @@ impl World {
         process.catching_up = false;
         process.leads = None;
         (process.member, process.wakes_at, process.asking) = (None, None, None);
-        process.judged = Judged::default();
+        process.leader_history = LeaderHistory::default();
         process.follows = None;
         process.confirmed = None;
         (process.hooks, process.hooks_at) = (None, None);

@@ -14,7 +14,7 @@ use crate::core_level::world::agenda::{Answer, Slot};
 
 /// What one leader has heard and decided.
 #[derive(Debug, Default)]
-pub(crate) struct Judged {
+pub(crate) struct LeaderHistory {
     /// When the last reports of each node arrived, by this process's own clock.
     pub(crate) heard: BTreeMap<RaftId, VecDeque<Instant>>,
     /// When each node last reported itself down. A paused leader receives many reports at one moment.
@@ -40,7 +40,7 @@ pub(crate) struct Seen {
     pub(crate) told_at: Instant,
 }
 
-impl Judged {
+impl LeaderHistory {
     /// Ends a proposal. The leader has no reason to repeat one that was refused.
     pub(crate) fn close(&mut self, ticket: Ticket, result: &Answer) {
         for node in self.open.remove(&ticket).into_iter().flatten() {

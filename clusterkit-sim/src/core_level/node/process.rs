@@ -14,7 +14,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::{Instant, UnixMillis};
 
 use super::disk::Disk;
-use super::parts::{Copies, Job, Judged, Search, Stop, Twin};
+use super::parts::{Copies, Job, LeaderHistory, Search, Stop, Twin};
 use crate::core_level::world::agenda::Slot;
 use crate::run::nanos;
 
@@ -77,7 +77,7 @@ pub(crate) struct Process {
     /// The term in which it believes to be the leader.
     pub(crate) leads: Option<u64>,
     /// What the judge knows of its decisions.
-    pub(crate) judged: Judged,
+    pub(crate) leader_history: LeaderHistory,
     /// The leader that it knows, with its term.
     pub(crate) follows: Option<(RaftId, u64)>,
     /// The newest confirmation of its leadership by a majority: the term, and the begin of the
@@ -126,7 +126,7 @@ impl Process {
             wakes_at: None,
             asking: None,
             leads: None,
-            judged: Judged::default(),
+            leader_history: LeaderHistory::default(),
             follows: None,
             confirmed: None,
             hooks: None,

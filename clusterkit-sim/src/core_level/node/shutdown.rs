@@ -52,7 +52,7 @@ impl World {
         let Some(stop) = process.stop.filter(|stop| !stop.closing) else {
             return Ok(());
         };
-        let in_time = self.now < stop.by && self.reaches_majority(slot);
+        let in_time = self.now < stop.by && self.reaches_quorum(slot);
         let known = process
             .disk
             .raft_id

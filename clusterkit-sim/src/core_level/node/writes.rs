@@ -15,7 +15,7 @@ use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Event, Purpose, Slot};
 
 /// Time after which a primary reports a copy that it does not reach.
-const PATIENCE: Duration = Duration::from_millis(500);
+const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl World {
     /// Lets a client write to a random partition, on every node that believes to be its primary.
@@ -147,7 +147,7 @@ impl World {
         let mut copies = Vec::new();
         for &node in missing {
             let since = known.entry((id, node)).or_insert(now);
-            if now - *since >= PATIENCE {
+            if now - *since >= LAG_TIMEOUT {
                 // The report may get lost.
                 *since = now;
                 copies.push((id, epoch, node));

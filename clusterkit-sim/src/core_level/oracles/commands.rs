@@ -32,11 +32,11 @@ const WHOLE_EVERY: u64 = 64;
 
 impl World {
     /// Checks everything that must hold for every command.
-    pub(crate) fn judge_step(&mut self, step: &Step<'_>) -> Check {
+    pub(crate) fn check_step(&mut self, step: &Step<'_>) -> Check {
         // In a large world, most steps check only what the command changed.
-        self.judge.steps += 1;
+        self.oracle.steps += 1;
         let small = step.after.nodes().len() < LARGE && step.after.partitions().len() < LARGE;
-        let whole = small || self.judge.steps.is_multiple_of(WHOLE_EVERY);
+        let whole = small || self.oracle.steps.is_multiple_of(WHOLE_EVERY);
         let checked = if whole {
             step.after.check_invariants()
         } else {
@@ -54,24 +54,24 @@ impl World {
             Ok(applied) => {
                 check_events(step, applied)?;
                 match step.command {
-                    Command::CancelPlan { .. } => self.judge.plan_cancelled = true,
-                    Command::Plan { .. } => self.judge.plan_cancelled = false,
+                    Command::CancelPlan { .. } => self.oracle.plan_cancelled = true,
+                    Command::Plan { .. } => self.oracle.plan_cancelled = false,
                     _ => {}
                 }
                 check_plan_base(step)?;
                 check_paused(step)?;
                 self.check_stopped(step)?;
-                self.judge.check_answers(step.command, applied)?;
+                self.oracle.check_answers(step.command, applied)?;
                 let mut told = Vec::new();
                 for event in &applied.events {
                     self.hear_event(&event.kind, step, &mut told)?;
                 }
                 self.forget_dead_nodes(step);
                 let plan = step.after.plan().map(|plan| plan.id);
-                ensure(plan == self.judge.plan, "plans-are-told", || {
+                ensure(plan == self.oracle.plan, "plans-are-told", || {
                     format!(
                         "the state has the plan {plan:?}, the events announced {:?}",
-                        self.judge.plan
+                        self.oracle.plan
                     )
                 })?;
                 handovers::check(step, &told)?;
@@ -89,7 +89,7 @@ impl World {
             Command::Goodbye { node, .. } => {
                 // A late goodbye changes nothing for a node that was marked down in between.
                 if step.before.is_live(*node) {
-                    self.judge.stopped.insert(*node, self.now);
+                    self.oracle.stopped.insert(*node, self.now);
                 }
                 let outages = (step.before.outages(*node), step.after.outages(*node));
                 ensure(outages.0 == outages.1, "a-stop-is-no-outage", || {
@@ -97,14 +97,14 @@ impl World {
                 })
             }
             Command::Announce { node, .. } => {
-                self.judge.stopped.remove(node);
+                self.oracle.stopped.remove(node);
                 Ok(())
             }
             Command::Evict { nodes, .. } if self.trusts_clocks => {
                 // The clock of the leader may be fast.
                 let delay = Duration::from_millis(step.before.config().repair_delay_ms) * 4 / 5;
                 let early = nodes.iter().find(|node| {
-                    let stopped = self.judge.stopped.get(node);
+                    let stopped = self.oracle.stopped.get(node);
                     stopped.is_some_and(|&at| self.now < at + delay)
                 });
                 ensure(early.is_none(), "stopped-nodes-are-waited-for", || {
@@ -135,9 +135,11 @@ impl World {
             published |= is_published_change(old, new);
             for node in old.in_sync().filter(|&node| new.is_behind(node)) {
                 let acknowledged = self.app.truth[id.index()].acknowledged;
-                self.judge.held_when_behind.insert((node, id), acknowledged);
+                self.oracle
+                    .held_when_behind
+                    .insert((node, id), acknowledged);
             }
-            let ownerships = self.judge.ownerships.entry(id).or_default();
+            let ownerships = self.oracle.ownerships.entry(id).or_default();
             ownerships.insert(new.epoch);
             if old.is_unplaced() && !new.is_unplaced() {
                 // No copy was left, so data that these nodes still have from earlier does not
@@ -159,8 +161,8 @@ impl World {
         let key = (change.target, change.partition);
         match change.stage {
             ChangeStage::Syncing => {
-                self.judge.asked.insert(key, change.stage_id);
-                self.judge.reported.remove(&key);
+                self.oracle.asked.insert(key, change.stage_id);
+                self.oracle.reported.remove(&key);
             }
             ChangeStage::Switched => {}
             ChangeStage::Releasing => {
@@ -171,7 +173,7 @@ impl World {
                 })?;
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
-                self.judge.asked.remove(&key);
+                self.oracle.asked.remove(&key);
                 let after = step.after.partition(change.partition);
                 let member = after.is_some_and(|after| after.is_member(change.target));
                 ensure(!member, "members-keep-their-copy", || {
@@ -200,23 +202,23 @@ impl World {
                 told.extend_from_slice(&changed.changes);
             }
             EventKind::NodeJoined(NodeJoined { node, .. }) => {
-                let known = self.judge.up.insert(*node, true);
+                let known = self.oracle.up.insert(*node, true);
                 ensure(known.is_none(), "nodes-join-once", || {
                     format!("{node} joined twice")
                 })?;
             }
             EventKind::NodeLeft(NodeLeft { node, reason, .. }) => {
                 let was = if matches!(reason, LeaveReason::Failed | LeaveReason::Stopped) {
-                    self.judge.up.insert(*node, false)
+                    self.oracle.up.insert(*node, false)
                 } else {
-                    self.judge.up.remove(node)
+                    self.oracle.up.remove(node)
                 };
                 ensure(was.is_some(), "nodes-leave-after-joining", || {
                     format!("{node} left")
                 })?;
             }
             EventKind::NodeRejoined(NodeRejoined { node, verdicts, .. }) => {
-                let known = self.judge.up.insert(*node, true);
+                let known = self.oracle.up.insert(*node, true);
                 ensure(known.is_some(), "nodes-leave-after-joining", || {
                     format!("{node} rejoined")
                 })?;
@@ -227,13 +229,13 @@ impl World {
                 self.check_verdicts(*node, verdicts, step.after)?;
             }
             EventKind::RebalanceStarted(RebalanceStarted { plan, .. }) => {
-                let running = self.judge.plan.replace(*plan);
+                let running = self.oracle.plan.replace(*plan);
                 ensure(running.is_none(), "plans-are-told", || {
                     format!("{plan} started while {running:?} was running")
                 })?;
             }
             EventKind::RebalanceCompleted(RebalanceCompleted { plan, .. }) => {
-                let running = self.judge.plan.take();
+                let running = self.oracle.plan.take();
                 ensure(running == Some(*plan), "plans-are-told", || {
                     format!("{plan} completed, but {running:?} was running")
                 })?;
@@ -278,7 +280,7 @@ impl World {
         self.check_newest_survives(id, rest, step)?;
         let truth = &mut self.app.truth[id.index()];
         if truth.acknowledged & !rest != 0 {
-            self.judge.excused.insert(id);
+            self.oracle.excused.insert(id);
         }
         // If the new primary has lost its disk, too, a later event can name a copy with more data.
         truth.lost = (truth.lost | truth.acknowledged) & !rest;
@@ -302,7 +304,7 @@ impl World {
         let dropped = self.app.truth[id.index()].acknowledged & !rest;
         for behind in after.behind.iter().filter(|it| it.since > Epoch(0)) {
             let node = behind.node;
-            let had = self.judge.held_when_behind.get(&(node, id));
+            let had = self.oracle.held_when_behind.get(&(node, id));
             let has = self.data_of(node, step.before);
             let kept = had
                 .zip(has)
@@ -332,11 +334,11 @@ impl World {
         let Some(home) = self.data_of(node, after) else {
             return Ok(());
         };
-        for judged in verdicts {
-            let id = judged.partition;
+        for decided in verdicts {
+            let id = decided.partition;
             let truth = &self.app.truth[id.index()];
             let held = self.app.holds(home, id);
-            match judged.verdict {
+            match decided.verdict {
                 CopyState::Current => {
                     let missing = truth.acknowledged & !held;
                     ensure(missing == 0, "verdicts-are-true", || {
@@ -404,8 +406,10 @@ impl World {
 
     fn forget_dead_nodes(&mut self, step: &Step<'_>) {
         let after = step.after;
-        self.judge.asked.retain(|(node, _), _| after.is_live(*node));
-        self.judge
+        self.oracle
+            .asked
+            .retain(|(node, _), _| after.is_live(*node));
+        self.oracle
             .reported
             .retain(|(node, _), _| after.is_live(*node));
     }

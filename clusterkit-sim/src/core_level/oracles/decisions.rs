@@ -30,14 +30,14 @@ impl World {
         let sightings: Vec<_> = sightings.collect();
         let process = self.process_mut(slot);
         let told_at = process.clock.monotonic(now);
-        let judged = &mut process.judged;
+        let leader_history = &mut process.leader_history;
         if report.health.health == clusterkit_core::health::Health::Down {
             // Such a node does not count as heard and gets no lease.
-            judged.heard.remove(&report.node);
-            judged.gone.insert(report.node, told_at);
+            leader_history.heard.remove(&report.node);
+            leader_history.gone.insert(report.node, told_at);
             return;
         }
-        let heard = judged.heard.entry(report.node).or_default();
+        let heard = leader_history.heard.entry(report.node).or_default();
         heard.push_back(told_at);
         if heard.len() > TIMES_KEPT {
             heard.pop_front();
@@ -48,12 +48,12 @@ impl World {
                 process,
                 told_at,
             };
-            judged.seen.insert((report.node, of), seen);
+            leader_history.seen.insert((report.node, of), seen);
         }
     }
 
     /// Checks a command that the leader `slot` proposes. Returns the nodes that it marks down for the first time.
-    pub(crate) fn judge_decision(
+    pub(crate) fn check_decision(
         &mut self,
         slot: Slot,
         command: &Command,
@@ -70,7 +70,10 @@ impl World {
                 self.check_protected(slot, "copying", copying.map(|it| it.partition))?;
             }
             Command::Revert { stages, .. } => {
-                self.process_mut(slot).judged.reverted.extend(stages);
+                self.process_mut(slot)
+                    .leader_history
+                    .reverted
+                    .extend(stages);
             }
             _ => {}
         }
@@ -100,18 +103,20 @@ impl World {
         };
         // The process may have applied more since then.
         let (decided_at, known) = (member.decided_at(), member.decided_on());
-        let judged = &mut process.judged;
-        judged.marked_down.retain(|&node, entry| match entry {
-            Some(entry) => known.applied() < *entry,
-            None => known.is_live(node),
-        });
+        let leader_history = &mut process.leader_history;
+        leader_history
+            .marked_down
+            .retain(|&node, entry| match entry {
+                Some(entry) => known.applied() < *entry,
+                None => known.is_live(node),
+            });
         let mut fresh = Vec::new();
         for node in nodes {
-            let heard = judged.heard_before(node, decided_at);
+            let heard = leader_history.heard_before(node, decided_at);
             let silent = heard.is_none_or(|at| decided_at.saturating_since(at) >= patience);
-            let silent = silent || judged.gone.get(&node) == Some(&decided_at);
-            let again = judged.marked_down.contains_key(&node);
-            judged.marked_down.entry(node).or_default();
+            let silent = silent || leader_history.gone.get(&node) == Some(&decided_at);
+            let again = leader_history.marked_down.contains_key(&node);
+            leader_history.marked_down.entry(node).or_default();
             ensure(silent || again, "heard-is-not-marked-down", || {
                 format!(
                     "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
@@ -132,11 +137,11 @@ impl World {
     fn check_unseen(&self, slot: Slot, node: RaftId, decided_at: Instant) -> Check {
         let (process, config) = (self.process(slot), &self.settings.detector);
         let heard_within = |id: RaftId, limit: Duration| {
-            let heard = process.judged.heard_before(id, decided_at);
+            let heard = process.leader_history.heard_before(id, decided_at);
             heard.is_some_and(|at| decided_at.saturating_since(at) < limit)
         };
         // A leader that never heard the node counts from its own start, which is later.
-        let is_gone = process.judged.gone.get(&node) == Some(&decided_at);
+        let is_gone = process.leader_history.gone.get(&node) == Some(&decided_at);
         if !self.trusts_clocks || is_gone || !heard_within(node, config.seen_by_others_limit) {
             return Ok(());
         }
@@ -148,7 +153,7 @@ impl World {
                 && self.now.saturating_sub(seen.asked_at) < config.lease
                 && self.runs_as(of) == Some(seen.process)
         };
-        let speaks = process.judged.seen.iter().find(speaks);
+        let speaks = process.leader_history.seen.iter().find(speaks);
         ensure(speaks.is_none(), "seen-is-not-marked-down", || {
             format!("n{slot} marks {node} down in spite of the sighting {speaks:?}")
         })
@@ -186,7 +191,7 @@ impl World {
         let Some(member) = &process.member else {
             return Ok(());
         };
-        if process.leads.is_none() || !process.judged.open.is_empty() {
+        if process.leads.is_none() || !process.leader_history.open.is_empty() {
             return Ok(());
         }
         let view = member.decided_on();
@@ -196,7 +201,10 @@ impl World {
             };
             let gone = |joining: &Joining| !view.is_live(joining.node);
             let is_fine = !migration.joining.iter().any(gone)
-                || process.judged.reverted.contains(&(id, migration.id));
+                || process
+                    .leader_history
+                    .reverted
+                    .contains(&(id, migration.id));
             ensure(is_fine, "moves-to-dead-nodes-are-cancelled", || {
                 format!("{id}: {migration:?}")
             })?;

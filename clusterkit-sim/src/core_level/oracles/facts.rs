@@ -1,4 +1,4 @@
-//! [`Judge`]: the facts that the judge keeps between steps.
+//! [`Oracle`]: the facts that the judge keeps between steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(crate) struct Step<'a> {
 
 /// Facts that the judge keeps between steps.
 #[derive(Debug, Default)]
-pub(crate) struct Judge {
+pub(crate) struct Oracle {
     /// The newest copy that each node was asked for and has not reported.
     pub(crate) asked: BTreeMap<(RaftId, PartitionId), StageId>,
     /// The last copy that each node has reported.
@@ -43,7 +43,7 @@ pub(crate) struct Judge {
     pub(crate) steps: u64,
 }
 
-impl Judge {
+impl Oracle {
     /// Returns true if partitions may be unbalanced because the operator cancelled a plan.
     pub(crate) const fn is_plan_cancelled(&self) -> bool {
         self.plan_cancelled

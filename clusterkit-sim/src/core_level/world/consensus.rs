@@ -23,10 +23,10 @@ use crate::core_level::oracles::violation::{Broken, Check, ensure};
 use crate::schedule::UNCONFIRMED;
 
 /// Time for which a leader that cannot reach a majority stays the leader.
-const PATIENCE: Duration = Duration::from_millis(600);
+const CHECK_QUORUM_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Time limit for the answer to a proposal.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of forwarded proposals in a thousand that arrive much later.
 const LATE_PERMILLE: u32 = 25;
@@ -73,7 +73,7 @@ impl World {
         };
         if lost {
             let result = Answer::Unknown;
-            self.plan(slot, ANSWER_MAX, What::Answer { purpose, result });
+            self.plan(slot, PROPOSAL_TIMEOUT, What::Answer { purpose, result });
             return;
         }
         let proposal = Proposal {
@@ -217,7 +217,7 @@ impl World {
         };
         let now = proposal.decided_at.unwrap_or(self.now);
         let timing = self.settings.detector.lease_timing();
-        let judged_since = now.saturating_sub(FaultSchedule::judged_after(timing));
+        let stable_since = now.saturating_sub(FaultSchedule::stable_for(timing));
         let place = |slot: Slot| (slot, self.process(slot).zone);
         // A node that has no vote any more, or restarts, may have confirmed the leader until then.
         let others = self.processes.iter().map(|it| it.slot);
@@ -232,7 +232,7 @@ impl World {
             // A deposed leader that does not know that yet sends its reports to itself.
             let reports = process.running && process.leads.is_none();
             let is_member = reports && process.phase == Phase::Member;
-            if !is_member || process.member_since > judged_since {
+            if !is_member || process.member_since > stable_since {
                 continue;
             }
             let (from, to) = (place(leader), place(home));
@@ -276,7 +276,7 @@ impl World {
         let (result, after) = if heard && !is_over && !matches!(result, Answer::Unknown) {
             (result, Duration::from_millis(2))
         } else {
-            (Answer::Unknown, ANSWER_MAX)
+            (Answer::Unknown, PROPOSAL_TIMEOUT)
         };
         let purpose = proposal.purpose;
         let what = What::Answer { purpose, result };
@@ -320,7 +320,7 @@ impl World {
                 .trim_start_matches('n')
                 .parse()
                 .unwrap_or(1);
-            self.judge.admitted(raft_id, node.disk, index)?;
+            self.oracle.admitted(raft_id, node.disk, index)?;
             if let Some(keys) = &mut self.keys {
                 keys.check(node, applied)?;
             }
@@ -350,7 +350,7 @@ impl World {
         if self.log.rng.chance(200) {
             self.log.agree(false)?;
         }
-        self.judge_step(&Step {
+        self.check_step(&Step {
             before: &before,
             command,
             outcome: &outcome,
@@ -447,11 +447,11 @@ impl World {
     /// majority.
     pub(crate) fn can_lead(&self, slot: Slot) -> bool {
         let may = self.log.leader == Some(slot) || self.log.voters.contains(&slot);
-        self.is_awake(slot) && may && self.reaches_majority(slot)
+        self.is_awake(slot) && may && self.reaches_quorum(slot)
     }
 
     /// Returns true if `slot` can talk to more than half of the voters.
-    pub(crate) fn reaches_majority(&self, slot: Slot) -> bool {
+    pub(crate) fn reaches_quorum(&self, slot: Slot) -> bool {
         let voters = &self.log.voters;
         let with = voters
             .iter()
@@ -466,7 +466,8 @@ impl World {
         };
         if !self.can_lead(leader) {
             let term = self.log.term;
-            let patience = PATIENCE + self.log.rng.duration(Duration::ZERO..=PATIENCE);
+            let patience =
+                CHECK_QUORUM_TIMEOUT + self.log.rng.duration(Duration::ZERO..=CHECK_QUORUM_TIMEOUT);
             self.agenda
                 .plan(self.now + patience, Event::StepDown { term });
         }

@@ -21,7 +21,7 @@ use clusterkit_core::state::ClusterState;
 use super::faults::quiet::Quiet;
 use super::node::app::App;
 use super::node::process::{Clock, NEWER, Phase, Process};
-use super::oracles::facts::Judge;
+use super::oracles::facts::Oracle;
 use super::oracles::violation::Check;
 use super::world::agenda::{Agenda, Answer, Asker, Event, Purpose, Question, Slot, Talk, What};
 use super::world::join_tokens::Keys;
@@ -78,7 +78,7 @@ pub(crate) struct World {
     /// The processes by slot, which counts from 1.
     pub(crate) processes: Vec<Process>,
     pub(crate) app: App,
-    pub(crate) judge: Judge,
+    pub(crate) oracle: Oracle,
     pub(crate) faults: FaultSchedule,
     pub(crate) quiet: Quiet,
     /// Whether every clock stays within the margin, so that tokens must never overlap.

@@ -16,7 +16,7 @@ use super::{Settings, World};
 use crate::core_level::faults::quiet::Quiet;
 use crate::core_level::node::app::App;
 use crate::core_level::node::process::OLDER;
-use crate::core_level::oracles::facts::Judge;
+use crate::core_level::oracles::facts::Oracle;
 use crate::core_level::oracles::tokens::keeps_margin;
 use crate::run::RunOptions;
 use crate::seed_lists::SeedLists;
@@ -142,7 +142,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions) -> World {
             settings.config.partition_count as usize,
             faults.has(FaultKind::OldStore),
         ),
-        judge: Judge::default(),
+        oracle: Oracle::default(),
         quiet: Quiet::new(begins, SETTLE_MAX + retried_for(&faults)),
         trusts_clocks: keeps_margin(&faults, tolerated),
         rng: root.split("world"),
