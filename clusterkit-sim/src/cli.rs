@@ -3,7 +3,7 @@
 use clap::Parser;
 use clusterkit_sim::Level;
 
-/// Simulates a cluster with one seed after another and reports every broken promise.
+/// Simulates a cluster under faults, seed by seed, and reports every violated invariant.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask sim", bin_name = "cargo xtask sim")]
 pub(crate) struct Cli {
@@ -13,15 +13,15 @@ pub(crate) struct Cli {
     /// First seed.
     #[arg(long, default_value_t = 1)]
     pub(crate) from: u64,
-    /// Level to run: `core` (only the rules, over an idealised log) or `full` (the complete
+    /// Level to run: `core` (only the sans-IO state machines, over an idealised Raft log) or `full` (the complete
     /// product). By default both run, with one seed of `full` for every twenty of `core`.
     #[arg(long)]
     pub(crate) level: Option<Level>,
     /// Number of nodes at the start, instead of the number drawn from the seed.
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
-    /// Spread the faults of a seed over this many virtual hours, with the lease settings of a
-    /// cluster whose machines are far apart. Only at the level `core`.
+    /// Spread the faults of a seed over this many virtual hours, with the lease settings of a wide-area cluster. Only
+    /// at the level `core`.
     #[arg(long, requires = "level")]
     pub(crate) hours: Option<u32>,
     /// Run only this seed.

@@ -1,32 +1,20 @@
-//! Runs a whole cluster with faults and checks in one process, in virtual time, from one seed.
+//! Deterministic simulation testing for ClusterKit: runs a whole cluster in one process, in virtual time, injects
+//! faults and checks invariants, all from one seed.
 //!
-//! The simulator runs ClusterKit's own code at two levels ([`Level`]). *Core* runs only the pure
-//! rules, over an idealised log: thousands of nodes and hours of virtual time in seconds. *Full*
-//! runs the complete product over a simulated network and simulated disks. Neither level reads a
-//! real clock, thread, socket, disk or source of entropy, so the same seed gives the same [`Trace`]
-//! on any build.
+//! The simulator runs ClusterKit's own code at two levels ([`Level`]). *Core* runs only the sans-IO state machines,
+//! over an idealised Raft log: thousands of nodes and hours of virtual time in seconds. *Full* runs the complete
+//! product over a simulated network and simulated disks. Neither level reads a real clock, thread, socket, disk or
+//! source of entropy, so the same seed gives the same [`Trace`]. At the full level that needs `--cfg tokio_unstable`:
+//! see [`full`].
 //!
-//! ```
-//! use clusterkit_sim::Rng;
+//! The result of one seed is a [`SeedOutcome`]. An invariant that does not hold is a [`Violation`], which is a value
+//! and never a panic, because a panic inside a simulated host could stop the runtime. The checkers in [`check`] also
+//! work on histories recorded outside the simulator.
 //!
-//! let root = Rng::new(42);
-//! let (mut network, mut clients) = (root.split("network"), root.split("clients"));
-//! let delays: Vec<u64> = (0..3).map(|_| network.below(100)).collect();
-//! // Numbers drawn from one stream do not change the other streams.
-//! let mut again = Rng::new(42).split("network");
-//! clients.u64();
-//! assert_eq!(delays, (0..3).map(|_| again.below(100)).collect::<Vec<_>>());
-//! ```
+//! # Testing your application
 //!
-//! The primary type is [`SeedOutcome`], the result of one seed. A broken promise is a [`Violation`],
-//! which is a value and never a panic, because a panic inside a simulated host could end the
-//! runtime.
-//!
-//! # Your own program
-//!
-//! A user implements [`Program`]: what a node runs, what a client does and which promises must
-//! hold. [`Simulation`] runs it as a cluster with faults, and reduces the faults of a failed run to
-//! the few that cause the failure.
+//! Implement [`Program`]: what a node runs, what a client does and which invariants must hold. [`Simulation`] runs it
+//! as a cluster under faults, and shrinks the fault schedule of a failed run to the few faults that cause the failure.
 //!
 //! ```
 //! use clusterkit::ClusterKit;
@@ -48,7 +36,7 @@
 //!     }
 //!
 //!     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-//!         // Ask the nodes over `client.network()` whether every greeting is stored.
+//!         // Check over `client.network()` that every greeting is stored.
 //!         assert!(!client.seeds().is_empty());
 //!         Ok(())
 //!     }
@@ -59,9 +47,25 @@
 //! assert_eq!(report.outcome.violation, None);
 //! ```
 //!
-//! The example `failover` of this crate is a complete program with a promise to check.
+//! The example `failover` of this crate is a complete application with an invariant to check.
 //!
-//! `cargo xtask sim` runs many seeds in several processes. It starts the binary of this crate.
+//! `cargo xtask sim` runs many seeds in parallel processes, using the binary of this crate.
+//!
+//! # Randomness
+//!
+//! All randomness comes from an [`Rng`], which splits into independent named streams:
+//!
+//! ```
+//! use clusterkit_sim::Rng;
+//!
+//! let root = Rng::new(42);
+//! let (mut network, mut clients) = (root.split("network"), root.split("clients"));
+//! let delays: Vec<u64> = (0..3).map(|_| network.below(100)).collect();
+//! // Numbers drawn from one stream do not change the other streams.
+//! let mut again = Rng::new(42).split("network");
+//! clients.u64();
+//! assert_eq!(delays, (0..3).map(|_| again.below(100)).collect::<Vec<_>>());
+//! ```
 
 pub mod check;
 pub mod core_level;

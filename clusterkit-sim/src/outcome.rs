@@ -12,7 +12,7 @@ use crate::violation::Violation;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "the two levels of the simulator")]
 pub enum Level {
-    /// The pure rules, over an idealised log.
+    /// The sans-IO state machines, over an idealised Raft log.
     Core,
     /// The complete product, over a simulated network and simulated disks.
     Full,
@@ -53,11 +53,12 @@ impl FromStr for Level {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OpenChecks {
-    /// Partitions whose lost writes are excused: faults destroyed every disk that held them, or an operator forced the loss.
+    /// Partitions whose lost writes are excused: faults destroyed every disk that held them, or an operator forced the
+    /// loss.
     pub excused: u64,
-    /// Checks that did not run, because the faults broke what they assume.
+    /// Checks that did not run, because the faults broke their assumptions.
     pub skipped: u64,
-    /// Checks that reached their limit of steps.
+    /// Checks that exhausted their step budget.
     pub undecided: u64,
 }
 
@@ -91,7 +92,7 @@ pub struct SeedOutcome {
     pub seed: u64,
     /// The level it ran at.
     pub level: Level,
-    /// The first promise that did not hold.
+    /// The first invariant that did not hold.
     pub violation: Option<Violation>,
     /// Virtual time that passed.
     pub virtual_time: Duration,

@@ -17,7 +17,7 @@ struct Row {
     level: Level,
     /// Number of seeds within which the simulator must find the bug.
     limit: u64,
-    /// Effect of the bug, for people.
+    /// Effect of the bug, for humans.
     breaks: &'static str,
     /// Number of nodes and a fixed fault schedule, for bugs that random faults trigger too rarely.
     scene: Option<(u32, &'static str)>,
@@ -68,13 +68,13 @@ const TABLE: &[Row] = &[
     core(
         "forget-plan",
         500,
-        "a new leader does not continue the plan in force",
+        "a new leader does not continue the current plan",
     ),
     core("reuse-raft-id", 50, "two disks share one internal id"),
     core(
         "accept-late-answer",
         500,
-        "an answer to an earlier stage is accepted",
+        "a response to an earlier stage is accepted",
     ),
     core(
         "never-revert",
@@ -89,7 +89,7 @@ const TABLE: &[Row] = &[
     core(
         "release-before-switch",
         20,
-        "a member is told too early to delete its copy",
+        "a member is told too early to delete its replica",
     ),
     core("skip-event-on-resume", 20, "a node misses an event"),
     core(
@@ -105,12 +105,12 @@ const TABLE: &[Row] = &[
     core(
         "copy-while-protected",
         50,
-        "copies start while too many nodes are down",
+        "transfers start while too many nodes are down",
     ),
     core(
         "max-down-off-by-one",
         50,
-        "copies start while one node too many is down",
+        "transfers start while one node too many is down",
     ),
     core(
         "ignore-pause",
@@ -130,7 +130,7 @@ const TABLE: &[Row] = &[
     core(
         "rejoin-is-current",
         50,
-        "a copy that lacks writes is treated as current",
+        "a replica that lacks writes is treated as in sync",
     ),
     core(
         "failover-keeps-epoch",
@@ -140,7 +140,7 @@ const TABLE: &[Row] = &[
     core(
         "mark-down-the-heard",
         20,
-        "a node that reported within its lease is marked down",
+        "a node that sent a heartbeat within its lease is marked down",
     ),
     core(
         "mark-down-despite-sighting",
@@ -195,12 +195,12 @@ const TABLE: &[Row] = &[
     core(
         "former-primary-reports",
         1_500,
-        "a copy that has everything stops counting",
+        "a replica that has every write stops counting",
     ),
     core(
         "report-ignores-minimum",
         500,
-        "a partition takes no writes although its copies are complete",
+        "a partition takes no writes although its replicas are complete",
     ),
     core(
         "handover-forgets-limit",
@@ -211,7 +211,7 @@ const TABLE: &[Row] = &[
     core(
         "forget-backers",
         500,
-        "a node forms a second cluster on its own",
+        "a node bootstraps a second cluster on its own",
     ),
     Row {
         scene: Some((5, CUT_OFF_WHILE_DECIDING)),
@@ -229,13 +229,13 @@ const TABLE: &[Row] = &[
     core(
         "missing-store-is-current",
         300,
-        "a node with a lost store counts as a complete copy",
+        "a node with a lost store counts as an in-sync replica",
     ),
-    full("skip-fsync", 100, "a power failure loses the log"),
+    full("skip-fsync", 100, "a power failure loses the Raft log"),
     full(
         "ack-before-fsync",
         100,
-        "the node confirms log entries that are not on disk",
+        "the node acknowledges log entries that are not durable",
     ),
     full(
         "apply-uncommitted",
@@ -253,7 +253,7 @@ const TABLE: &[Row] = &[
     full(
         "quorum-off-by-one",
         100,
-        "two majorities need not share a voter",
+        "two quorums need not share a voter",
     ),
     full(
         "etag-never-changes",
@@ -264,7 +264,7 @@ const TABLE: &[Row] = &[
     full(
         "check-token-before-read",
         50,
-        "a node that was replaced still proves its ownership",
+        "a deposed primary still proves its ownership",
     ),
     full(
         "accept-removed-key",
@@ -291,7 +291,11 @@ const TABLE: &[Row] = &[
         1_500,
         "one lost disk undoes a write that was read",
     ),
-    full("certify-strangers", 50, "a stranger counts as a member"),
+    full(
+        "certify-strangers",
+        50,
+        "an unknown key is accepted as a member",
+    ),
     core(
         "forget-token-uses",
         500,

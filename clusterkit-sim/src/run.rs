@@ -13,9 +13,8 @@ use crate::{FaultSchedule, SeedOutcome, Trace};
 pub struct RunOptions {
     /// Number of nodes at the start, instead of the number drawn from the seed.
     pub nodes: Option<u32>,
-    /// Number of virtual hours over which the faults are spread, instead of less than a minute.
-    /// Only at the core level. Clocks, leases and reports then have the settings of a cluster whose
-    /// machines are far apart.
+    /// Number of virtual hours over which the faults are spread, instead of less than a minute. Only at the core level.
+    /// Clocks, leases and heartbeats then have the settings of a wide-area cluster.
     pub hours: Option<u32>,
     /// Faults to inject, instead of those drawn from the seed.
     pub faults: Option<FaultSchedule>,
@@ -27,7 +26,7 @@ pub struct RunOptions {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SeedReport {
-    /// The result in short.
+    /// The summary of the run.
     pub outcome: SeedOutcome,
     /// The faults that were injected.
     pub faults: FaultSchedule,

@@ -22,7 +22,7 @@ use crate::clock::Stopwatch;
 /// The regression seeds, which failed in the past: level, seed and what was found.
 const REGRESSIONS: &str = include_str!("../regressions.txt");
 
-/// Time limit for one seed, which finds loops without an end. A cluster of 1,100 nodes takes over four minutes on a slow
+/// Timeout for one seed, which finds loops without an end. A cluster of 1,100 nodes takes over four minutes on a slow
 /// machine. Each hour of `--hours` adds the same time again.
 const SEED_MAX: Duration = Duration::from_secs(1_200);
 /// Number of violations that are shrunk and printed in full. Further ones are only counted.
@@ -41,7 +41,7 @@ struct Tally {
     virtual_time: Duration,
 }
 
-/// Runs the regression seeds and the requested seeds. Returns true if every promise held.
+/// Runs the regression seeds and the requested seeds. Returns true if every invariant held.
 pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
     let watch = Stopwatch::start();
     let mut tally = Tally::default();
@@ -225,7 +225,7 @@ fn explain(cli: &Cli, outcome: &SeedOutcome) -> Result<(), String> {
     }
     let (left, all) = (shrunk.schedule.faults().len(), whole.faults().len());
     println!(
-        "  {left} of {all} faults still break this promise ({} runs). Pass them on standard input with --faults:",
+        "  {left} of {all} faults still cause this violation ({} runs). Pass them on standard input with --faults:",
         shrunk.tries
     );
     for fault in shrunk.schedule.faults() {
@@ -348,7 +348,7 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Returns the time limit for one seed.
+    /// Returns the timeout for one seed.
     fn seed_max(&self) -> Duration {
         SEED_MAX * (1 + self.cli.hours.unwrap_or(0))
     }
@@ -403,7 +403,7 @@ impl<'a> Pool<'a> {
     }
 }
 
-/// Reads the output lines of a worker in a thread, so that the receiver can wait with a time limit.
+/// Reads the output lines of a worker in a thread, so that the receiver can wait with a timeout.
 fn lines_of(worker: &mut Child) -> Receiver<String> {
     let (send, lines) = channel();
     if let Some(stdout) = worker.stdout.take() {

@@ -1,7 +1,7 @@
-//! [`Standing`]: changes by an operator that stay in force until the operator takes them back.
+//! [`Standing`]: changes by an operator that stay in force until the operator reverts them.
 //!
-//! At both levels the simulated operator repeats the command that takes a change back until the
-//! state shows it: a command can arrive late or get lost.
+//! At both levels the simulated operator repeats the reverting command until the state shows it: a command can arrive
+//! late or get lost.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(crate) enum Standing {
     Pause(Work),
     /// The roles of this node are handed over to other nodes.
     Handover(NodeId),
-    /// Copies and cleanups have a shorter time limit than the default.
+    /// Copies and cleanups have a shorter timeout than the default.
     Deadline,
 }
 
@@ -67,7 +67,7 @@ impl Standing {
     }
 }
 
-/// Returns a change of the time limits for copies and cleanups to `limit`, or to the defaults
+/// Returns a change of the timeouts for copies and cleanups to `limit`, or to the defaults
 /// without one.
 pub(crate) fn deadlines(limit: Option<Duration>) -> ConfigChange {
     let first = ClusterConfig::default();

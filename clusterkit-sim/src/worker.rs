@@ -51,7 +51,7 @@ pub(crate) fn work(cli: &Cli) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs one seed and prints its trace, faults and result. Returns true if every promise held.
+/// Runs one seed and prints its trace, faults and result. Returns true if every invariant held.
 pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     let options = options(cli)?;
     let report = run(cli.level(), seed, &options)?;
@@ -65,7 +65,7 @@ pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     println!("{seconds:.3} virtual seconds, {steps} steps, trace hash {hash:016x}");
     println!("checks: {}", outcome.open_checks);
     match &outcome.violation {
-        None => println!("every promise held"),
+        None => println!("every invariant held"),
         Some(violation) => println!("violation: {violation}"),
     }
     Ok(outcome.violation.is_none())

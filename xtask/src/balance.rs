@@ -1,7 +1,7 @@
-//! Checks views with the verifier of the placement module: whether they are balanced, and how many
-//! copies the step from one to the other needs.
+//! Checks views with the verifier of the placement module: whether they are balanced, and how many transfers the step
+//! from one to the other needs.
 //!
-//! It judges the views that real nodes return over HTTP, not the plans that they report.
+//! It checks the views that real nodes return over HTTP, not the plans that they report.
 
 use anyhow::{Context, ensure};
 use clusterkit_core::id::NodeId;
@@ -12,7 +12,7 @@ use clusterkit_core::placement::{
 
 use crate::harness::View;
 
-/// Checks that every node has its share of copies and primaries by weight and zone, and that a new
+/// Checks that every node has its share of replicas and primaries by weight and zone, and that a new
 /// plan would change nothing.
 pub(crate) fn balanced(view: &View) -> anyhow::Result<()> {
     let input = input(view, view)?;
@@ -44,14 +44,14 @@ pub(crate) fn balanced(view: &View) -> anyhow::Result<()> {
     let proven = prove(&input)?;
     ensure!(
         proven.moves == 0 && proven.primary_changes == 0,
-        "not balanced: a new plan would move {} copies and change {} primaries",
+        "not balanced: a new plan would move {} replicas and change {} primaries",
         proven.moves,
         proven.primary_changes
     );
     Ok(())
 }
 
-/// Returns the smallest number of new copies that lead from the rows of `before` to a balanced
+/// Returns the smallest number of new replicas that lead from the rows of `before` to a balanced
 /// placement on the nodes of `after`. A certificate proves the number and is checked here.
 pub(crate) fn minimum(before: &View, after: &View) -> anyhow::Result<usize> {
     Ok(prove(&input(before, after)?)?.moves as usize)
@@ -68,7 +68,7 @@ fn input(before: &View, view: &View) -> anyhow::Result<PlacementInput> {
     let active = view.active();
     let nodes = view.nodes.iter().map(|(id, row)| {
         let is_active = active.contains(id.as_str());
-        // A node that is down and has its copies is expected back. An evicted node has none.
+        // A node that is down and has its replicas is expected back. An evicted node has none.
         let holds = view.primaries_of(id) + view.replicas_of(id) > 0;
         let availability = match (is_active, row.status == "down" && holds) {
             (true, _) => Availability::Eligible,

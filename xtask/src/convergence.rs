@@ -1,4 +1,4 @@
-//! Checks whether a cluster has recovered, from the views of all its nodes.
+//! Checks whether a cluster has converged, from the views of all its nodes.
 //!
 //! These are pure functions: they take views and return the first problem. The harness waits and
 //! repeats the checks. `demo` and `scenarios` compare the records.
@@ -70,8 +70,8 @@ pub(crate) fn agreed(views: &BTreeMap<String, View>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that every partition has a primary and all its copies, in sync and on different live
-/// nodes, and that no move is in progress.
+/// Checks that every partition has a primary and all its replicas, in sync and on different live nodes, and that no
+/// move is in progress.
 pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()> {
     let active = view.active();
     ensure!(
@@ -93,7 +93,7 @@ pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()
         let dead: Vec<&&str> = distinct.difference(&active).collect();
         ensure!(
             dead.is_empty(),
-            "partition {partition} has copies on {dead:?}, which are not active"
+            "partition {partition} has replicas on {dead:?}, which are not active"
         );
         ensure!(
             !row.is_moving(),
@@ -103,7 +103,7 @@ pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()
         );
         ensure!(
             holders.len() == copies,
-            "partition {partition} has {} copies, expected {copies}",
+            "partition {partition} has {} replicas, expected {copies}",
             holders.len()
         );
         ensure!(
@@ -112,16 +112,16 @@ pub(crate) fn whole(view: &View, expected: &BTreeSet<&str>) -> anyhow::Result<()
         );
         ensure!(
             row.behind.is_empty(),
-            "partition {partition} has copies that are behind on {:?}",
+            "partition {partition} has replicas that are behind on {:?}",
             row.behind
         );
     }
     Ok(())
 }
 
-/// Checks that the cluster made no more copies than necessary, and returns their number. The plans
-/// must prove their minimum. Their sum must be the smallest number of copies that leads from
-/// `before` to a balanced placement on the nodes of `after`.
+/// Checks that the cluster copied no more replicas than necessary, and returns their number. The plans must prove their
+/// minimum. Their sum must be the smallest number of transfers that leads from `before` to a balanced placement on the
+/// nodes of `after`.
 pub(crate) fn moved_the_minimum(
     before: &View,
     after: &View,
@@ -131,24 +131,24 @@ pub(crate) fn moved_the_minimum(
     let reasons = movement.plans.iter().map(|plan| plan.trigger);
     ensure!(
         moved <= proven,
-        "the cluster made {moved} copies, the minimum is {proven}; plans: {:?}",
+        "the cluster copied {moved} replicas, the minimum is {proven}; plans: {:?}",
         reasons.collect::<Vec<_>>()
     );
     let least = balance::minimum(before, after)?;
     ensure!(
         proven == least,
-        "the plans prove a minimum of {proven} copies, but {least} are enough"
+        "the plans prove a minimum of {proven} transfers, but {least} are enough"
     );
     let there = after.copies_since(before);
     ensure!(
         there == proven,
-        "the cluster has {there} new copies, but the plans asked for {proven}"
+        "the cluster has {there} new replicas, but the plans asked for {proven}"
     );
     Ok(moved)
 }
 
-/// Returns the number of in-sync copies on the right nodes, and the number that there should be.
-/// This shows the progress of the recovery. Copies beyond a node's share by weight do not count.
+/// Returns the number of in-sync replicas on the right nodes, and the number that there should be. This shows the
+/// progress of the recovery. Replicas beyond a node's share by weight do not count.
 pub(crate) fn replicas_in_place(view: &View, expected: &[String]) -> (usize, usize) {
     let nodes = expected.len().max(1);
     let wanted = view.partitions.len() * view.replication_factor.min(nodes);
@@ -240,7 +240,7 @@ pub(crate) mod tests {
         );
         assert_eq!(
             check_after(|v| v.partitions[0].replicas = vec![]),
-            "partition 0 has 1 copies, expected 2"
+            "partition 0 has 1 replicas, expected 2"
         );
         assert_eq!(
             check_after(|v| v.partitions[0].replicas = vec!["a".into()]),
@@ -248,7 +248,7 @@ pub(crate) mod tests {
         );
         assert_eq!(
             check_after(|v| v.partitions[2].behind = vec!["a".into()]),
-            "partition 2 has copies that are behind on [\"a\"]"
+            "partition 2 has replicas that are behind on [\"a\"]"
         );
         assert!(check_after(|v| v.partitions[2].joining = vec!["b".into()]).contains("is moving"));
         assert!(
@@ -297,7 +297,7 @@ pub(crate) mod tests {
         assert_eq!(check_after(2, std::slice::from_ref(&plan)), Ok(2));
         assert_eq!(
             check_after(3, std::slice::from_ref(&plan)),
-            Err("the cluster made 3 copies, the minimum is 2; plans: [NodeJoin]".to_owned())
+            Err("the cluster copied 3 replicas, the minimum is 2; plans: [NodeJoin]".to_owned())
         );
         let twice = check_after(4, &[plan.clone(), plan.clone()]).unwrap_err();
         assert!(twice.contains("prove a minimum of 4"), "{twice}");

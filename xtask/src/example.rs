@@ -1,8 +1,8 @@
 //! `cargo xtask example`: runs one of three ways to replicate data, while a node fails and another one joins.
 //!
-//! `sync`: the client writes to all copies. `async`: the client writes to the primary, which passes the write on after its
-//! answer. `server-side`: the client asks any node, and the nodes do the rest. The nodes of the first two run the example
-//! `copies`, those of the last one `kv`.
+//! `sync`: the client writes to all replicas. `async`: the client writes to the primary, which replicates the write
+//! after acknowledging it. `server-side`: the client sends to any node, and the nodes do the rest. The nodes of the
+//! first two run the example `copies`, those of the last one `kv`.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -38,11 +38,11 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// A way to replicate data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Strategy {
-    /// The client writes to all copies, and waits for more than half of them.
+    /// The client writes to all replicas, and waits for a quorum of them.
     Sync,
-    /// The client writes to the primary, which passes the write on after its answer.
+    /// The client writes to the primary, which replicates the write after acknowledging it.
     Async,
-    /// The client asks any node, and the nodes do the rest.
+    /// The client sends to any node, and the nodes do the rest.
     ServerSide,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct ExampleArgs {
     /// Number of writes.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(10..=1_000_000))]
     operations: u32,
-    /// Number of writes at the same time.
+    /// Number of concurrent writes.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     writers: u16,
     #[command(flatten)]
@@ -152,7 +152,7 @@ async fn show(cluster: &mut Cluster, args: &ExampleArgs) -> anyhow::Result<()> {
     print!("{}", table(&phases, &figures));
     ui::say(&format!("records verified: {found} of {count}"));
     if args.strategy == Strategy::Async {
-        // The killed node may have acknowledged writes that it had not passed on yet.
+        // The killed node may have acknowledged writes that it had not replicated yet.
         ui::say("`async` may lose the last writes of a node that fails");
         ensure!(found >= count - count / 10, "too many records are lost");
     } else {
@@ -165,12 +165,12 @@ async fn show(cluster: &mut Cluster, args: &ExampleArgs) -> anyhow::Result<()> {
     cluster.check_no_panic()
 }
 
-/// Waits until all running nodes agree, and every partition has its copies.
+/// Waits until all running nodes agree, and every partition is fully replicated.
 async fn healed(cluster: &mut Cluster) -> anyhow::Result<()> {
     let condition =
         async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
-    let waiting = ui::spinner("waiting for all copies".to_owned());
-    cluster.wait_until("all copies", TIMEOUT, condition).await?;
+    let waiting = ui::spinner("waiting for all replicas".to_owned());
+    cluster.wait_until("all replicas", TIMEOUT, condition).await?;
     waiting.finish_and_clear();
     Ok(())
 }
@@ -332,9 +332,9 @@ fn stamped(clock: &Mutex<HybridClock>, value: String) -> Version<String> {
     clock.write(wall(), value)
 }
 
-/// Checks that more than half of the members, and all nodes that are making a copy, have answered.
+/// Checks that more than half of the members, and all nodes that are copying the partition, have acknowledged.
 fn is_written(targets: &[Target], done: &[bool]) -> anyhow::Result<()> {
-    let target = targets.first().context("no copy is up")?;
+    let target = targets.first().context("no replica is up")?;
     let members = target.topology().members(target.partition()).count();
     let answers = || targets.iter().zip(done);
     let missing: BTreeSet<String> = answers()

@@ -1,4 +1,4 @@
-//! Draws the partition map with one line per node and one cell per partition, and the copies of
+//! Draws the partition map with one line per node and one cell per partition, and the replicas of
 //! every node before and after a step as bars.
 //!
 //! On a terminal the cells are blocks in the colour of the node, otherwise plain characters.
@@ -105,7 +105,7 @@ pub(crate) fn draw(view: &View, columns: usize, pretty: bool) -> String {
         Role::Leaving,
         Role::None,
     ];
-    let names = ["primary", "replica", "joining", "leaving", "no copy"];
+    let names = ["primary", "replica", "joining", "leaving", "no data"];
     let legend: Vec<String> = legend
         .iter()
         .zip(names)

@@ -2,7 +2,7 @@
 //!
 //! Reads one JSON object per line, in the format of `input` in
 //! `clusterkit-core/tests/data/placement-golden.json`. Prints one `{"rows": [[primary, replica,
-//! ...], ...]}` per line. Every answer is checked before it is printed. The solver is in
+//! ...], ...]}` per line. Every placement is verified before it is printed. The solver is in
 //! `clusterkit_core::placement`.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ pub(crate) struct PlaceArgs {
     /// Placement strategy to use.
     #[arg(long, value_enum, default_value = "minimal-move")]
     strategy: Strategy,
-    /// Print moves, lower bounds and flags of every answer to standard error.
+    /// Print moves, lower bounds and flags of every placement to standard error.
     #[arg(long)]
     explain: bool,
 }
@@ -128,7 +128,7 @@ struct Answer {
     rows: Vec<Vec<Option<u16>>>,
 }
 
-/// Answers every scenario from standard input.
+/// Solves every scenario from standard input.
 pub(crate) fn run(args: &PlaceArgs) -> anyhow::Result<()> {
     let mut output = std::io::stdout().lock();
     for (at, text) in std::io::stdin().lock().lines().enumerate() {
@@ -262,7 +262,7 @@ fn answer(placement: &Placement) -> Answer {
 fn explain(line: usize, placement: &Placement) {
     let (flags, stats) = (&placement.flags, &placement.stats);
     eprintln!(
-        "line {line}: {} copies move, at least {} by counting; {} primaries change, at least {} by counting; \
+        "line {line}: {} replicas move, at least {} by counting; {} primaries change, at least {} by counting; \
          {} primaries above or below the share; {stats:?} {flags:?}",
         placement.moves,
         stats.moves_bound,

@@ -1,7 +1,6 @@
-//! [`History`]: what clients asked and what they were answered, for custom data and for the
-//! key-value service.
+//! [`History`]: the requests of clients and their responses, for custom data and for the key-value service.
 //!
-//! A run records it. Afterwards `linear` and `records` judge it.
+//! A run records it. Afterwards `linear` and `records` check it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -67,9 +66,9 @@ impl fmt::Display for WriteVersion {
 pub enum ClientCall {
     /// Reads the key.
     Read {
-        /// Whether the answer must not be older than the call. This is promised for custom data
-        /// read behind a barrier, and by the key-value service while the answering node is the
-        /// primary. Any other answer must have been true at some time before it was given.
+        /// Whether the read must be linearizable. This is guaranteed for custom data read behind a read barrier, and by
+        /// the key-value service while the responding node is the primary. Any other read may be stale: its result must
+        /// have been true at some time before the response.
         fresh: bool,
     },
     /// Writes the value without a condition.
@@ -79,7 +78,7 @@ pub enum ClientCall {
     /// Writes `value`, or deletes the key if `value` is `None`, on condition that the key has
     /// `expected`.
     CompareAndSet {
-        /// The condition on the present value.
+        /// The condition on the current value.
         expected: Precondition,
         /// The new value.
         value: Option<Value>,
@@ -98,7 +97,8 @@ pub enum Precondition {
     Value(Value),
 }
 
-/// How an operation ended.
+/// The outcome of an operation.
+#[doc(alias = "Outcome")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "applied, not applied or unknown")]
 pub enum Ending {
@@ -110,19 +110,20 @@ pub enum Ending {
     Unknown,
 }
 
-/// The answer that the client received.
+/// The response that the client received.
+#[doc(alias = "Response")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the answers to `Call`")]
 pub enum Answer {
     /// A read found this.
     Found(Seen),
-    /// The key is written or deleted. The version is present if the answer names it.
+    /// The key was written or deleted. The version is present if the response contains it.
     Written(Option<WriteVersion>),
     /// A compare-and-set changed nothing, because the key has this value.
     Mismatch(Seen),
 }
 
-/// What an answer says about the value of a key.
+/// What a response says about the value of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_enums,
@@ -133,14 +134,14 @@ pub enum Seen {
     Absent,
     /// The key has a value of this version.
     Version(WriteVersion),
-    /// The key has this value. The version is present if the answer names it.
+    /// The key has this value. The version is present if the response contains it.
     Value(Value, Option<WriteVersion>),
-    /// The answer does not say.
+    /// The response does not say.
     Unsaid,
 }
 
 impl Seen {
-    /// Returns the value, if the answer names one.
+    /// Returns the value, if the response contains one.
     #[must_use]
     pub const fn value(self) -> Option<Value> {
         match self {
@@ -165,9 +166,9 @@ pub struct ClientOperation {
     pub call: ClientCall,
     /// Time of the call.
     pub invoked_at: Duration,
-    /// Time of the return, `None` while the operation runs.
+    /// Time of the return, `None` while the operation is pending.
     pub returned_at: Option<Duration>,
-    /// Result. `Unknown` while the operation runs.
+    /// The outcome. `Unknown` while the operation is pending.
     pub outcome: Ending,
     invoked: u64,
     returned: u64,
@@ -178,7 +179,7 @@ impl ClientOperation {
         (self.invoked_at, self.invoked)
     }
 
-    /// Returns the time of the return and the answer, if the operation was carried out.
+    /// Returns the time of the return and the response, if the operation was carried out.
     pub(super) fn done(&self) -> Option<(Moment, Answer)> {
         match (self.returned_at, self.outcome) {
             (Some(at), Ending::Done(answer)) => Some(((at, self.returned), answer)),
@@ -205,7 +206,7 @@ impl ClientOperation {
         }
     }
 
-    /// Returns what the answer says about the value of the key.
+    /// Returns what the response says about the value of the key.
     pub(super) fn seen(&self) -> Option<Seen> {
         match self.outcome {
             Ending::Done(Answer::Found(seen) | Answer::Mismatch(seen)) => Some(seen),
@@ -213,22 +214,22 @@ impl ClientOperation {
         }
     }
 
-    /// Returns true if the answer must not be older than the call.
+    /// Returns true if the response must not be older than the call.
     pub(super) const fn is_fresh(&self) -> bool {
         !matches!(self.call, ClientCall::Read { fresh: false })
     }
 }
 
-/// Identifies a running operation.
+/// Identifies a pending operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallTicket(usize);
 
 /// The operations of all clients on all keys.
 ///
 /// # Ordering
-/// Times are virtual time. Events at the same time happened in the order of recording. In a world
-/// that runs its hosts in turn, the shortest message delay must not be shorter than a turn.
-/// Otherwise an effect would be recorded before its cause.
+/// Times are virtual time. Events at the same time happened in the order of recording. In a simulation that runs its
+/// hosts in turns, the shortest message delay must not be shorter than a turn. Otherwise an effect would be recorded
+/// before its cause.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     operations: Vec<ClientOperation>,
@@ -268,7 +269,7 @@ impl History {
         CallTicket(number)
     }
 
-    /// Records the result of the operation `ticket`. Only the first result counts.
+    /// Records the outcome of the operation `ticket`. Later outcomes of the same operation are ignored.
     pub fn ended(&mut self, ticket: CallTicket, at: Duration, outcome: Ending) {
         self.recorded += 1;
         let Some(operation) = self.operations.get_mut(ticket.0) else {
@@ -300,7 +301,7 @@ impl History {
         &self.operations
     }
 
-    /// Returns the operations that still run.
+    /// Returns the pending operations.
     pub fn open(&self) -> impl Iterator<Item = &ClientOperation> {
         let all = self.operations.iter();
         all.filter(|operation| operation.returned_at.is_none())

@@ -1,12 +1,15 @@
 //! Checks that hooks received every committed event, at least once and in order.
 //!
-//! `clusterkit` documents the promise. Within one process, the calls about one partition follow the
-//! order of the log and never overlap. The same holds for the calls about nodes and the cluster. A
-//! process does not repeat an event that its hooks have handled, except a request to this node that
-//! was not answered `Ok`. A process starts after the cursor that it found. The hook for a rejoin
-//! ends before later events that concern this rejoin are delivered. Every member receives every
-//! event sooner or later. Exceptions are requests to this node whose stage ended earlier, and
-//! events that the node was told it had missed.
+//! `clusterkit` documents these guarantees:
+//!
+//! - Within one process, the calls about one partition follow the order of the Raft log and never overlap. The same
+//!   holds for the calls about nodes and the cluster.
+//! - A process does not redeliver an event that its hooks have handled, except a request to this node for which the
+//!   hook did not return `Ok`.
+//! - A process resumes after the cursor that it found on its disk.
+//! - The hook for a rejoin returns before later events that concern this rejoin are delivered.
+//! - Every member eventually receives every event, except requests to this node whose stage was already over, and
+//!   events that it was notified of having missed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -21,6 +24,7 @@ use clusterkit_core::time::UnixMillis;
 use crate::Violation;
 
 /// The event that a hook was called for, reduced to what identifies it.
+#[doc(alias = "HookEvent")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "one variant per hook")]
 pub enum Told {
@@ -101,12 +105,12 @@ impl Told {
 pub enum CallEnd {
     /// The hook returned `Ok`.
     Ok,
-    /// The hook returned `Ok`, and the program answers later. After a failure of its work, the hook is called again.
+    /// The hook returned `Ok`, and the application reports the result later. If its work fails, the hook is called
+    /// again.
     Later,
     /// The hook returned an error or panicked.
     Failed,
-    /// The future of the hook was dropped because of a time limit, or because its stage or process
-    /// ended.
+    /// The future of the hook was dropped because it timed out, or because its stage or process ended.
     Dropped,
 }
 
@@ -118,7 +122,7 @@ pub struct HookCall {
     pub told: Told,
     /// Time at which the call began.
     pub from: Duration,
-    /// Time and result of the end, `None` while the call runs.
+    /// When and how the call ended, `None` while it runs.
     pub ended: Option<(Duration, CallEnd)>,
 }
 
@@ -136,12 +140,12 @@ pub struct HookedProcess {
     pub lives: bool,
 }
 
-/// Judges the hook calls of `processes`, which are in the order in which they ran on each node.
-/// `committed` holds, in order, every event since the first cursor. A process that still runs must
-/// have received everything up to `until`. `now` is the end of the run.
+/// Checks the hook calls of `processes`, which are in the order in which they ran on each node. `committed` holds, in
+/// order, every event since the first cursor. A process that still runs must have received everything up to `until`.
+/// `now` is the end of the run.
 ///
 /// # Errors
-/// - `hook-uncommitted`: a hook received an event that is not in the log.
+/// - `hook-uncommitted`: a hook received an event that is not in the Raft log.
 /// - `hook-repeated`: a hook received an event again after it had handled it.
 /// - `hook-order`: a hook received an event after a later one of the same partition, or of the
 ///   nodes.
@@ -341,7 +345,7 @@ struct Checker<'a> {
     /// Last call by partition. The key `None` is for nodes and the cluster.
     lanes: BTreeMap<Option<PartitionId>, Last>,
     through: BTreeSet<Place>,
-    /// Requests that the program answers after the call.
+    /// Requests that the application answers after the call.
     later: BTreeSet<Place>,
     missed: Vec<(EventSeq, EventSeq)>,
     /// End times of the hook calls for rejoins.

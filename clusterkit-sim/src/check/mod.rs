@@ -1,17 +1,17 @@
-//! Checkers that judge a run only by what it recorded.
+//! Checkers that verify a run from its recorded history alone.
 //!
-//! A simulation (of either level) or a test with real processes records what clients, hooks, owners
-//! and replicas did, in the types of these modules, and passes the record to a checker. The checker
-//! returns a broken promise as a [`Violation`]. All work is bounded and
-//! deterministic: the same record has the same verdict on every build.
+//! A simulation (of either level) or a test with real processes records what clients, hooks, primaries and replicas
+//! did, in the types of these modules, and passes the record to a checker. The checker returns a [`Violation`] if an
+//! invariant does not hold. All work is bounded and deterministic: the same record gives the same result on every
+//! build.
 //!
-//! | module | judges | from |
+//! | module | checks | input |
 //! | --- | --- | --- |
 //! | [`linear`] | linearizability, key by key | a [`History`] |
-//! | [`records`] | the promises of the key-value service: no write is lost, no value is invented | a [`History`], the copies at the end |
-//! | [`hooks`] | at least once, in order, rejoin first | committed events, calls of each process |
+//! | [`records`] | the key-value service loses no write and invents no value | a [`History`], the final replicas |
+//! | [`hooks`] | at-least-once delivery, in order, rejoin first | committed events, calls of each process |
 //! | [`owners`] | one primary per partition and epoch, tokens that never overlap | claims in true time |
-//! | [`replicas`] | equal state at equal index, a log that never changes | hashes as they are made |
+//! | [`replicas`] | equal state at equal index, committed entries never change | hashes, as the run produces them |
 //!
 //! ```
 //! use std::time::Duration;

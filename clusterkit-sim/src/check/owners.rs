@@ -1,9 +1,9 @@
 //! Checks which nodes acted as primary of a partition, and when, in virtual time.
 //!
-//! Without tokens, a replaced primary may act as primary for a while. Even then, two nodes must
-//! never be accepted under the same epoch ([`check_epochs`]). A token promises more: while the
-//! token of one node is valid, no other node has one ([`check_tokens`]). Virtual time is the true
-//! time of the simulation, which no node can read.
+//! Without tokens, a deposed primary may keep acting as primary for a while. Even then, two nodes must never be
+//! accepted under the same epoch ([`check_epochs`]). An ownership token guarantees mutual exclusion: while the token of
+//! one node is valid, no other node has one ([`check_tokens`]). Virtual time is the true time of the simulation, which
+//! no node can read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,11 +24,11 @@ pub struct PrimaryClaim {
     pub partition: PartitionId,
     /// The epoch of the partition.
     pub epoch: Epoch,
-    /// Begin of the claim. For a token: when it was granted, or the last renewal up to which it was
+    /// Start of the claim. For a token: when it was granted, or the last renewal up to which it was
     /// valid without a gap.
     pub from: Duration,
     /// End of the claim (exclusive). For a token: when it expires by the node's own clock,
-    /// converted to virtual time, or when the node gives it back.
+    /// converted to virtual time, or when the node releases it.
     pub until: Duration,
 }
 
@@ -65,7 +65,7 @@ pub fn check_tokens(claims: &[PrimaryClaim]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the tokens of one partition, sorted by their begin.
+/// Checks the tokens of one partition, sorted by their start.
 fn check_partition(tokens: &[&PrimaryClaim]) -> Result<(), Violation> {
     let Some((&first, rest)) = tokens.split_first() else {
         return Ok(());

@@ -1,15 +1,13 @@
-//! Checks the promises of the key-value service about its records, from what clients saw.
+//! Checks the durability and freshness guarantees of the key-value service, from the history of its clients.
 //!
-//! An acknowledged write is on every in-sync copy, so a promoted replica has it, and no read
-//! returns a value that could still be lost. Three rules follow. A read returns only values that a
-//! client wrote. A fresh read, answered by a primary that has not been replaced, is not older than
-//! any value that was acknowledged or read before the call. At the end each key has the last
-//! acknowledged value. A write of unknown outcome may take effect later, or never. [`Losses`] lists
-//! the losses that the faults of the run explain.
+//! An acknowledged write is on every in-sync replica, so a promoted replica has it, and no read returns a value that
+//! could still be lost. Three rules follow. A read returns only values that a client wrote. A fresh read, served by a
+//! primary that has not been deposed, is not older than any value that was acknowledged or read before the call. At the
+//! end each key has the last acknowledged value. A write of unknown outcome may take effect later, or never. [`Losses`]
+//! lists the losses that the injected faults excuse.
 //!
-//! These rules can be checked in a time that does not grow with the number of overlapping calls,
-//! and a violation names the record. [`super::linear`] checks the stronger promise that one order
-//! explains all answers.
+//! The time to check these rules does not grow with the number of concurrent calls, and a violation names the record.
+//! [`super::linear`] checks the stronger property, linearizability.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,8 +21,8 @@ use crate::Violation;
 const NEVER: Moment = (Duration::MAX, u64::MAX);
 const ALWAYS: Moment = (Duration::ZERO, 0);
 
-/// Times from which lost records are excused, because the faults of the run destroyed every in-sync
-/// copy of a partition for good.
+/// Times from which lost records are excused, because the injected faults permanently destroyed every in-sync replica
+/// of a partition.
 #[derive(Clone, Debug, Default)]
 pub struct Losses(BTreeMap<String, BTreeSet<Duration>>);
 
@@ -51,7 +49,7 @@ impl Losses {
     }
 }
 
-/// The value of one key on every node that has a copy.
+/// The value of one key on each of its replicas.
 #[derive(Clone, Debug)]
 #[allow(clippy::exhaustive_structs, reason = "a key and its copies")]
 pub struct Copies {
@@ -94,14 +92,13 @@ pub fn check(history: &History, losses: &Losses) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the copies at `at`, after all activity has stopped. `all` has the copies of every key of
-/// `history`.
+/// Checks the replicas at `at`, after all activity has stopped. `all` has the replicas of every key of `history`.
 ///
 /// # Errors
 /// - `replicas-differ`: two members have different values.
 /// - `record-lost`: the last acknowledged write is missing, and no later write can have replaced
 ///   it.
-/// - `value-from-nowhere`: no operation wrote the value of a copy.
+/// - `value-from-nowhere`: no operation wrote the value that a replica has.
 pub fn check_final(
     history: &History,
     losses: &Losses,

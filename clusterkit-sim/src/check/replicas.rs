@@ -1,8 +1,8 @@
-//! [`Replicas`]: checks that all nodes have the same state at the same index, that the log never
-//! changes, and that every acknowledged proposal is in it.
+//! [`Replicas`]: checks state machine safety. All nodes have the same state at the same index of the Raft log, a
+//! committed entry never changes, and every acknowledged proposal is in the log.
 //!
-//! It receives hashes while the run goes on and reports a violation at once. It stores two words
-//! per index. A node that restarts and applies its log again is checked like any other.
+//! It receives hashes during the run and reports a violation at once. It stores two words per index. A node that
+//! restarts and replays its log is checked like any other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Replicas {
         }
     }
 
-    /// Records that a client received the answer that its proposal `hash` is in the log at `index`.
+    /// Records the acknowledgement to a client that its proposal `hash` is in the log at `index`.
     ///
     /// # Errors
     /// `ack-lost`: another entry is committed at `index`.
@@ -165,7 +165,7 @@ mod tests {
 
     const AT: Duration = Duration::from_secs(1);
 
-    /// A report of a node, or an answer to a client.
+    /// A report of a node, or a response to a client.
     #[derive(Clone, Copy)]
     enum Said {
         Applied(u64, u64, u64),

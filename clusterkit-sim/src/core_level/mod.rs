@@ -1,18 +1,20 @@
-//! The core level: only the pure rules, over an idealised log. It is fast.
+//! The core level: only the sans-IO state machines, over an idealised Raft log. It is fast.
 //!
-//! These parts are real: the state machine, the coordinator with its detector, placement, and how
-//! nodes find or form their cluster (`search`, `founding`) and detect that they run on a copied
-//! directory (`twin`). The rest is idealised. `log` is one total order of commands, whose leader
-//! changes, loses proposals and accepts late ones. `net` delivers reports, proposals and questions,
-//! and `mesh` probes. `process` has processes that start, join, announce themselves and die. `app`
-//! is a program that writes, copies and deletes data, and sometimes fails. Every node has its own
-//! view, which is as old as the network makes it. `oracle` checks every command from outside, and
-//! `settle` checks the final state after the last fault.
+//! These parts are the product's own: the replicated state machine, the coordinator with its failure detector,
+//! placement, discovery and bootstrap, and the detection of a cloned data directory. The rest is a model, in four
+//! private modules:
 //!
-//! The simulation does not poll: it jumps from one event to the next.
+//! - `world` has the event queue, the network and the Raft log: one total order of commands, whose leader changes,
+//!   loses proposals and accepts late ones.
+//! - `node` has processes that start, join, announce themselves and crash, and an application that writes, copies and
+//!   deletes data, and sometimes fails. Every node has its own view, which is as stale as the network makes it.
+//! - `faults` injects the faults and the operator's commands.
+//! - `oracles` checks every command from outside, and convergence after the last fault.
 //!
-//! Processes request leases as the embedded node does (`tokens`). The program of this level does
-//! not use tokens, so its fencing by epochs is checked on its own.
+//! This is a discrete-event simulation: it jumps from one event to the next and never polls.
+//!
+//! Processes request leases as the embedded node does. The writes of this level's application use no ownership tokens,
+//! so its fencing by epochs is checked on its own.
 
 mod faults;
 mod node;

@@ -23,9 +23,8 @@
 //! # }
 //! ```
 //!
-//! [`SimDisk::crash_after`] makes a crash *within* an operation of a program: after a number of
-//! operations all of them fail. The harness sees that through [`SimDisk::is_dead`] and crashes the
-//! machine.
+//! [`SimDisk::crash_after`] injects a crash *within* an operation of an application: after a number of disk operations,
+//! all of them fail. The harness sees that through [`SimDisk::is_dead`] and crashes the machine.
 
 mod crash;
 mod file;
@@ -61,6 +60,7 @@ pub struct SimDisk {
 pub struct FileCopy(Inode);
 
 /// Counters of a disk.
+#[doc(alias = "DiskStats")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskFigures {
@@ -72,7 +72,7 @@ pub struct DiskFigures {
     pub written_bytes: u64,
     /// Syncs of files and of the directory.
     pub syncs: u64,
-    /// Operations that failed on request of the harness.
+    /// Operations that failed because the harness injected a failure.
     pub failures: u64,
     /// Crashes of the process, with or without the machine.
     pub crashes: u64,
@@ -161,10 +161,9 @@ impl SimDisk {
         ))
     }
 
-    /// Ends the process. With [`Unsynced::Kept`] the machine continues: locks are free, reads still
-    /// return what was written, and unsynced data is still not durable. Otherwise the machine loses
-    /// power, too, and any part of the unsynced data remains: whole writes ([`Unsynced::Lost`]) or
-    /// single sectors ([`Unsynced::Torn`]).
+    /// Crashes the process. With [`Unsynced::Kept`] the machine stays up: locks are released, reads still return what
+    /// was written, and unsynced data is still not durable. Otherwise the machine loses power too, and any subset of
+    /// the unsynced data survives: whole writes ([`Unsynced::Lost`]) or single sectors ([`Unsynced::Torn`]).
     ///
     /// Cancels [`crash_after`](Self::crash_after) and [`fail_after`](Self::fail_after).
     pub fn crash(&self, unsynced: Unsynced) -> CrashReport {
@@ -195,7 +194,7 @@ impl SimDisk {
         report
     }
 
-    /// Ends the process and replaces the disk by an empty one.
+    /// Crashes the process and replaces the disk by an empty one.
     pub fn wipe(&self) {
         let mut state = self.lock();
         state.names.clear();
@@ -211,9 +210,8 @@ impl SimDisk {
         self.lock().dies_after = Some(operations);
     }
 
-    /// Lets the next `operations` changes succeed and the one after them fail. Chance decides what
-    /// a failed write leaves in its range, and whether the data of a failed sync ever becomes
-    /// durable.
+    /// Lets the next `operations` changes succeed and the one after them fail. It is random what a failed write leaves
+    /// in its range, and whether the data of a failed sync ever becomes durable.
     pub fn fail_after(&self, operations: u64) {
         self.lock().fails_after = Some(operations);
     }
@@ -230,8 +228,7 @@ impl SimDisk {
         self.lock().dies_after == Some(0)
     }
 
-    /// Lets writes fail that need more than `bytes` for all files together. `None` removes the
-    /// limit.
+    /// Sets the capacity: writes fail that need more than `bytes` for all files together. `None` removes the limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.lock().capacity_bytes = bytes;
     }
@@ -247,12 +244,14 @@ impl SimDisk {
         self.lock().sync_takes = sync_takes;
     }
 
-    /// Lets all syncs from now on end together, after `time`. Call it again as the time passes, and at last with zero.
+    /// Makes all syncs from now on hang and complete together, after `time`. Call it again as time passes, and finally
+    /// with zero.
     pub fn hang(&self, time: Duration) {
         self.lock().hangs_for = time;
     }
 
     /// Flips one bit in the durable content of the file `name`. Returns its position.
+    #[doc(alias = "corrupt")]
     pub fn rot(&self, name: &str) -> Option<u64> {
         let mut guard = self.lock();
         let (at, bit) = (guard.rng.u64(), guard.rng.below(8));

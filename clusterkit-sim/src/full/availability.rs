@@ -1,5 +1,5 @@
-//! Checks that the cluster takes writes while faults last that it promises to work around: a hung or slow disk, a DNS
-//! outage, a broken link, and fewer crashed nodes than the replication factor.
+//! Checks that the cluster stays available for writes during the faults that it must tolerate: a hung or slow disk, a
+//! DNS outage, a broken link, and fewer crashed nodes than the replication factor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clusterkit::{Clock, Instant, UnixMillis};
 
-/// Wall time at the begin of every run: the first of January 2030.
+/// Wall time at the start of every run: the first of January 2030.
 pub(super) const BEGINNING: UnixMillis = UnixMillis(1_893_456_000_000);
 
 /// The milliseconds for which a process was suspended. Only its wall clock counts them.
@@ -46,7 +46,7 @@ impl Clock for SimClock {
     }
 }
 
-/// Returns the present time of the current runtime.
+/// Returns the current time of the current runtime.
 #[allow(
     clippy::disallowed_methods,
     reason = "this is the file that reads the clock, a simulated one"

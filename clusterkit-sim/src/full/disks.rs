@@ -74,7 +74,7 @@ impl World {
     }
 
     /// Ends the process of `node`, or all processes with `all`, and replaces the store of its
-    /// program. The processes start again at `until`.
+    /// application. The processes start again at `until`.
     pub(super) fn spoil_store(&mut self, node: u32, all: bool, found: &Found, until: Duration) {
         let (Some(index), Some(store)) = (self.running(node), self.store) else {
             return;
@@ -88,7 +88,7 @@ impl World {
         };
         let foreign = foreign.and_then(|of| self.nodes[of].disk.copy(store));
         // The label does not show that a copy is old if it was made while the last process ran. The
-        // program must compare the records with those of the other members, so all of these must
+        // application must compare the records with those of the other members, so all of these must
         // return soon.
         let young = copy
             .as_ref()
@@ -176,7 +176,7 @@ impl World {
         self.faults.is_calm(self.now, until, REGROUPED)
     }
 
-    /// Returns true if another live member has an in-sync copy of every partition that node `index`
+    /// Returns true if another live member has an in-sync replica of every partition that node `index`
     /// has in sync.
     fn others_hold(&self, index: usize) -> bool {
         let (Some(me), Some(state)) = (self.nodes[index].member, self.oracle.newest()) else {
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Records that the disk of node `index` is lost, or that the node never starts again. The
-    /// cluster is lost when no majority of its voters is left, or no member: see [`Self::find_loss`].
+    /// cluster is lost when no quorum of its voters is left, or no member: see [`Self::find_loss`].
     pub(super) fn lose_disk(&mut self, index: usize) {
         self.without_disk.extend(self.nodes[index].member.take());
         // With a single node, its disk is the whole cluster.

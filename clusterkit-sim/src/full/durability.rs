@@ -1,8 +1,9 @@
-//! Works out which acknowledged writes may be lost. Only the injected faults excuse a loss, never the events of the cluster.
+//! Works out which acknowledged writes may be lost. Only the injected faults excuse a loss, never the events of the
+//! cluster.
 //!
-//! An in-sync member holds every write of its partition, and one that has fallen behind holds those up to that moment. Writes
-//! are acknowledged while the partition has a primary and `min_in_sync`. A write is excused if faults have destroyed the data
-//! of every member that held it, or if an operator has given these members up.
+//! An in-sync member holds every write of its partition, and one that has fallen behind holds those up to that moment.
+//! Writes are acknowledged while the partition has a primary and `min_in_sync`. A write is excused if faults have
+//! destroyed the data of every member that held it, or if an operator has given these members up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,7 +33,7 @@ const LAST_LEASE: Duration = Duration::from_secs(1);
 /// Which nodes hold the writes of each partition.
 #[derive(Debug, Default)]
 pub(super) struct Durability {
-    /// Whether the program is known to keep its data on the disk, and to enforce `min_in_sync`.
+    /// Whether the application is known to keep its data on the disk, and to enforce `min_in_sync`.
     is_known: bool,
     partitions: Vec<Holders>,
     /// The nodes that have lost their data, until the cluster has heard of their next process.
@@ -84,7 +85,7 @@ impl Durability {
             .nodes()
             .filter_map(|it| Some((it.raft_id, number(it.id.as_str())?)));
         let numbers: BTreeMap<RaftId, u32> = numbers.collect();
-        // A program of which nothing is known may keep its data in memory. It then announces a new store.
+        // An application of which nothing is known may keep its data in memory. It then announces a new store.
         let mut emptied = Vec::new();
         for node in state.nodes().filter(|_| !self.is_known) {
             if let Some((store, &number)) = node.store.zip(numbers.get(&node.raft_id))

@@ -1,5 +1,4 @@
-//! The end of a run: checks that the cluster recovers after the last fault and that the program
-//! kept its promises.
+//! The end of a run: checks that the cluster recovers after the last fault and that the application's invariants hold.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,13 +15,13 @@ use super::world::{QUIET_MAX, World};
 use crate::check::owners;
 use crate::{Fault, Violation};
 
-/// Time limit for every client call after the last fault.
+/// Timeout for every client call after the last fault.
 const CALLS_MAX: Duration = Duration::from_secs(15);
-/// Time limit for the program to verify its promises.
+/// Timeout for the application's final checks.
 const VERIFY_MAX: Duration = Duration::from_secs(60);
 /// Time for which the cluster must be healthy without a break.
 const WELL: Duration = Duration::from_millis(300);
-/// Number of the client that verifies the promises.
+/// Number of the client that runs the final checks.
 const AUDITOR: u32 = 200;
 
 impl World {
@@ -78,7 +77,7 @@ impl World {
         self.verify()
     }
 
-    /// Lets the program verify its promises.
+    /// Runs the application's final checks.
     fn verify(&mut self) -> Result<(), Violation> {
         let verdict = Arc::new(Mutex::new(None));
         let (client, said) = (self.client(AUDITOR), Arc::clone(&verdict));
@@ -108,7 +107,7 @@ impl World {
         })
     }
 
-    /// Waits until the cluster has been healthy for a while, or has lost its majority for good.
+    /// Waits until the cluster has been healthy for a while, or has lost its quorum for good.
     fn recover(&mut self, limit: Duration) -> Result<(), Violation> {
         let mut well_since = None;
         while !self.is_lost {

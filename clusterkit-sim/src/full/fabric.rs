@@ -27,7 +27,7 @@ const RESEND: (Duration, Duration) = (Duration::from_millis(200), Duration::from
 /// First port for outgoing connections.
 const EPHEMERAL: u16 = 32_768;
 
-/// The present quality of the network.
+/// The current quality of the network.
 #[derive(Clone, Debug)]
 pub(crate) struct Weather {
     /// Shortest and longest delay of a segment.
@@ -639,7 +639,7 @@ impl State {
         };
         self.send(connection, 1 - side, What::Segment(number, segment));
         if let Some(bytes) = copied {
-            // The copy uses its own connection, whose answers are ignored.
+            // The copy uses its own connection, whose responses are ignored.
             self.figures.duplicated += 1;
             let ghost = self.open(from, boot, to);
             self.segment(ghost, 0, Segment::Data(bytes));
@@ -787,7 +787,7 @@ impl State {
     }
 }
 
-/// Returns true if `bytes` are the begin of a message between members that may arrive twice.
+/// Returns true if `bytes` are the start of a message between members that may arrive twice.
 fn is_peer_message(bytes: &[u8]) -> bool {
     const KINDS: [&[u8]; 4] = [b"append", b"vote", b"pre-vote", b"heartbeat"];
     bytes

@@ -75,13 +75,13 @@ pub(super) enum Change {
     Room(usize),
     /// The machine with a copied data directory is lost for good.
     Discard(usize),
-    /// The store of the program on this node is copied. A later fault restores the copy.
+    /// The store of the application on this node is copied. A later fault restores the copy.
     CopyStore(u32),
     /// A process with late loops stalls again, unless the time is over.
     Starve(usize, Duration),
     /// An overloaded machine stalls again, for at most the first duration, unless the time is over.
     Busy(usize, Duration, Duration),
-    /// A program reports that its node is healthy again.
+    /// An application reports that its node is healthy again.
     Heal(usize),
     /// The operator takes this change back, until no node has it in force.
     Lift(Standing),
@@ -373,7 +373,7 @@ impl World {
         }
     }
 
-    /// Shuts the program of a node down. The next process starts at `returns` or later.
+    /// Shuts the application of a node down. The next process starts at `returns` or later.
     fn stop(&mut self, number: u32, older: bool, returns: Duration) {
         let Some(index) = self.running(number) else {
             return;
@@ -388,7 +388,7 @@ impl World {
         node.probe.stop();
     }
 
-    /// Lets the program of node `index` report this health.
+    /// Lets the application of node `index` report this health.
     fn say(&mut self, index: usize, health: Health) {
         if let Some(cluster) = self.nodes[index].probe.cluster() {
             self.nodes[index].machine.also(async move {

@@ -1,7 +1,7 @@
 //! Records the hook calls of each process and how they ended.
 //!
-//! The program's hooks run inside a subscriber that handles and records every event.
-//! [`crate::check::hooks`] judges the record at the end.
+//! The application's hooks run inside a subscriber that handles and records every event.
+//! [`crate::check::hooks`] checks the record at the end.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,7 +32,7 @@ pub(crate) struct Recorder {
     /// read which hooks were already called.
     before_crash: AtomicUsize,
     calls: Mutex<Vec<HookCall>>,
-    /// Whether the program registered its hooks through it.
+    /// Whether the application registered its hooks through it.
     used: AtomicBool,
 }
 
@@ -109,7 +109,7 @@ impl Drop for Running {
     }
 }
 
-/// A subscriber that records every call and passes it on to `hooks`.
+/// A subscriber that records every call and forwards it to `hooks`.
 pub(super) struct Recorded {
     hooks: Arc<dyn Subscriber>,
     recorder: Arc<Recorder>,

@@ -10,7 +10,7 @@ use clusterkit_core::state::ClusterState;
 use super::clock::BEGINNING;
 use crate::Violation;
 
-/// Who has no key in the log.
+/// A key that is not in the replicated state.
 const STRANGER: KeyId = KeyId::from_bytes([7; 32]);
 
 /// The keys of all members that were ever seen.
@@ -18,8 +18,8 @@ const STRANGER: KeyId = KeyId::from_bytes([7; 32]);
 pub(super) struct KeyOracle(BTreeMap<RaftId, KeyId>);
 
 impl KeyOracle {
-    /// Checks that a node with the state `state` lets members in, those that it does not know yet, too, and neither removed
-    /// members nor strangers.
+    /// Checks that a node with the state `state` authenticates members, also those that it does not know yet, and
+    /// neither removed members nor unknown keys.
     pub(super) fn see(&mut self, state: &ClusterState, now: Duration) -> Result<(), Violation> {
         let Some(cluster) = state.cluster().filter(|_| state.is_secured()) else {
             return Ok(());

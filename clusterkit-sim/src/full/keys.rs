@@ -1,7 +1,7 @@
-//! A secured cluster: its nodes share a token, and its operator makes tokens for the clients and replaces the authority.
+//! A secured cluster: its nodes share a token, and its operator creates tokens for the clients and rotates the CA.
 //!
-//! Connections are encrypted as in production. Only the keys come from the seed: signatures with them always have the same
-//! length, so that the same seed gives the same run.
+//! Connections are encrypted as in production. Only the keys come from the seed: signatures with them always have the
+//! same length, so that the same seed gives the same run.
 
 use std::io;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ pub(super) struct Keys {
     clients: Mutex<Option<Token>>,
     /// How much of its work the operator has done.
     done: AtomicU32,
-    /// When the operator replaces the authority, and how long the former one counts, too.
+    /// When the operator rotates the CA, and for how long the previous one is still trusted.
     replaces: (Duration, Duration),
 }
 
@@ -117,7 +117,7 @@ pub(super) fn seed(rng: &mut Rng) -> [u8; 32] {
 pub(super) struct ClientNetwork {
     pub(super) plain: Arc<SimNetwork>,
     pub(super) keys: Option<Arc<Keys>>,
-    /// The port of the cluster. Programs have others, without encryption.
+    /// The port of the cluster. Applications have others, without encryption.
     pub(super) port: u16,
     pub(super) seed: [u8; 32],
 }

@@ -1,6 +1,6 @@
 //! The example key-value service as the [`Program`] of a run, and custom data in the cluster.
 //!
-//! `workload` has the calls of its clients. [`crate::check`] judges at the end what they saw.
+//! `workload` has the calls of its clients. [`crate::check`] verifies their history at the end.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -27,12 +27,12 @@ use crate::{Rng, Violation};
 const KV_PORT: u16 = 9_080;
 /// Maximum number of situations that the search for an order examines per key.
 const LINEAR_STEPS: u64 = 100_000;
-/// Time after the last fault for which copies may differ. Every two seconds the service looks for
-/// unfinished writes, and it finishes each within five seconds.
+/// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
+/// and it finishes each within five seconds.
 const COPIES_MAX: Duration = Duration::from_secs(15);
-/// Pause before differing copies are compared again.
+/// Pause before differing replicas are compared again.
 const COPIES_PAUSE: Duration = Duration::from_millis(250);
-/// Time limit for reading one copy.
+/// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
 /// The service on all nodes, and its clients.
@@ -157,7 +157,7 @@ impl Program for Kv {
 }
 
 impl Kv {
-    /// Returns a client with the present topology.
+    /// Returns a client with the current topology.
     async fn router(&self, client: &SimClient) -> Result<Router, Violation> {
         let source = HttpSource::over(client.network(), HttpSourceLimits::default());
         let seeds = client.seeds().iter().map(String::as_str);
@@ -188,7 +188,7 @@ impl Kv {
                 answer.map(|answer| answer.status())
             };
             let mut answer = ask().await;
-            // After a new authority without an overlap, the operator needs a moment for new tokens.
+            // After a CA rotation without an overlap, the operator needs a moment for new tokens.
             while answer.is_err() && client.true_time() < until {
                 tokio::time::sleep(COPIES_PAUSE).await;
                 answer = ask().await;
@@ -229,7 +229,7 @@ impl Kv {
     }
 }
 
-/// Checks that one order explains all answers in `history`.
+/// Checks that `history` is linearizable.
 fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
     if let Linear::Undecided(keys) = linear::check(history, LINEAR_STEPS)? {
         for key in keys {

@@ -23,7 +23,7 @@ pub const TURN: Duration = Duration::from_millis(2);
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
     process: Option<Process>,
-    /// Error of its clock in millionths, positive if the clock is fast.
+    /// Error of its clock in parts per million, positive if the clock is fast.
     ppm: i32,
     paused: bool,
     /// Whether its process has not had a whole turn since the last pause.
@@ -112,7 +112,7 @@ impl Machine {
         self.woke_at.is_some_and(|at| self.driven < at + time)
     }
 
-    /// Returns the error of its clock in millionths.
+    /// Returns the error of its clock in parts per million.
     pub(crate) const fn ppm(&self) -> i32 {
         self.ppm
     }
@@ -130,7 +130,7 @@ impl Machine {
         self.process.is_some()
     }
 
-    /// Returns true if its program has ended.
+    /// Returns true if its application has ended.
     pub(crate) fn has_ended(&self) -> bool {
         let process = self.process.as_ref();
         process.is_some_and(|process| process.task.is_finished())
@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts a program that records the time of each tick of 100 ms, by its own clock.
+    /// Starts an application that records the time of each tick of 100 ms, by its own clock.
     fn ticking(machine: &mut Machine) -> Arc<Mutex<Vec<u128>>> {
         let seen = Arc::new(Mutex::new(Vec::new()));
         let noted = Arc::clone(&seen);

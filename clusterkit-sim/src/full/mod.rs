@@ -1,8 +1,8 @@
 //! The full level: the complete product on simulated machines, from one seed.
 //!
-//! Every node is the example key-value service with its embedded node: `clusterkit`, the Raft layer
-//! on redb, HTTP and the hooks. Clients use `clusterkit-client`. Only the parts that they use of a
-//! machine ([`clusterkit::Environment`], [`clusterkit::disk`]) are replaced:
+//! Every node is the example key-value service with its embedded node: `clusterkit`, the Raft layer on redb, HTTP and
+//! the hooks. Clients use `clusterkit-client`. Only their interfaces to the machine ([`clusterkit::Environment`],
+//! [`clusterkit::disk`]) are replaced:
 //!
 //! - time: each machine has a single-threaded tokio runtime (`machine`), whose time the world
 //!   advances in turns of [`TURN`]. Timers follow a drifting clock. A paused process finds its
@@ -16,12 +16,12 @@
 //!   seeded only in builds with `--cfg tokio_unstable`, which `cargo xtask sim` makes. Other builds
 //!   run the same worlds, but may repeat them with small differences.
 //!
-//! This level does not use turmoil, which cannot stop a process, drift its timers, or send again
-//! what a cut held back.
+//! This level does not use turmoil, which cannot pause a process, drift its timers, or retransmit what a network
+//! partition held back.
 //!
-//! `world` injects the faults and checks every node after every turn (`oracle`). A [`Program`] runs
-//! on its machines: `kv` for `cargo xtask sim`, whose clients (`workload`) record what they saw, or
-//! a user's program through [`Simulation`].
+//! `world` injects the faults, and `oracle` checks every node after every turn. A [`Program`] runs on the machines:
+//! `kv` for `cargo xtask sim`, whose clients (`workload`) record a history, or a user's application through
+//! [`Simulation`].
 
 mod availability;
 mod clock;
@@ -51,7 +51,7 @@ pub use simulation::{Failure, Simulation, Totals};
 
 use crate::{Rng, RunOptions, SeedReport};
 
-/// Runs `seed` with the example key-value service as the program.
+/// Runs `seed` with the example key-value service as the application.
 ///
 /// # Panics
 /// If code in the run panics outside of a task.
@@ -60,7 +60,7 @@ pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), kv::cast)
 }
 
-/// Runs `seed` with the program that `cast` returns.
+/// Runs `seed` with the application that `cast` returns.
 fn run_as(
     seed: u64,
     options: RunOptions,

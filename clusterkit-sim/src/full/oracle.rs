@@ -1,8 +1,7 @@
-//! Checks what must hold at every step: valid and equal states, one leader per term, one primary
-//! per epoch.
+//! [`Oracle`]: checks what must hold at every step: valid and equal states, one leader per term, one primary per epoch.
 //!
-//! It checks a node whenever the node has published a new view. The checkers of [`crate::check`]
-//! judge at the end what the clients saw.
+//! It checks a node whenever the node has published a new view. The checkers of [`crate::check`] verify the history of
+//! the clients at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +31,7 @@ pub(crate) struct Oracle {
     newest: Option<Arc<ClusterState>>,
     /// The highest log index that a leader has committed.
     committed: LogIndex,
-    /// For each term: the applied index when its leader was first seen, and the begin of its
+    /// For each term: the applied index when its leader was first seen, and the start of its
     /// leadership by the leader's clock.
     leaderships: BTreeMap<u64, (LogIndex, UnixMillis)>,
     /// The term of a leader that has ended. It may have committed entries that no check saw.
@@ -40,7 +39,7 @@ pub(crate) struct Oracle {
 }
 
 impl Oracle {
-    /// Records what a present or recent leader shows of the log.
+    /// Records what a current or recent leader shows of the log.
     pub(crate) fn see_leader(&mut self, view: &View) {
         self.committed = self.committed.max(view.committed);
         self.keep_newest(&view.state);

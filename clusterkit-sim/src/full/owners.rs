@@ -3,7 +3,7 @@
 //! The world asks a process for its tokens after each new view, and every few turns. A token counts
 //! from its grant until it expires by the clock of its machine, also while the process is paused.
 //! It ends earlier if the process learns that it is not the primary any more, or dies.
-//! [`crate::check::owners`] judges the record.
+//! [`crate::check::owners`] checks the record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,10 +28,11 @@ pub(super) struct Asked<'a> {
     pub(super) index: usize,
     pub(super) node: RaftId,
     pub(super) cluster: &'a ClusterKit,
-    /// Time on its clock since its start, and the error of the clock in millionths.
+    /// Time on its clock since its start, and the error of the clock in parts per million.
     pub(super) local: Duration,
     pub(super) ppm: i32,
-    /// Whether its lease may be older than that clock says, because of a suspend. Its tokens then count only while it shows them.
+    /// Whether its lease may be older than that clock says, because of a suspend. Its tokens then count only while it
+    /// shows them.
     pub(super) has_slept: bool,
 }
 
@@ -70,7 +71,8 @@ impl Tokens {
         }
     }
 
-    /// Ends the tokens that `state` contradicts. The process on `index` has applied it, but is paused and cannot be asked.
+    /// Ends the tokens that `state` contradicts. The process on `index` has applied it, but is paused and cannot be
+    /// asked.
     pub(super) fn learned(&mut self, index: usize, state: &ClusterState, now: Duration) {
         let is_over = |partition: PartitionId, claim: &PrimaryClaim| {
             let record = state.partition(partition);

@@ -1,4 +1,4 @@
-//! [`Program`]: what nodes and clients of a run execute, and which promises must hold.
+//! [`Program`]: what the nodes and clients of a run execute, and which invariants must hold.
 //!
 //! Users implement it. `cargo xtask sim` runs the implementation in `kv`.
 
@@ -29,26 +29,26 @@ use crate::{FaultKind, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub(super) const HTTP_PORT: u16 = 8_080;
-/// Time limit for joining. After it the program ends and is started again.
+/// Timeout for joining. After it the application ends and is started again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a program failed.
+/// Why an application failed.
 pub type ProgramError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A program that runs on every node of a cluster, with its clients and its promises.
+/// The application under test: what runs on every node of a cluster, its clients and its invariants.
 ///
-/// One value serves the whole run: all nodes and clients call methods of the same value, in one
-/// thread. So the data that they store in it (behind a `Mutex`) shows the whole world at one
-/// moment, and can be checked for broken promises.
+/// One value serves the whole run: all nodes and clients call methods of the same value, in one thread. So the data
+/// that they store in it (behind a `Mutex`) is a consistent snapshot of the whole simulation, on which invariants can
+/// be checked.
 ///
 /// Code that runs in it must take time, randomness, files and connections from [`Process`] and
 /// [`SimClient`]. Otherwise the same seed gives different runs. Timers of tokio are part of the
 /// simulation.
+#[doc(alias = "Application")]
 #[async_trait]
 pub trait Program: Send + Sync + 'static {
-    /// Runs one process of the program, from the start of its machine until [`Process::stopped`]
-    /// returns because the operator stops it. A process that ends on its own is started again after
-    /// a moment, as by a supervisor.
+    /// Runs one process of the application, from the boot of its machine until [`Process::stopped`] returns because the
+    /// operator stops it. A process that exits on its own is restarted after a moment, as by a supervisor.
     ///
     /// # Errors
     /// Any error that ends the process. The trace shows it.
@@ -59,36 +59,36 @@ pub trait Program: Send + Sync + 'static {
         drop(client);
     }
 
-    /// Checks the promises that must hold at any time. Called after every turn of the world, so it
-    /// should be fast. The default returns `Ok`.
+    /// Checks the invariants that must hold at all times. Called after every turn of the simulation, so it should be
+    /// fast. The default returns `Ok`.
     ///
     /// # Errors
-    /// The broken promise.
+    /// The violated invariant.
     fn check(&self, now: Duration) -> Result<(), Violation> {
         let _ = now;
         Ok(())
     }
 
-    /// Checks the promises at the end, after the last fault, when all clients have ended and the
-    /// cluster has recovered. `client` can send requests to the nodes. The default returns `Ok`.
+    /// Checks the final state, after the last fault, when all clients have finished and the cluster has recovered.
+    /// `client` can send requests to the nodes. The default returns `Ok`.
     ///
     /// # Errors
-    /// The broken promise.
+    /// The violated invariant.
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         drop(client);
         Ok(())
     }
 }
 
-/// The program of a run, with its clients and limits.
+/// The application of a run, with its clients and limits.
 pub(super) struct Cast {
     pub(super) program: Arc<dyn Program>,
-    /// Description of the program for the trace.
+    /// Description of the application for the trace.
     pub(super) about: String,
     pub(super) clients: u32,
-    /// Faults that are never drawn for this program.
+    /// Faults that are never drawn for this application.
     pub(super) unwanted: Vec<FaultKind>,
-    /// The file with the records of the program, if faults may delete it.
+    /// The file with the records of the application, if faults may delete it.
     pub(super) store: Option<&'static str>,
     /// Whether its clients have tokens, so that the cluster may be secured.
     pub(super) has_tokens: bool,
@@ -112,7 +112,7 @@ impl Cast {
         self
     }
 
-    /// Sets the file in which the program keeps its records.
+    /// Sets the file in which the application keeps its records.
     pub(super) const fn with_store(mut self, store: &'static str) -> Self {
         self.store = Some(store);
         self
@@ -146,7 +146,7 @@ pub(super) struct Shared {
     pub(super) notes: Mutex<Vec<String>>,
 }
 
-/// What the world tells the program for its final checks, and what these tell the world.
+/// What the world tells the application for its final checks, and what these tell the world.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verdicts {
     /// Whether the Raft quorum is lost for good.
@@ -271,7 +271,7 @@ impl Process {
     }
 
     /// Returns the options for its embedded node: id, address, zone, seeds, disk and the simulated
-    /// environment, with the profile `fast`. The program adds its own options.
+    /// environment, with the profile `fast`. The application adds its own options.
     pub fn options(&self) -> Options {
         let mut options = Options::new(self.id(), self.address(HTTP_PORT))
             .environment(self.environment.clone())
@@ -352,20 +352,19 @@ impl Process {
         }
     }
 
-    /// Returns the virtual time of the world, like [`Observer::true_time`].
+    /// Returns the virtual time of the simulation, like [`Observer::true_time`].
     #[must_use]
     pub fn true_time(&self) -> Duration {
         self.shared.fabric.now()
     }
 
-    /// Registers the embedded node with the world, which checks it from then on and sends the
-    /// operator's commands through it. Without this call the run ends with a violation, because the
-    /// node never started.
+    /// Registers the embedded node with the simulator, which checks it from then on and sends the operator's commands
+    /// through it. Without this call the run fails with a violation, because the node never started.
     pub fn started(&self, cluster: &ClusterKit) {
         self.probe.lock().cluster = Some(cluster.clone());
     }
 
-    /// Returns when the operator stops the process, which should then shut down.
+    /// Resolves when the operator stops the process, which should then shut down gracefully.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -376,7 +375,7 @@ impl Process {
     }
 }
 
-/// Access to the true time and the trace, which no real program has. A [`Program`] uses it to
+/// Access to the true time and the trace, which no real application has. A [`Program`] uses it to
 /// record what happens.
 #[derive(Clone, Debug)]
 pub struct Observer {
@@ -396,7 +395,7 @@ impl Observer {
         self.shared.note(format_args!("{}: {text}", self.who));
     }
 
-    /// Counts a check that the program does not run, as [`OpenChecks::skipped`].
+    /// Counts a check that the application does not run, as [`OpenChecks::skipped`].
     pub fn skipped(&self, check: fmt::Arguments<'_>) {
         self.shared.skip(check);
     }
@@ -458,7 +457,8 @@ impl SimClient {
         Arc::clone(&self.network)
     }
 
-    /// Returns the address of the service `name` of `node`: that of the cluster if the program has announced no other one.
+    /// Returns the address of the service `name` of `node`: that of the cluster if the application has announced no
+    /// other one.
     #[must_use]
     pub fn service<'a>(&self, node: &'a Node, name: &str) -> &'a str {
         node.service(name).unwrap_or(&node.address)
@@ -484,35 +484,34 @@ impl SimClient {
         }
     }
 
-    /// Returns the virtual time of the world, like [`Observer::true_time`].
+    /// Returns the virtual time of the simulation, like [`Observer::true_time`].
     #[must_use]
     pub fn true_time(&self) -> Duration {
         self.shared.fabric.now()
     }
 
-    /// Returns true if the client must finish its present call and end.
+    /// Returns true if the client must finish its current call and exit.
     #[must_use]
     pub fn is_closing(&self) -> bool {
         self.shared.closing.load(Ordering::Relaxed)
     }
 
-    /// Returns true if every clock of the run stays within the margin that leases tolerate.
+    /// Returns true if every clock of the run stays within the drift margin that leases tolerate.
     /// Otherwise two processes may hold live tokens of one partition at the same time.
     #[must_use]
     pub fn clocks_are_kept(&self) -> bool {
         self.shared.clocks_are_kept
     }
 
-    /// Returns the number of disks that were lost for good. Data without a copy elsewhere is lost
-    /// with them.
+    /// Returns the number of disks that were lost permanently. Data without a replica elsewhere is lost with them.
     #[must_use]
     pub fn disks_lost(&self) -> usize {
         self.shared.disks_lost.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the faults may have destroyed every replica of an acknowledged write, or the Raft quorum, or if an
-    /// operator has forced such a loss. Otherwise a program that replicates its data must still have all of it, whatever
-    /// events the cluster has emitted.
+    /// Returns true if the faults may have destroyed every replica of an acknowledged write, or the Raft quorum, or if
+    /// an operator has forced such a loss. Otherwise an application that replicates its data must still have all of it,
+    /// whatever events the cluster has emitted.
     #[must_use]
     pub fn may_have_lost_data(&self) -> bool {
         let verdicts = self.shared.verdicts();
@@ -576,7 +575,7 @@ impl Probe {
         self.lock().end.clone()
     }
 
-    /// Tells the program to shut down, without leaving its cluster.
+    /// Tells the application to shut down, without leaving its cluster.
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
     }
@@ -606,7 +605,7 @@ impl Entropy for SimEntropy {
     }
 }
 
-/// Runs a process of the program until it ends.
+/// Runs a process of the application until it ends.
 pub(super) async fn run(start: Start) {
     let probe = Arc::clone(&start.probe);
     let program = Arc::clone(&start.shared.program);

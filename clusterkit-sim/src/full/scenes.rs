@@ -1,7 +1,8 @@
 //! Draws the faults of a run: mostly independent ones, sometimes a scene.
 //!
-//! A scene is a sequence that independent draws would hardly ever make: replicas that fail one after the other before a disk
-//! is lost, or faults that last until the cluster must serve in spite of them. Its nodes and times come from the seed.
+//! A scene is a sequence that independent draws would hardly ever make: replicas that fail one after the other before a
+//! disk is lost, or faults that last until the cluster must serve in spite of them. Its nodes and times come from the
+//! seed.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use clusterkit_core::lease::LeaseTiming;
 use crate::schedule::crash;
 use crate::{Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Side};
 
-/// Time span of independent faults, and begin of the first one.
+/// Time span of independent faults, and start of the first one.
 const FAULTS_LAST: Duration = Duration::from_secs(6);
 pub(super) const FAULTS_BEGIN: Duration = Duration::from_millis(1_200);
 

@@ -1,4 +1,4 @@
-//! [`Simulation`]: runs a user's program under faults, one seed after another.
+//! [`Simulation`]: runs a user's application under faults, one seed after another.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -18,14 +18,14 @@ const SHRINK_TRIES: u32 = 200;
 /// Runs a user's [`Program`] as a whole cluster under faults, from seeds.
 ///
 /// The number of nodes, the zones and the faults are drawn from the seed unless they are set here.
-/// Every run checks the promises of ClusterKit, as `cargo xtask sim` does: equal states, one leader
-/// per term, one primary per epoch, and a cluster that recovers after the last fault. The program
-/// checks its own promises in [`Program::check`] and [`Program::verify`].
+/// Every run checks the invariants of ClusterKit, as `cargo xtask sim` does: equal states, one leader per term, one
+/// primary per epoch, and recovery after the last fault. The application checks its own invariants in
+/// [`Program::check`] and [`Program::verify`].
 ///
 /// A seed repeats the same run in builds with `--cfg tokio_unstable` (`RUSTFLAGS`). In other builds
 /// there may be small differences, because the randomness inside tokio cannot be seeded.
 ///
-/// The example `clusterkit-sim/examples/failover.rs` is a complete program with a promise to check.
+/// The example `clusterkit-sim/examples/failover` is a complete application with an invariant to check.
 pub struct Simulation {
     make: Make,
     options: RunOptions,
@@ -33,7 +33,7 @@ pub struct Simulation {
     unwanted: Vec<FaultKind>,
 }
 
-/// Creates the program of a run.
+/// Creates the application of a run.
 type Make = Arc<dyn Fn(&mut Rng) -> Arc<dyn Program> + Send + Sync>;
 
 /// Totals over all seeds that ran.
@@ -48,15 +48,15 @@ pub struct Totals {
     pub open_checks: OpenChecks,
 }
 
-/// The first seed that broke a promise.
+/// The first seed that violated an invariant.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The seed. [`Simulation::run`] repeats it.
+    /// The seed. [`Simulation::run`] reproduces the failure.
     pub seed: u64,
-    /// The broken promise.
+    /// The violated invariant.
     pub violation: Violation,
-    /// The smallest set of faults found that still breaks the promise, for [`Simulation::faults`].
+    /// The smallest fault schedule found that still causes the violation, for [`Simulation::faults`].
     pub faults: FaultSchedule,
 }
 
@@ -84,7 +84,7 @@ impl fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// Returns a simulation that calls `make` for each run. The program can draw its own settings
+    /// Returns a simulation that calls `make` for each run. The application can draw its own settings
     /// from the given randomness.
     #[must_use]
     pub fn new<P: Program>(make: impl Fn(&mut Rng) -> P + Send + Sync + 'static) -> Self {
@@ -117,7 +117,7 @@ impl Simulation {
         self
     }
 
-    /// Excludes faults of these kinds, which the program does not promise to survive.
+    /// Excludes faults of these kinds, which the application does not claim to tolerate.
     #[must_use]
     pub fn without(mut self, kinds: &[FaultKind]) -> Self {
         self.unwanted.extend_from_slice(kinds);
@@ -134,20 +134,19 @@ impl Simulation {
     /// Runs one seed.
     ///
     /// # Panics
-    /// If the program panics outside of a task.
+    /// If the application panics outside of a task.
     #[must_use]
     pub fn run(&self, seed: u64) -> SeedReport {
         self.run_with(seed, self.options.clone())
     }
 
-    /// Runs the seeds in order until one breaks a promise, and then shrinks the faults of that
-    /// seed.
+    /// Runs the seeds in order until one violates an invariant, and then shrinks the fault schedule of that seed.
     ///
     /// # Errors
-    /// [`Failure`], the first seed with a broken promise.
+    /// [`Failure`], the first seed with a violation.
     ///
     /// # Panics
-    /// If the program panics outside of a task.
+    /// If the application panics outside of a task.
     pub fn check(&self, seeds: RangeInclusive<u64>) -> Result<Totals, Failure> {
         let mut totals = Totals::default();
         for seed in seeds {

@@ -1,8 +1,8 @@
 //! The calls of the clients in a run, and their record.
 //!
 //! Every write uses its own number as the value, so a value that is read identifies its write.
-//! Most clients overwrite a few keys, one call after the other. Where faults destroy data, one more client keeps a ledger: it
-//! writes new keys at a fixed pace, so that no later write hides a loss and no call that hangs leaves a gap.
+//! Most clients overwrite a few keys, one call after the other. Where faults destroy data, one more client keeps a
+//! ledger: it writes new keys at a fixed pace, so that no later write hides a loss and no call that hangs leaves a gap.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::check::{
     Answer, CallTicket, ClientCall, Ending, History, Precondition, Seen, Value, WriteVersion,
 };
 
-/// Time limit for a call, and for one attempt.
+/// Timeout for a call, and for one attempt.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
 /// Longest pause between two calls of a client.
@@ -253,7 +253,7 @@ impl Worker {
     }
 
     async fn write(&self, key: &str, request: HttpRequest) -> Ending {
-        // Not idempotent: a second attempt after a lost answer could undo the write of another
+        // Not idempotent: a second attempt after a lost response could undo the write of another
         // client.
         let sent = self
             .client

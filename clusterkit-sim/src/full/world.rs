@@ -35,13 +35,13 @@ use crate::{
 
 /// A process that shows no new view is asked for its tokens once in this number of turns.
 const TOKENS_EVERY: usize = 5;
-/// Pause before an ended program is started again.
+/// Pause before an ended application is started again.
 const RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// Number of first nodes that always stay in the lists of seeds.
 const FIRST_SEEDS: u32 = 3;
-/// Time that a program may need for closing, after the limit of its shutdown.
+/// Time that an application may need for closing, after the limit of its shutdown.
 const CLOSING: Duration = Duration::from_millis(300);
-/// Faults that slow a process down, so that its time limits are not checked.
+/// Faults that slow a process down, so that its timeouts are not checked.
 const HINDERS: &[FaultKind] = &[
     FaultKind::SlowDisk,
     FaultKind::FullDisk,
@@ -69,26 +69,26 @@ pub(super) struct Node {
     applied: u64,
     /// The term in which it was the leader at the last check.
     pub(super) led: Option<u64>,
-    /// Index of the hook record of its present process.
+    /// Index of the hook record of its current process.
     pub(super) notes: usize,
     /// The member that its disk belongs to, once one of its processes was seen as a member.
     pub(super) member: Option<RaftId>,
-    /// The last process that the cluster knew before the present one.
+    /// The last process that the cluster knew before the current one.
     earlier: Option<Incarnation>,
-    /// Time since which the cluster has its present process as an active member.
+    /// Time since which the cluster has its current process as an active member.
     known_since: Option<Duration>,
     /// Whether its next process runs the older build.
     pub(super) older: bool,
     /// A crash at a later disk operation: the unsynced data, and the time until the next start.
     pub(super) dies: Option<(Unsynced, Duration)>,
-    /// Copies of the program's store, with the time and the number of the running process.
+    /// Copies of the application's store, with the time and the number of the running process.
     pub(super) copies: Vec<(Duration, u64, FileCopy)>,
     /// Copies of its data directory, with their times.
     pub(super) backups: Vec<(Duration, SimDisk)>,
     pub(super) suspended: Suspended,
     /// The operator stopped it. It starts again at this time or later.
     pub(super) returns: Option<Duration>,
-    /// When its present process was told to stop.
+    /// When its current process was told to stop.
     pub(super) told_to_stop: Option<Duration>,
     /// Whether it runs on a copied data directory of the node with the same number.
     pub(super) is_copy: bool,
@@ -105,7 +105,7 @@ impl Node {
         (self.number, self.zone)
     }
 
-    /// Returns true if the cluster has had its present process as up since `since`, and no fault or
+    /// Returns true if the cluster has had its current process as up since `since`, and no fault or
     /// command is about to end it.
     fn is_up_since(&self, since: Duration) -> bool {
         let stays = self.returns.is_none() && self.dies.is_none() && !self.dismissed;
@@ -124,7 +124,7 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) clients: Vec<Machine>,
     clients_wanted: u32,
-    /// Description of the program for the trace.
+    /// Description of the application for the trace.
     about: String,
     pub(super) oracle: Oracle,
     /// Every event of the log.
@@ -145,11 +145,11 @@ pub(super) struct World {
     pub(super) durability: Durability,
     /// The Raft voters when the first fault began.
     pub(super) first_voters: Option<Vec<RaftId>>,
-    /// The file with the records of the program.
+    /// The file with the records of the application.
     pub(super) store: Option<&'static str>,
     /// Whether the store of a node was ever lost or replaced.
     pub(super) was_spoiled: bool,
-    /// Members whose disk is lost, and whether that has cost the cluster its majority of voters.
+    /// Members whose disk is lost, and whether that has cost the cluster its quorum of voters.
     pub(super) without_disk: BTreeSet<RaftId>,
     pub(super) is_lost: bool,
     /// Number of machines that got a new address or were added for a copy.
@@ -298,7 +298,7 @@ impl World {
         IpAddr::V4(Ipv4Addr::new(10, 1, high, low))
     }
 
-    /// Updates the host names to the present addresses of the nodes.
+    /// Updates the host names to the current addresses of the nodes.
     pub(super) fn name_nodes(&self) {
         for node in self.nodes.iter().filter(|node| !node.is_copy) {
             self.fabric.1.set(&name(node.number), vec![node.host]);
@@ -355,8 +355,8 @@ impl World {
             .faults
             .ends_at()
             .max(FAULTS_BEGIN + Duration::from_secs(2));
-        // Programs that end repeatedly, and an operator without a cluster, cause changes forever.
-        // The final checks judge these cases.
+        // Applications that end repeatedly, and an operator without a cluster, cause changes forever.
+        // The final checks cover these cases.
         let goes_on = |change: &Change| !change.repeats();
         while self.now < end || self.changes.values().any(goes_on) {
             self.turn()?;
@@ -394,7 +394,7 @@ impl World {
         self.shared.program.check(self.now)
     }
 
-    /// Handles a crash of the disk of node `index`, and the end of its program.
+    /// Handles a crash of the disk of node `index`, and the end of its application.
     fn attend(&mut self, index: usize) -> Result<(), Violation> {
         let node = &mut self.nodes[index];
         if let Some((unsynced, lasts)) = node.dies

@@ -1,6 +1,7 @@
 //! Draws a cascade: replicas fail one after the other, and then the last one loses its data.
 //!
-//! Independent faults hardly ever form this sequence, in which the choice of the next primary decides whether a write survives.
+//! Independent faults hardly ever form this sequence, in which the choice of the next primary decides whether a write
+//! survives.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use crate::Rng;
 /// No scene begins earlier, so that the cluster can form.
 const FIRST: Duration = Duration::from_secs(3);
 
-/// Settings for drawing a schedule of scenes.
+/// Settings for [`FaultSchedule::duel`], which draws schedules that attack leases.
 #[derive(Clone, Debug)]
 #[allow(
     clippy::exhaustive_structs,
@@ -27,7 +27,7 @@ pub struct DuelConfig {
     pub duration: Duration,
     /// Duration of a lease.
     pub lease: Duration,
-    /// Tolerated error of a clock in millionths. No clock exceeds it.
+    /// Tolerated error of a clock in parts per million. No clock exceeds it.
     pub drift_margin_ppm: u32,
 }
 
@@ -58,8 +58,8 @@ impl FaultSchedule {
         Self::new(drawing.faults)
     }
 
-    /// Adds a round after the end of `config`, in which one node after the other is cut off. This hits the leader, too: long
-    /// enough that it hears no node for a lease, and often not until another one is elected.
+    /// Adds a round after the end of `config`, in which one node after the other is cut off. This hits the leader, too:
+    /// long enough that it hears no node for a lease, and often not until another one is elected.
     pub(crate) fn then_isolate_each(self, rng: &mut Rng, config: &DuelConfig) -> Self {
         let mut leases =
             |from, to| rng.duration(config.lease * from / 100..=config.lease * to / 100);

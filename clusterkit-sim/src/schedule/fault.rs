@@ -10,7 +10,7 @@ use clusterkit_core::pause::Work;
 
 use super::MalformedSchedule;
 
-/// One side of a cut.
+/// One side of a network partition ([`Fault::Cut`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "a node or a zone")]
 pub enum Side {
@@ -24,7 +24,7 @@ pub enum Side {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "the possible effects")]
 pub enum Unsynced {
-    /// They are kept: the process dies, but not the machine.
+    /// They are kept: the process crashes, but not the machine.
     Kept,
     /// Any of them may be lost.
     Lost,
@@ -200,7 +200,7 @@ macro_rules! faults {
 faults! {
     /// Messages are lost anywhere in the network.
     Loss = "loss" {
-        /// Number of lost messages in a thousand.
+        /// Share of lost messages, per thousand.
         permille: u32,
         /// Duration.
         lasts: Duration,
@@ -214,19 +214,19 @@ faults! {
     }
     /// Messages overtake each other.
     Reorder = "reorder" {
-        /// Number of delayed messages in a thousand.
+        /// Share of delayed messages, per thousand.
         permille: u32,
         /// Duration.
         lasts: Duration,
     }
     /// Messages arrive twice.
     Duplicate = "duplicate" {
-        /// Number of repeated messages in a thousand.
+        /// Share of duplicated messages, per thousand.
         permille: u32,
         /// Duration.
         lasts: Duration,
     }
-    /// No message passes from one side to the other.
+    /// A network partition: no message passes from one side to the other.
     Cut = "cut" {
         /// The side that sends.
         from: Side,
@@ -237,7 +237,7 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// A process dies and starts again on its disk.
+    /// A process crashes and restarts on its disk.
     Crash = "crash" {
         /// The node.
         node: u32,
@@ -248,14 +248,14 @@ faults! {
         /// Time until the process starts again.
         lasts: Duration,
     }
-    /// Many processes die at once and start again.
+    /// Many processes crash at once and restart.
     CrashMany = "crash-many" {
         /// The nodes.
         nodes: Vec<u32>,
         /// Time until the processes start again.
         lasts: Duration,
     }
-    /// A process shuts down and starts again.
+    /// A process shuts down gracefully and restarts.
     Restart = "restart" {
         /// The node.
         node: u32,
@@ -271,14 +271,14 @@ faults! {
         /// Time until the processes start again.
         lasts: Duration,
     }
-    /// A process dies and its disk is lost. It starts again on an empty disk.
+    /// A process crashes and its disk is lost. It restarts on an empty disk.
     Wipe = "wipe" {
         /// The node.
         node: u32,
         /// Time until the process starts again.
         lasts: Duration,
     }
-    /// Processes die and start again at new addresses.
+    /// Processes crash and restart at new addresses.
     Readdress = "readdress" {
         /// The nodes.
         nodes: Vec<u32>,
@@ -289,44 +289,44 @@ faults! {
     CopyDirectory = "copy-directory" {
         /// The node.
         node: u32,
-        /// Whether the process of the node dies at the same moment. It starts again while the copy
+        /// Whether the process of the node crashes at the same moment. It starts again while the copy
         /// still runs.
         down: bool,
         /// Time until the machine with the copy is lost for good.
         lasts: Duration,
     }
-    /// A process dies and its program loses its store, but not the data directory of the node.
+    /// A process crashes and its application loses its store, but not the data directory of the node.
     LoseStore = "lose-store" {
         /// The node.
         node: u32,
-        /// Whether the processes of all other nodes die, too.
+        /// Whether the processes of all other nodes crash, too.
         all: bool,
         /// Time until the processes start again.
         lasts: Duration,
     }
-    /// A process dies, and an old copy replaces the store of its program.
+    /// A process crashes, and an old backup replaces the store of its application.
     OldStore = "old-store" {
         /// The node.
         node: u32,
-        /// Age of the copy.
+        /// Age of the backup.
         age: Duration,
-        /// Whether the processes of all other nodes die, too.
+        /// Whether the processes of all other nodes crash, too.
         all: bool,
         /// Time until the processes start again.
         lasts: Duration,
     }
-    /// A process dies, and a copy of another node's store replaces the store of its program.
+    /// A process crashes, and a copy of another node's store replaces the store of its application.
     ForeignStore = "foreign-store" {
         /// The node.
         node: u32,
         /// The node whose store is copied.
         of: u32,
-        /// Whether the processes of all other nodes die, too.
+        /// Whether the processes of all other nodes crash, too.
         all: bool,
         /// Time until the processes start again.
         lasts: Duration,
     }
-    /// A program reports that its copy of a partition is lost.
+    /// An application reports that its replica of a partition is lost.
     LoseCopy = "lose-copy" {
         /// The node.
         node: u32,
@@ -356,16 +356,16 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// The nodes resolve no host name. In a run with this fault, they announce host names.
+    /// DNS resolution fails on the nodes. In a run with this fault, they advertise host names.
     DnsOutage = "dns-outage" {
         /// Duration.
         lasts: Duration,
     }
-    /// A process dies, and an old copy replaces its whole data directory, as from a volume snapshot.
+    /// A process crashes, and an old backup replaces its whole data directory, as from a volume snapshot.
     RestoreDirectory = "restore-directory" {
         /// The node.
         node: u32,
-        /// Age of the copy.
+        /// Age of the backup.
         age: Duration,
         /// Time until the process starts again.
         lasts: Duration,
@@ -388,7 +388,7 @@ faults! {
     Drift = "drift" {
         /// The node.
         node: u32,
-        /// Error in millionths.
+        /// Drift in parts per million.
         ppm: i32,
         /// Duration.
         lasts: Duration,
@@ -435,7 +435,7 @@ faults! {
     }
     /// An operator changes the replication factor.
     Factor = "factor" {
-        /// The new number of copies.
+        /// The new replication factor.
         copies: u32,
     }
     /// An operator pauses one kind of work, and later resumes it.
@@ -445,9 +445,9 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// An operator asks for a rebalance.
+    /// An operator requests a rebalance.
     Rebalance = "rebalance" {}
-    /// The program of a node reports it as unhealthy or down, and later as healthy.
+    /// The application of a node reports it as unhealthy or down, and later as healthy.
     UnhealthyReport = "unhealthy" {
         /// The node.
         node: u32,
@@ -456,15 +456,15 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// The loops of a node run late, and its reports say so.
+    /// The event loops of a node lag, and its heartbeats say so.
     Late = "late" {
         /// The node.
         node: u32,
         /// Duration.
         lasts: Duration,
     }
-    /// A machine is overloaded: everything on it stalls again and again, so that timers end late
-    /// and messages are handled late.
+    /// A machine is overloaded: everything on it stalls repeatedly, so that timers fire late and messages are handled
+    /// late.
     Starve = "starve" {
         /// The node, or 0 for all of them.
         node: u32,
@@ -473,7 +473,7 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// An operator hands the roles of a node over, and later takes that back.
+    /// An operator hands the roles of a node over, and later cancels the handover.
     Handover = "handover" {
         /// The node.
         node: u32,
@@ -493,9 +493,9 @@ faults! {
     }
     /// An operator cancels an operation.
     Cancel = "cancel" {}
-    /// An operator shortens the time limit for copies and cleanups, and later restores it.
+    /// An operator shortens the timeout for transfers and cleanups, and later restores it.
     Deadline = "deadline" {
-        /// The time limit.
+        /// The timeout.
         limit: Duration,
         /// Time for which the limit is in force.
         lasts: Duration,

@@ -2,7 +2,7 @@
 //!
 //! Each seed uses only some kinds of faults, because with all kinds at once the effects of two
 //! kinds on each other are hidden. Durations are spread over orders of magnitude, from far below
-//! every time limit to far beyond.
+//! every timeout to far beyond.
 
 use std::time::Duration;
 
@@ -41,12 +41,12 @@ const STARVED_LATE_MAX: u32 = 30;
 const LATER_PERMILLE: u32 = 500;
 const LATER_MAX: u64 = 4;
 
-/// Clean shutdowns of some or all nodes at once, also with their own source of randomness.
+/// Graceful shutdowns of some or all nodes at once, also with their own source of randomness.
 const STOPS: &[FaultKind] = &[FaultKind::StopMany];
 const STOPS_PERMILLE: u32 = 250;
 const STOPS_MAX: u64 = 3;
 
-/// Faults of the programs' stores, also with their own source of randomness.
+/// Faults of the applications' stores, also with their own source of randomness.
 pub(crate) const STORES: &[FaultKind] = &[
     FaultKind::LoseStore,
     FaultKind::OldStore,
@@ -98,7 +98,7 @@ pub struct ScheduleConfig {
     pub duration: Duration,
     /// Number of faults.
     pub faults: u32,
-    /// Tolerated error of a clock in millionths. Some clocks exceed it.
+    /// Tolerated error of a clock in parts per million. Some clocks exceed it.
     pub drift_margin_ppm: u32,
     /// The kinds to draw, with their relative frequencies.
     pub weights: Vec<(FaultKind, u32)>,
@@ -260,7 +260,7 @@ impl Drawing<'_> {
         }
     }
 
-    /// Draws the begin of a fault.
+    /// Draws the start of a fault.
     fn begin(&mut self) -> Duration {
         let end = self.config.duration.saturating_sub(LASTS_MIN);
         let within_burst = self.rng.chance(700);

@@ -1,5 +1,5 @@
-//! [`FaultSchedule`]: the faults of a run with their times. It is drawn from the seed, printed for
-//! people, and shrunk after a violation.
+//! [`FaultSchedule`]: the faults of a run with their times. It is drawn from the seed, printed as text, and shrunk
+//! after a violation.
 //!
 //! Both levels use the same schedules and inject the faults in their own way.
 
@@ -22,7 +22,7 @@ pub use generate::ScheduleConfig;
 pub(crate) use removal::UNCONFIRMED;
 pub use shrink::Shrunk;
 
-/// A fault with its begin.
+/// A fault with its start time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -62,7 +62,7 @@ impl FromStr for ScheduledFault {
     }
 }
 
-/// The faults of one run, ordered by their begin.
+/// The faults of one run, ordered by start time.
 ///
 /// ```
 /// use clusterkit_sim::FaultSchedule;
@@ -75,7 +75,7 @@ impl FromStr for ScheduledFault {
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FaultSchedule {
-    /// Invariant: ordered by begin.
+    /// Invariant: ordered by start time.
     faults: Vec<ScheduledFault>,
 }
 
@@ -87,7 +87,7 @@ impl FaultSchedule {
         Self { faults }
     }
 
-    /// Returns the faults, ordered by their begin.
+    /// Returns the faults, ordered by start time.
     #[must_use]
     pub fn faults(&self) -> &[ScheduledFault] {
         &self.faults

@@ -1,4 +1,4 @@
-//! Judges whether a node was wrongly marked down, by the faults in the schedule.
+//! Decides from the fault schedule whether a node was wrongly marked down.
 //!
 //! Both levels call this when the log marks a node down. Before that they check facts that the
 //! schedule does not have, like the time for which a process has been a member.
@@ -30,7 +30,7 @@ impl Side {
 }
 
 impl FaultSchedule {
-    /// Returns how long a process must have been a member before its removal is judged.
+    /// Returns how long a process must have been a member before its removal is checked.
     pub(crate) fn stable_for(timing: LeaseTiming) -> Duration {
         timing.wait() * CALM
     }
@@ -95,7 +95,7 @@ impl FaultSchedule {
             Fault::LoseStore { node: hit, all, .. }
             | Fault::OldStore { node: hit, all, .. }
             | Fault::ForeignStore { node: hit, all, .. } => *all || *hit == node,
-            // It hits the present leader, which can be any node.
+            // It hits the current leader, which can be any node.
             Fault::Depose { .. } => true,
             _ => false,
         };

@@ -1,4 +1,4 @@
-//! Shrinks a fault schedule that breaks a promise to the smallest one that still does.
+//! Shrinks a fault schedule that causes a violation to the smallest one that still does.
 //!
 //! Uses delta debugging: removes half of the faults, then smaller parts, then single faults, and
 //! shortens the remaining ones. Each try runs the seed again, so the number of tries is limited.

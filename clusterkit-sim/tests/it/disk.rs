@@ -14,7 +14,7 @@ const SECTOR: usize = 512;
 /// Several sectors and pages, with an end in the middle of both.
 const LENGTH_MAX: u64 = 20_000;
 
-/// The present content of a file and its possible contents after a crash.
+/// The current content of a file and its possible contents after a crash.
 #[derive(Clone, Default)]
 struct Model {
     now: Vec<u8>,

@@ -28,7 +28,7 @@ fn survives(seed: u64, nodes: u32, faults: &str) {
     assert_eq!(report.outcome.violation, None, "seed {seed}: {faults}");
 }
 
-/// The cluster refused the node at every start, because its directory had the old member.
+/// The directory still names the removed member, which must not get the node rejected at every start.
 #[test]
 fn a_node_removed_before_it_was_active_joins_again() {
     for seed in 1..=3 {
@@ -37,7 +37,7 @@ fn a_node_removed_before_it_was_active_joins_again() {
     }
 }
 
-/// Until the slow node had applied its announcement, it was marked down and up again four times a second.
+/// The slow node must not flap between down and up until it has applied its announcement.
 #[test]
 fn a_node_that_catches_up_slowly_is_not_marked_up_and_down() {
     let slow = "3.940273s lose-store node=3 all=true lasts=0.067719s\n\
@@ -46,7 +46,7 @@ fn a_node_that_catches_up_slowly_is_not_marked_up_and_down() {
     survives(2_004_978, 3, slow);
 }
 
-/// The service accepted no more writes, but its node stayed primary.
+/// The node must not stay primary while its service accepts no writes.
 #[test]
 fn a_node_recovers_after_its_disk_was_full() {
     for seed in 1..=3 {
@@ -54,8 +54,7 @@ fn a_node_recovers_after_its_disk_was_full() {
     }
 }
 
-/// The next leader committed the old decisions of the deposed leader and marked all other nodes
-/// down.
+/// The next leader must not commit the stale decisions of the deposed leader, which would mark all other nodes down.
 #[test]
 fn no_node_is_marked_down_when_a_cut_off_leader_returns() {
     for seed in 1..=3 {
@@ -65,7 +64,7 @@ fn no_node_is_marked_down_when_a_cut_off_leader_returns() {
     }
 }
 
-/// The leader continued in the same term and had heard no node for longer than a lease.
+/// The leader continues in the same term after it has received no heartbeat for longer than a lease.
 #[test]
 fn no_node_is_marked_down_after_all_links_were_cut() {
     for seed in 1..=3 {
@@ -80,7 +79,7 @@ fn no_node_is_marked_down_after_all_links_were_cut() {
     }
 }
 
-/// The leader read every report after its sender had stopped waiting for the answer.
+/// The leader reads every heartbeat only after its sender has timed out.
 #[test]
 fn no_node_is_marked_down_while_all_machines_are_overloaded() {
     for seed in 1..=3 {
@@ -88,8 +87,7 @@ fn no_node_is_marked_down_while_all_machines_are_overloaded() {
     }
 }
 
-/// Some nodes waited half a minute for a successor that had ended, and later there were two
-/// clusters.
+/// No node may wait for a successor that has already exited, and no second cluster may form.
 #[test]
 fn nodes_that_stop_together_end_in_time_and_lose_no_data() {
     for seed in 1..=3 {
@@ -98,7 +96,7 @@ fn nodes_that_stop_together_end_in_time_and_lose_no_data() {
     }
 }
 
-/// The members found each other only through their seeds and the addresses that they had stored.
+/// The members can find each other only through their seeds and the addresses that they have stored.
 #[test]
 fn members_that_return_at_new_addresses_form_one_cluster_again() {
     for seed in 1..=3 {
@@ -107,7 +105,7 @@ fn members_that_return_at_new_addresses_form_one_cluster_again() {
     }
 }
 
-/// Two processes voted and served as the same member.
+/// Two processes must never vote and serve as the same member.
 #[test]
 fn a_copied_directory_is_refused_and_the_original_continues_after_it() {
     for seed in 1..=3 {
@@ -116,7 +114,7 @@ fn a_copied_directory_is_refused_and_the_original_continues_after_it() {
     }
 }
 
-/// All records were lost, or the last node had the only copy and refused to start.
+/// The records must survive, and the last node must start again although it has the only replica.
 #[test]
 fn nodes_that_stop_one_after_another_lose_no_data() {
     let stop = |node, at| format!("{at}s restart node={node} older=false lasts=4s\n");

@@ -1,4 +1,4 @@
-//! Runs the example as a user's program, in its correct and its wrong form.
+//! Runs the example as a user's application, in its correct and its wrong form.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@ use clusterkit_raft::testing::{check_raft_storage, check_storage};
 use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 
-/// Time limit for every step, much longer than any of them needs.
+/// Timeout for every step, much longer than any of them needs.
 const LIMIT: Duration = Duration::from_secs(30);
 const KEYS: [&str; 3] = ["vote", "committed", "purged"];
 /// Longer than a page, so that records extend over several pages.

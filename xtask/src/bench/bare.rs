@@ -34,7 +34,7 @@ impl Exchange {
     }
 }
 
-/// Repeats some of the exchanges, with one request under way.
+/// Repeats some of the exchanges, with one request in flight.
 struct Writer<'a> {
     exchanges: Box<dyn Iterator<Item = &'a Exchange> + 'a>,
     /// The present request, and the addresses that have not answered it yet.
@@ -44,7 +44,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Returns the connection of the request that is under way.
+    /// Returns the connection of the request in flight.
     fn stream(&self) -> &TcpStream {
         &self.open[self.addresses[0].as_str()]
     }

@@ -168,7 +168,7 @@ impl Subject {
     }
 }
 
-/// Makes a token for this program through `id`, as soon as the cluster is formed.
+/// Creates a token for the bench through `id`, as soon as the cluster is formed.
 async fn operate(cluster: &mut Cluster, id: &str) -> anyhow::Result<Token> {
     let mut made = String::new();
     let make = async |cluster: &Cluster| {

@@ -1,4 +1,4 @@
-//! [`Measured`]: the program that a bench measures, and the form of the results.
+//! [`Measured`]: the binary that a bench measures, and the format of the results.
 
 use std::path::PathBuf;
 
@@ -17,13 +17,13 @@ pub(super) struct Measured {
     /// Measure a debug build instead of the release build.
     #[arg(long)]
     debug: bool,
-    /// Measure the program at this path.
+    /// Measure the binary at this path.
     #[arg(long, value_name = "PATH", conflicts_with = "debug")]
     program: Option<PathBuf>,
 }
 
 impl Measured {
-    /// Builds the program to measure, and returns its path.
+    /// Builds the binary to measure, and returns its path.
     pub(super) fn prepare(&self) -> anyhow::Result<PathBuf> {
         ProgramArgs::of(!self.debug, self.program.clone()).prepare()
     }

@@ -26,7 +26,7 @@ pub(crate) struct BenchArgs {
 enum What {
     /// Kill a primary and measure the time until its successor serves.
     Failover(failover::FailoverArgs),
-    /// Start empty nodes and measure the time until every partition has all its copies.
+    /// Start empty nodes and measure the time until every partition is fully replicated.
     Settle(settle::SettleArgs),
     /// Load every core and check that no running node is marked down.
     Steady(steady::SteadyArgs),

@@ -1,5 +1,5 @@
 //! `cargo xtask bench settle`: measures the time from the start of empty nodes until every
-//! partition has all its copies.
+//! partition is fully replicated.
 //!
 //! All nodes start at once. With `--alone` the first node runs alone for a while, so its partitions
 //! may have data that must be copied to the other nodes.

@@ -1,9 +1,9 @@
 //! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second, and measures the
 //! memory that records take.
 //!
-//! With `--against`, a second program runs in turn with the measured one; with `--secured`, the same program in a secured
-//! cluster. Only the ratios say something about the programs: the rest depends on the machine. The rows
-//! "no write" show what a request costs that does nothing: no write can be faster.
+//! With `--against`, a second binary runs in turn with the measured one; with `--secured`, the same binary in a secured
+//! cluster. Only the ratios say something about the binaries: the rest depends on the machine. The rows "no write" show
+//! the cost of a request that does nothing: no write can be faster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +37,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Options of `cargo xtask bench writes`.
 #[derive(Args)]
 pub(crate) struct WritesArgs {
-    /// Numbers of writers that write at the same time.
+    /// Numbers of concurrent writers.
     #[arg(long, value_delimiter = ',', default_values_t = [16, 64, 256])]
     writers: Vec<u16>,
     /// Seconds that each measurement takes.
@@ -46,10 +46,10 @@ pub(crate) struct WritesArgs {
     /// Number of rounds. The result is the median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=99))]
     rounds: u8,
-    /// Measure this program, too: for example `kv` of an earlier commit.
+    /// Measure this binary, too: for example `kv` of an earlier commit.
     #[arg(long, value_name = "PATH")]
     against: Option<PathBuf>,
-    /// Measure the program in a secured cluster, too. All writers then use `clusterkit-client`, and reach less.
+    /// Measure a secured cluster, too. All writers then use `clusterkit-client`, which lowers the throughput.
     #[arg(long)]
     secured: bool,
     #[command(flatten)]
@@ -70,9 +70,9 @@ enum What {
     Records,
     /// Records whose keys are all in one partition.
     OnePartition,
-    /// Custom data: each write is an entry of the replicated log.
+    /// Custom data: each write is an entry of the Raft log.
     Log,
-    /// Records, as the clients of earlier releases write them: to every node, on new connections.
+    /// Records, as the clients of the Go releases write them: to every node, on new connections.
     Earlier,
     /// Nothing: the requests ask for `/health`.
     Nothing,
@@ -133,8 +133,8 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
         let what = match load.what {
             What::Records => "",
             What::OnePartition => ", one partition",
-            What::Log => ", entries of the log",
-            What::Earlier => ", clients of earlier releases",
+            What::Log => ", Raft log entries",
+            What::Earlier => ", clients of the Go releases",
             What::Nothing => ", no write",
         };
         let rates: Vec<f64> = found.iter().map(|found| median(&found.rates[at])).collect();

@@ -82,7 +82,7 @@ struct Demo {
 struct Row {
     step: String,
     took: Duration,
-    /// The number of copies made and the proven minimum. `None` if the step needs no copies.
+    /// The number of replicas copied and the proven minimum. `None` if the step copies none.
     moved: Option<(usize, usize)>,
     verified: usize,
 }
@@ -131,7 +131,7 @@ impl Demo {
         }
         match outcome {
             Ok(()) => println!(
-                "  {} the cluster recovered from every step with the minimum of copies; every record is verified",
+                "  {} the cluster recovered from every step with the minimum data movement; every record is verified",
                 style("ok:").green().bold()
             ),
             Err(error) => {

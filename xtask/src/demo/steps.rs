@@ -101,7 +101,7 @@ impl Demo {
             "three nodes ready after {}",
             style(human(three)).green()
         ));
-        let view = self.healed("three nodes with every copy").await?;
+        let view = self.healed("three nodes with every replica").await?;
         self.records = Some(Records::connect(&self.cluster.seeds()).await?);
         self.show(&view);
         self.row("form three nodes", watch.elapsed(), None, 0);
@@ -208,8 +208,7 @@ impl Demo {
         headline(&format!("4. restart {id} on its disk"));
         let mark = self.cluster.mark().await?;
         let watch = Stopwatch::start();
-        // The founder of the cluster was started without seeds. It finds the cluster through its
-        // disk.
+        // The node that bootstrapped the cluster was started without seeds. It finds the cluster through its disk.
         self.cluster.restart(id)?;
         let view = self.healed("the cluster to recover").await?;
         self.finish(&format!("restart {id}"), watch, &mark, &view)
@@ -237,7 +236,7 @@ impl Demo {
         self.cluster.add(id)?;
         self.cluster.start(id, &seeds)?;
         let view = self
-            .healed("the new node to have its share of copies")
+            .healed("the new node to have its share of replicas")
             .await?;
         self.finish(&format!("add {id}"), watch, &mark, &view).await
     }
@@ -251,13 +250,13 @@ impl Demo {
         let watch = Stopwatch::start();
         self.cluster.set_weight(id, weight).await?;
         let view = self
-            .healed("the node to have its new share of copies")
+            .healed("the node to have its new share of replicas")
             .await?;
         self.finish(&format!("weight {weight} for {id}"), watch, &mark, &view)
             .await
     }
 
-    /// Puts nodes into one zone. From then on no partition may have two copies on them.
+    /// Puts nodes into one zone. From then on no partition may have two replicas on them.
     async fn share_a_zone(&mut self, ids: &[&str], zone: &str) -> anyhow::Result<()> {
         let who = ids.join(" and ");
         headline(&format!("{}. put {who} into one zone", self.rows.len() + 1));
@@ -278,7 +277,7 @@ impl Demo {
             .wait_until("the zone to be known", RECOVERY_TIMEOUT, known)
             .await?;
         let view = self
-            .healed("at most one copy of each partition in the zone")
+            .healed("at most one replica of each partition in the zone")
             .await?;
         self.finish(&format!("zone {zone}"), watch, &mark, &view)
             .await
@@ -304,8 +303,8 @@ impl Demo {
         self.cluster
             .wait_until("the change to be known", RECOVERY_TIMEOUT, wanted)
             .await?;
-        let view = self.healed("all copies to be in place").await?;
-        self.finish(&format!("{copies} copies"), watch, &mark, &view)
+        let view = self.healed("all replicas to be in place").await?;
+        self.finish(&format!("{copies} replicas"), watch, &mark, &view)
             .await
     }
 
@@ -318,7 +317,7 @@ impl Demo {
         let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
             let holds = view.primaries_of(id) + view.replicas_of(id);
-            ensure!(holds == 0, "{id} still has {holds} copies");
+            ensure!(holds == 0, "{id} still has {holds} replicas");
             Ok(())
         };
         self.cluster
@@ -326,11 +325,11 @@ impl Demo {
             .await?;
         wait.finish_and_clear();
         say(&format!(
-            "{id} has no copies after {}",
+            "{id} has no replicas after {}",
             human(watch.elapsed())
         ));
         self.cluster.leave(id, RECOVERY_TIMEOUT).await?;
-        let view = self.healed("the other nodes to have all copies").await?;
+        let view = self.healed("the other nodes to have all replicas").await?;
         self.finish(&format!("drain {id}"), watch, &mark, &view)
             .await
     }
@@ -343,7 +342,7 @@ impl Demo {
 
     /// Waits until every running node shows the same recovered cluster.
     async fn healed(&mut self, what: &str) -> anyhow::Result<View> {
-        let bar = ui::bar("copies in place", 0);
+        let bar = ui::bar("replicas in place", 0);
         let condition = async |cluster: &Cluster| {
             let (views, up) = (cluster.views().await?, cluster.up());
             if let Some(view) = views.values().next() {
@@ -376,8 +375,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Prints the number of copies made and the minimum. Fails if the cluster made more copies than
-    /// necessary or cannot prove the minimum.
+    /// Prints the number of replicas copied and the minimum. Fails if the cluster copied more than necessary or cannot
+    /// prove the minimum.
     async fn moved(&self, mark: &Mark, view: &View) -> anyhow::Result<(usize, usize)> {
         let movement = self.cluster.moved_since(mark).await?;
         let (moved, minimum) = (movement.copied, movement.minimum()?);

@@ -1,4 +1,4 @@
-//! [`Browser`]: a Chromium without a window, which looks at the dashboard of a node.
+//! [`Browser`]: a headless Chromium that shows the dashboard of a node.
 //!
 //! It is controlled through `chromedriver`, with the protocol <https://www.w3.org/TR/webdriver2/>.
 
@@ -17,7 +17,7 @@ use crate::clock::Stopwatch;
 
 /// Time limit for the start of the browser, and for each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The size of the largest picture.
+/// The maximum size of a screenshot.
 const PICTURE_BYTES: usize = 32 << 20;
 /// The name under which the protocol returns the id of an element.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -71,7 +71,7 @@ impl Browser {
         let watch = Stopwatch::start();
         while let Err(error) = self.call(Method::Get, "/status", &Value::Null).await {
             if watch.elapsed() > TIMEOUT {
-                return Err(error).context("chromedriver does not answer");
+                return Err(error).context("chromedriver does not respond");
             }
             tokio::time::sleep(super::POLL_EVERY).await;
         }
@@ -103,7 +103,7 @@ impl Browser {
         Ok(text.as_str().unwrap_or_default().to_owned())
     }
 
-    /// Shows the page as a telephone with dark colours does.
+    /// Emulates a phone in dark mode.
     pub(crate) async fn emulate_phone(&self) -> anyhow::Result<()> {
         let size = json!({"width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true});
         let dark = json!({"features": [{"name": "prefers-color-scheme", "value": "dark"}]});
@@ -131,7 +131,7 @@ impl Browser {
         let watch = Stopwatch::start();
         loop {
             let clicked = self.click_once(part, text).await;
-            // The page can replace a button between the two requests. A person clicks again, too.
+            // The page can replace a button between the two requests, so the click is retried.
             let is_replaced =
                 |error: &anyhow::Error| format!("{error:#}").contains("stale element");
             match clicked {
@@ -162,20 +162,20 @@ impl Browser {
             .map(drop)
     }
 
-    /// Saves a picture of the page.
+    /// Saves a screenshot of the page.
     pub(crate) async fn picture(&self, file: &Path) -> anyhow::Result<()> {
         let picture = self
             .session_call(Method::Get, "/screenshot", &Value::Null)
             .await?;
         let picture = BASE64.decode(picture.as_str().unwrap_or_default().as_bytes())?;
-        ensure!(!picture.is_empty(), "the picture is empty");
+        ensure!(!picture.is_empty(), "the screenshot is empty");
         if let Some(directory) = file.parent() {
             std::fs::create_dir_all(directory)?;
         }
         std::fs::write(file, picture).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Ends the browser.
+    /// Closes the browser.
     pub(crate) async fn close(self) -> anyhow::Result<()> {
         self.session_call(Method::Delete, "", &Value::Null)
             .await

@@ -1,4 +1,4 @@
-//! Builds the programs that the nodes run, with cargo, and returns the paths of the binaries.
+//! Builds the binaries that the nodes run, with cargo, and returns their paths.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -14,13 +14,13 @@ use crate::workspace::{cargo, root};
 /// With an example among the targets, cargo resolves features as for the tests, and reuses their build.
 pub(super) const AS_IN_TESTS: [&str; 2] = ["--example", "service"];
 
-/// The program that the nodes run.
+/// The binary that the nodes run.
 #[derive(Args)]
 pub(crate) struct ProgramArgs {
     /// Build the nodes in release mode.
     #[arg(long)]
     release: bool,
-    /// Run this program instead of building one.
+    /// Run this binary instead of building one.
     #[arg(long, value_name = "PATH", conflicts_with = "release")]
     program: Option<PathBuf>,
 }
@@ -75,15 +75,15 @@ pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow
     let mut found = None;
     if let Some(messages) = build.stdout.take() {
         for line in BufReader::new(messages).lines() {
-            let line = line.context("cannot read what cargo writes")?;
+            let line = line.context("cannot read the output of cargo")?;
             found = executable(program, &line).or(found);
         }
     }
-    let status = build.wait().context("cargo build was lost")?;
+    let status = build.wait().context("cannot wait for cargo build")?;
     if !status.success() {
-        bail!("`cargo build --workspace --bin {program}` ended with {status}");
+        bail!("`cargo build --workspace --bin {program}` exited with {status}");
     }
-    found.with_context(|| format!("cargo built no program called {program}"))
+    found.with_context(|| format!("cargo built no binary called {program}"))
 }
 
 /// Parses one JSON message of cargo. Returns the path if the message is about `program`.

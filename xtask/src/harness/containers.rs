@@ -14,7 +14,7 @@ use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, Tcp
 use super::build::build;
 use crate::workspace;
 
-/// Builds programs that need no shared libraries.
+/// Options that build statically linked binaries.
 const STATIC: [&str; 6] = [
     "--target=x86_64-unknown-linux-gnu",
     "--config",
@@ -104,7 +104,7 @@ impl Containers {
         format!("{}_default", self.project)
     }
 
-    /// Returns a way from this machine to the nodes, by their names.
+    /// Returns a network that reaches the nodes from this machine, by their host names.
     pub(crate) fn names(&self) -> Arc<dyn Network> {
         Arc::new(Names(self.project.clone()))
     }
@@ -148,12 +148,12 @@ pub(super) fn run(command: &mut Command) -> anyhow::Result<String> {
         String::from_utf8_lossy(&stdout),
         String::from_utf8_lossy(&stderr),
     );
-    // Without the environment, which has the token.
+    // Without the environment, which contains the token.
     let args: Vec<_> = command.get_args().map(|it| it.to_string_lossy()).collect();
     let args = args.join(" ");
     ensure!(
         status.success(),
-        "`{program} {args}` ended with {status}: {stdout}{stderr}"
+        "`{program} {args}` exited with {status}: {stdout}{stderr}"
     );
     Ok(stdout.into_owned())
 }

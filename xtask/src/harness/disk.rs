@@ -1,4 +1,4 @@
-//! Faults of the data directory of a node: lost, restored from an old copy, or copied.
+//! Disk faults: the data of a node is lost, restored from an old backup, or cloned.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ impl Member {
 }
 
 impl Cluster {
-    /// Returns the member `id`, or an error with `what` if its process runs.
+    /// Returns the member `id`, or an error with `what` if its process is running.
     pub(super) fn stopped_member(&self, id: &str, what: &str) -> anyhow::Result<&Member> {
         let member = self.member(id)?;
         ensure!(member.process.is_none(), "{id} is running: {what}");
@@ -29,7 +29,7 @@ impl Cluster {
         std::fs::remove_dir_all(data).with_context(|| format!("cannot delete {}", data.display()))
     }
 
-    /// Deletes the records of `id`, which must not run. Its log and its identity stay.
+    /// Deletes the records of `id`, which must not run. Its Raft log and its identity stay.
     pub(crate) fn lose_store(&mut self, id: &str) -> anyhow::Result<()> {
         let store = self.stopped_member(id, "its store cannot be lost")?.store();
         std::fs::remove_file(&store).with_context(|| format!("cannot delete {}", store.display()))

@@ -1,4 +1,4 @@
-//! Reads the output of processes, and records for each line the time at which it was read.
+//! Collects the output of processes, and timestamps each line as it is read.
 //!
 //! The clocks of several processes cannot be compared, so one process measures all times. The log
 //! file of a node still gets every byte.
@@ -11,7 +11,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::clock::Stopwatch;
 
-/// Maximum number of lines that wait to be read. Further lines are only in the log file.
+/// Maximum number of queued lines. Further lines are only in the log file.
 const LINES_MAX: usize = 65_536;
 
 /// A line of the output of a node.
@@ -19,20 +19,20 @@ const LINES_MAX: usize = 65_536;
 pub(crate) struct Line {
     /// The node that wrote it.
     pub(crate) node: String,
-    /// Time at which it was read, on the stopwatch of the listener.
+    /// Time at which it was read, on the stopwatch of the collector.
     pub(crate) at: Duration,
     /// The text of the line.
     pub(crate) text: String,
 }
 
-/// Receives the output lines of one node.
+/// Sends the output lines of one node to the collector.
 #[derive(Debug)]
 pub(super) struct LineSender {
     node: String,
     collector: LineCollector,
 }
 
-/// Receives the output lines of all nodes of a cluster.
+/// Collects the output lines of all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub(super) struct LineCollector {
     watch: Stopwatch,
@@ -54,7 +54,7 @@ impl LineCollector {
     }
 }
 
-/// Copies `output` to `log` and sends every line to `line_sender`, until the process ends.
+/// Copies `output` to `log` and sends every line to `line_sender`, until the process exits.
 pub(super) fn tee(output: PipeReader, mut log: File, line_sender: &LineSender) {
     let mut output = BufReader::new(output);
     let mut bytes = Vec::new();
@@ -72,7 +72,7 @@ pub(super) fn tee(output: PipeReader, mut log: File, line_sender: &LineSender) {
             at,
             text: String::from_utf8_lossy(&bytes).trim_end().to_owned(),
         };
-        // Never waits, because a full pipe would stop the node.
+        // Never waits, because a full pipe would block the node.
         let _ = line_sender.collector.lines.try_send(line);
     }
 }

@@ -1,10 +1,9 @@
 //! [`Cluster`]: `kv` processes on this machine, which can be started, killed, paused, restarted and
-//! observed. They can also run another program that reads the environment variables of `kv`.
+//! observed. They can also run another application that reads the environment variables of `kv`.
 //!
-//! [`Cluster`] owns every process that it starts and ends all of them when it is dropped. So an
-//! error, a panic or Ctrl-C leaves no process behind. If `setpriv` is installed, the kernel ends
-//! them even when this program is killed. `convergence` checks the views of the nodes, and `kv` reads
-//! and writes records.
+//! [`Cluster`] owns every process that it starts and kills all of them when it is dropped. So an error, a panic or
+//! Ctrl-C leaves no process behind. If `setpriv` is installed, the kernel kills them even when xtask is killed.
+//! `convergence` checks the views of the nodes, and `kv` reads and writes records.
 
 mod browser;
 mod build;
@@ -76,13 +75,13 @@ pub(crate) struct Member {
     pub(crate) http_port: u16,
     /// The port of the key-value service.
     pub(crate) kv_port: u16,
-    /// The node id that its process uses. The copy of a node uses the id of the original.
+    /// The node id that its process uses. The clone of a node uses the id of the original.
     node_id: String,
     endpoint: Endpoint,
     seeds: Vec<String>,
-    /// Further options of its program, as environment variables.
+    /// Further options of its application, as environment variables.
     options: BTreeMap<&'static str, String>,
-    /// The door to its key-value service, if the other nodes use one.
+    /// The proxy in front of its key-value service, if the other nodes use one.
     service_proxy: Option<ServiceProxy>,
     data: PathBuf,
     log: PathBuf,
@@ -113,8 +112,8 @@ impl Member {
         Ok(called.iter().filter_map(|it| it.parse().ok()).collect())
     }
 
-    /// Returns how often the hook of this node was called for the return of `node`. Only the program
-    /// `hooks` logs these calls.
+    /// Returns how often the hook of this node was called for a rejoin of `node`. Only the example `hooks` logs these
+    /// calls.
     pub(crate) fn rejoin_hook_calls(&self, node: &str) -> anyhow::Result<usize> {
         let called = self.hooks("rejoined")?;
         Ok(called.iter().filter(|it| *it == node).count())
@@ -132,7 +131,7 @@ impl Member {
         Ok(values.collect())
     }
 
-    /// Returns the program that the process runs, as the kernel reports it.
+    /// Returns the binary that the process runs, as the kernel reports it.
     pub(crate) fn program(&self) -> anyhow::Result<PathBuf> {
         let pid = self.pid();
         let pid = pid.with_context(|| format!("{} is not running", self.id))?;
@@ -150,13 +149,13 @@ impl Member {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     binary: PathBuf,
-    /// The command-line arguments of the program.
+    /// The command-line arguments of the binary.
     args: Vec<&'static str>,
     directory: Directory,
     node_args: NodeArgs,
     members: BTreeMap<String, Member>,
     http: HttpClient,
-    /// Whether `http` proves who sends the requests.
+    /// Whether `http` authenticates its requests.
     is_secured: bool,
     collector: Option<LineCollector>,
     network: Option<Network>,
@@ -196,7 +195,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the program that the nodes run.
+    /// Returns the binary that the nodes run.
     pub(crate) fn binary(&self) -> &Path {
         &self.binary
     }
@@ -281,7 +280,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the process of `id` with these seeds. Without seeds it forms a cluster.
+    /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster.
     pub(crate) fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         let binary = self.binary.clone();
         let args = self.args.clone();
@@ -302,7 +301,7 @@ impl Cluster {
             ("DATA_DIR", member.data.display().to_string()),
         ];
         if !member.endpoint.listen.starts_with("127.") {
-            // The network of the test has no strangers.
+            // The test network has no untrusted hosts.
             env.push(("INSECURE_NETWORK", String::from("true")));
         }
         if member.endpoint.listen != member.endpoint.host {
@@ -343,7 +342,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sets an environment variable of the program for every start of `id` from now on.
+    /// Sets an environment variable for every start of `id` from now on.
     pub(crate) fn set_option(
         &mut self,
         id: &str,
@@ -451,7 +450,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns an error with the end of the log if a process has ended by itself.
+    /// Returns an error with the tail of the log if a process has exited unexpectedly.
     pub(crate) fn check_alive(&mut self) -> anyhow::Result<()> {
         for member in self.members.values_mut() {
             let Some(process) = &mut member.process else {
@@ -461,7 +460,7 @@ impl Cluster {
                 member.process = None;
                 let tail = log_tail(&member.log, 12);
                 bail!(
-                    "{} ended by itself ({status}); the end of its log:\n{tail}",
+                    "{} exited unexpectedly ({status}); the tail of its log:\n{tail}",
                     member.id
                 );
             }
@@ -492,8 +491,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Repeats `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken. The error
-    /// at the limit is that of the last check.
+    /// Polls `condition` until it returns `Ok`, for at most `timeout`. Returns the time taken, or the error of the last
+    /// poll.
     pub(crate) async fn wait_until<F>(
         &mut self,
         what: &str,
@@ -527,7 +526,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Kills all processes before waiting for any, so that none reacts to the end of another.
+        // Kills all processes before waiting for any, so that none reacts to the death of another.
         for member in self.members.values_mut() {
             if let Some(process) = &mut member.process {
                 process.kill();

@@ -1,8 +1,7 @@
-//! [`Movement`]: the copies that a cluster made between two moments, and the copies that its plans
-//! needed.
+//! [`Movement`]: the replicas that a cluster copied between two moments, and the number that its plans needed.
 //!
-//! It compares the answers of all running nodes, which must be equal. `convergence` checks whether the
-//! number of copies was the minimum.
+//! It compares the responses of all running nodes, which must be equal. `convergence` checks whether the number was the
+//! minimum.
 
 use anyhow::{Context, ensure};
 use clusterkit_core::event::{ChangeStage, EventKind, PartitionChanged};
@@ -15,10 +14,10 @@ use super::{Cluster, View};
 /// Number of events in one request.
 const PAGE: usize = 1_000;
 
-/// An event as documents show it.
+/// An event as the HTTP API returns it.
 type Event = EventKind<String, String>;
 
-/// A moment from which the copies are counted.
+/// A moment from which transfers are counted.
 #[derive(Clone, Debug)]
 pub(crate) struct Mark {
     /// The view of the cluster at that moment.
@@ -27,17 +26,17 @@ pub(crate) struct Mark {
     plan: u64,
 }
 
-/// The copies and plans since a [`Mark`].
+/// The transfers and plans since a [`Mark`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Movement {
-    /// Copies started on nodes that did not have the partition before, including cancelled ones.
+    /// Transfers started to nodes that did not have the partition before, including cancelled ones.
     pub(crate) copied: usize,
     /// The plans since then.
     pub(crate) plans: Vec<PlanDocument>,
 }
 
 impl Movement {
-    /// Returns the smallest number of copies that the plans needed, as their certificates prove.
+    /// Returns the smallest number of transfers that the plans needed, as their certificates prove.
     pub(crate) fn minimum(&self) -> anyhow::Result<usize> {
         let proven = self.plans.iter().map(|plan| {
             plan.minimum
@@ -61,7 +60,7 @@ impl Cluster {
         })
     }
 
-    /// Returns the copies and plans since `mark`. All running nodes must agree.
+    /// Returns the transfers and plans since `mark`. All running nodes must agree.
     pub(crate) async fn moved_since(&self, mark: &Mark) -> anyhow::Result<Movement> {
         let mut seen: Option<(String, Movement)> = None;
         for id in self.up() {
@@ -73,7 +72,7 @@ impl Cluster {
                 None => seen = Some((id, movement)),
                 Some((first, other)) => ensure!(
                     *other == movement,
-                    "{first} and {id} report different copies or plans: {other:?}, {movement:?}"
+                    "{first} and {id} report different transfers or plans: {other:?}, {movement:?}"
                 ),
             }
         }
@@ -105,7 +104,7 @@ impl Cluster {
     pub(crate) async fn nothing_copied_since(&self, mark: &Mark) -> anyhow::Result<()> {
         for id in self.up() {
             let copied = self.copied_since(&id, mark).await?;
-            ensure!(copied == 0, "{id} has events about {copied} new copies");
+            ensure!(copied == 0, "{id} has events about {copied} new replicas");
         }
         Ok(())
     }
@@ -158,7 +157,7 @@ impl Cluster {
         let address = self.member(id)?.address();
         let request = HttpRequest::get(path).within(REQUEST_TIMEOUT);
         let response = self.http.json(&address, request).await;
-        response.with_context(|| format!("{id} does not answer {path}"))
+        response.with_context(|| format!("{id} does not respond to {path}"))
     }
 }
 
@@ -166,8 +165,8 @@ fn events_after(cursor: u64) -> String {
     format!("/v1/events?limit={PAGE}&after={cursor}")
 }
 
-/// Returns the number of nodes that `event` asks to copy a partition which they did not have in
-/// `before`. A member that only lacks the last writes, because it did not answer for a while, makes no new copy.
+/// Returns the number of nodes that `event` tells to copy a partition which they did not have in `before`. A replica
+/// that only catches up after it was unreachable does not count.
 fn new_copies(event: &Event, before: &View) -> usize {
     let is_new = |change: &&PartitionChanged<String>| {
         let row = before.partitions.get(change.partition.index());

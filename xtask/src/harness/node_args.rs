@@ -1,10 +1,10 @@
-//! Command-line options that every node of a cluster gets.
+//! [`NodeArgs`]: the command-line options that every node of a cluster gets.
 
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-/// Where the `kv` program stores its records.
+/// Where `kv` stores its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Store {
     /// In memory. A restarted process has no records.
@@ -76,8 +76,8 @@ impl Store {
 }
 
 impl Profile {
-    /// Returns the time from the last report of a silent node until it is marked down: lease,
-    /// margin and window of the library's profile with this name.
+    /// Returns the time from the last heartbeat of a node until it is marked down: lease, margin and window of the
+    /// library's profile with this name.
     pub(crate) const fn removal(self) -> Duration {
         Duration::from_millis(match self {
             Self::Lan => 1_350,

@@ -68,7 +68,7 @@ pub(crate) struct PartitionRow {
     pub(crate) joining: Vec<String>,
     /// Nodes that are leaving the partition.
     pub(crate) leaving: Vec<String>,
-    /// Holders whose copy is not in sync.
+    /// Replicas that are out of sync.
     pub(crate) behind: Vec<String>,
 }
 
@@ -145,7 +145,7 @@ impl View {
             .count()
     }
 
-    /// Returns the number of copies that did not exist in `before`.
+    /// Returns the number of replicas that did not exist in `before`.
     pub(crate) fn copies_since(&self, before: &Self) -> usize {
         let pairs = self.partitions.iter().zip(&before.partitions);
         pairs
@@ -175,15 +175,15 @@ impl Cluster {
         let response = self.http.send(&address, request).await?;
         let status = response.status();
         let document = serde_json::from_slice(response.body())
-            .with_context(|| format!("{id} answered {status} to {path} without JSON"))?;
+            .with_context(|| format!("{id} responded {status} to {path} without JSON"))?;
         Ok((status, document))
     }
 
-    /// Asks `id` for its readiness.
+    /// Returns the readiness of `id`.
     pub(crate) async fn readiness(&self, id: &str) -> anyhow::Result<Readiness> {
         let (status, document) = self.get_json(id, "/ready").await?;
         if status != 200 && status != 503 {
-            bail!("{id} answered {status} to /ready: {document}");
+            bail!("{id} responded {status} to /ready: {document}");
         }
         Ok(Readiness {
             ready: status == 200 && document["ready"] == true,
@@ -206,7 +206,7 @@ impl Cluster {
         match status {
             200 => Ok(document["leader_id"].as_str().map(str::to_owned)),
             404 => Ok(None),
-            status => bail!("{id} answered {status} to /consensus/leader: {document}"),
+            status => bail!("{id} responded {status} to /consensus/leader: {document}"),
         }
     }
 
@@ -276,7 +276,7 @@ impl Cluster {
         Ok(views)
     }
 
-    /// Returns the newest view of the running members that answer.
+    /// Returns the newest view of the running members that respond.
     pub(crate) async fn newest_view(&self) -> anyhow::Result<View> {
         let mut newest: Option<View> = None;
         for id in self.up() {
@@ -335,7 +335,7 @@ impl Cluster {
         })
     }
 
-    /// Reads every record of `partition` in the copy of `id`.
+    /// Reads every record of `partition` in the replica on `id`.
     pub(crate) async fn replica_records(
         &self,
         id: &str,

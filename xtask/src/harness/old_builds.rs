@@ -1,4 +1,4 @@
-//! [`Builds`]: one program, built with the present ClusterKit and with the one of an older commit.
+//! [`Builds`]: one application, built with the current ClusterKit and with that of an older commit.
 //!
 //! The older commit is checked out below `target`, where its build is also kept.
 
@@ -20,9 +20,9 @@ const FORMAT_2_RELEASE: &str = "65e241e";
 /// The two builds.
 #[derive(Clone, Debug)]
 pub(crate) struct Builds {
-    /// The program with the ClusterKit of the older commit.
+    /// The binary with the ClusterKit of the older commit.
     pub(crate) old: PathBuf,
-    /// The program with the present ClusterKit.
+    /// The binary with the current ClusterKit.
     pub(crate) new: PathBuf,
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathB
         .context("cannot run git")?;
     ensure!(
         status.success(),
-        "`git checkout {commit}` ended with {status}"
+        "`git checkout {commit}` exited with {status}"
     );
     Ok(checkout)
 }

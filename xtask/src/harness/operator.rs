@@ -18,14 +18,13 @@ impl Cluster {
         self.change(&self.other_than(id)?, &path, None).await
     }
 
-    /// Lets `id` leave the cluster after its data has moved to other nodes. Its process then ends
-    /// by itself.
+    /// Drains `id` and lets it leave the cluster. Its process then exits by itself.
     pub(super) async fn request_leave(&self, id: &str) -> anyhow::Result<()> {
         let path = format!("/v1/nodes/{id}/drain?leave=true");
         self.change(&self.other_than(id)?, &path, None).await
     }
 
-    /// Lets other nodes take over the primaries of `id`, or lets it be primary again.
+    /// Hands the primaries of `id` over to other nodes, or cancels the handover.
     pub(crate) async fn hand_over(&self, id: &str, on: bool) -> anyhow::Result<()> {
         let method = if on { Method::Post } else { Method::Delete };
         let path = format!("/v1/nodes/{id}/handover");
@@ -63,8 +62,8 @@ impl Cluster {
         self.configure(json!({"repair_delay_ms": millis})).await
     }
 
-    /// Orders the one of `survivors` that has the newest log to go on without the nodes `lost`. Returns this node, and the
-    /// partitions that lose writes.
+    /// Forces recovery from the loss of the quorum: the one of `survivors` with the most up-to-date Raft log continues
+    /// without the nodes `lost`. Returns this node, and the partitions that lose writes.
     pub(crate) async fn force_recovery(
         &self,
         lost: &[String],
@@ -114,8 +113,8 @@ impl Cluster {
         let response = self.http.send(&address, request).await?;
         if !response.is_success() {
             let body = String::from_utf8_lossy(response.body()).into_owned();
-            bail!("{through} answered {} to {path}: {body}", response.status());
+            bail!("{through} responded {} to {path}: {body}", response.status());
         }
-        serde_json::from_slice(response.body()).context("the answer is not JSON")
+        serde_json::from_slice(response.body()).context("the response is not JSON")
     }
 }

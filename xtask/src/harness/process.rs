@@ -1,9 +1,9 @@
 //! [`Process`]: a child process in its own process group, with its output in a log file. Dropping
 //! it kills the process.
 //!
-//! Because of the process group, Ctrl-C in the terminal reaches only this program, which then ends
-//! its processes in order. If `setpriv --pdeathsig` (util-linux) is installed, the kernel kills the
-//! process when this program dies without running any code.
+//! Because of the process group, Ctrl-C in the terminal reaches only xtask, which then kills its processes in order. If
+//! `setpriv --pdeathsig` (util-linux) is installed, the kernel kills the process when xtask dies without running any
+//! code.
 
 use std::ffi::OsStr;
 use std::fs::OpenOptions;
@@ -27,7 +27,7 @@ pub(super) struct Process {
     listener: Option<JoinHandle<()>>,
 }
 
-/// The settings for starting a process, besides the program.
+/// The options for starting a process, besides the binary.
 #[derive(Debug)]
 pub(super) struct SpawnOptions<'a> {
     pub(super) args: &'a [&'a str],
@@ -102,9 +102,9 @@ impl Process {
         self.child.id()
     }
 
-    /// Kills the process and waits for its end.
+    /// Kills the process and reaps it.
     pub(super) fn kill(&mut self) {
-        // Both calls fail only if the process has already ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(listener) = self.listener.take() {
@@ -125,7 +125,7 @@ impl Process {
         self.signal(Signal::SIGCONT)
     }
 
-    /// Returns the exit status if the process has ended.
+    /// Returns the exit status if the process has exited.
     pub(super) fn ended(&mut self) -> anyhow::Result<Option<ExitStatus>> {
         self.child
             .try_wait()

@@ -29,7 +29,7 @@ pub(crate) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Tests the alerts in simulated time, then starts a server that looks at all members of `cluster` each second.
+    /// Tests the alerts in simulated time, then starts a server that scrapes all members of `cluster` each second.
     pub(crate) fn start(cluster: &Cluster) -> anyhow::Result<Self> {
         let root = workspace::root()?;
         let tests = Command::new(installed("promtool", "prometheus")?)
@@ -87,7 +87,7 @@ impl Prometheus {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// Returns how many nodes answered the last scrape.
+    /// Returns how many nodes were up at the last scrape.
     pub(crate) async fn scraped(&self) -> anyhow::Result<usize> {
         let targets = self.call("/api/v1/targets").await?;
         let targets = targets["activeTargets"].as_array().context("no targets")?;
@@ -107,7 +107,7 @@ impl Prometheus {
         let response = self.http.send(&self.address, request).await?;
         ensure!(
             response.is_success(),
-            "Prometheus answers {}",
+            "Prometheus responded with status {}",
             response.status()
         );
         let mut document: Value = serde_json::from_slice(response.body())?;

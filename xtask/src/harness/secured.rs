@@ -1,4 +1,4 @@
-//! What an operator does with a secured cluster: tokens, its authority, and nodes that are removed.
+//! What an operator does with a secured cluster: creates tokens, rotates the CA and removes nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +15,7 @@ use super::build::{AS_IN_TESTS, build};
 use super::observe::REQUEST_TIMEOUT;
 use crate::workspace::root;
 
-/// Builds the program that deletes the key of the authority in a data directory, and returns its path.
+/// Builds the tool that deletes the CA key in a data directory, and returns its path.
 pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {
     build(&root()?, "lose_authority", &AS_IN_TESTS)
 }
@@ -27,7 +27,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Makes a token through `id`, whose data directory has a token for operators.
+    /// Creates a token through `id`, whose data directory has an operator token.
     pub(crate) async fn create_token(
         &self,
         id: &str,
@@ -44,7 +44,7 @@ impl Cluster {
         Ok(token.context("the answer has no token")?.to_owned())
     }
 
-    /// Replaces the authority through `id`. Returns until when clients accept the former one.
+    /// Rotates the CA through `id`. Returns until when clients trust the previous one.
     pub(crate) async fn rotate_ca(
         &self,
         id: &str,
@@ -58,7 +58,7 @@ impl Cluster {
         Ok(rotated["former_until"].as_str().map(str::to_owned))
     }
 
-    /// Returns the certificates of the authorities, as `id` shows them to every caller.
+    /// Returns the CA certificates that `id` serves to every caller.
     pub(crate) async fn ca_certificates(&self, id: &str) -> anyhow::Result<Vec<String>> {
         let address = self.member(id)?.address();
         let request = HttpRequest::get("/v1/authority").within(REQUEST_TIMEOUT);
@@ -68,7 +68,7 @@ impl Cluster {
         Ok(parts.map(str::to_owned).collect())
     }
 
-    /// Returns how many running nodes have a copy of the key of the authority.
+    /// Returns how many running nodes have the CA key.
     pub(crate) async fn ca_key_copies(&self) -> anyhow::Result<usize> {
         let mut copies = 0;
         for id in self.up() {
@@ -81,8 +81,7 @@ impl Cluster {
         Ok(copies)
     }
 
-    /// Deletes the key of the authority on the disk of `id`, which must not run. `program` is that of
-    /// [`build_key_eraser`].
+    /// Deletes the CA key on the disk of `id`, which must not run. `program` comes from [`build_key_eraser`].
     pub(crate) fn erase_ca_key(&self, id: &str, program: &Path) -> anyhow::Result<()> {
         let data = &self.stopped_member(id, "its keys cannot be lost")?.data;
         let erased = Command::new(program).arg(data).output();

@@ -1,5 +1,5 @@
-//! [`ServiceProxy`]: a proxy to the key-value service of a node. Closing it looks to the other nodes like a
-//! program that stops its web server before its node.
+//! [`ServiceProxy`]: a TCP proxy in front of the key-value service of a node. To the other nodes, stopping it looks
+//! like an application that stops its web server before its node.
 
 use std::net::Ipv4Addr;
 
@@ -47,7 +47,7 @@ async fn serve(listener: TcpListener, port: u16) {
 }
 
 impl Cluster {
-    /// Lets the other nodes reach the service of `id` through a door, from its next start on.
+    /// Makes the other nodes reach the service of `id` through a proxy, from its next start on.
     pub(crate) async fn start_service_proxy(&mut self, id: &str) -> anyhow::Result<()> {
         let (service_proxy, address) = ServiceProxy::open(self.member(id)?.kv_port).await?;
         self.set_option(id, "KV_ADVERTISE_ADDR", address)?;

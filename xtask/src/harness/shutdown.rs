@@ -1,4 +1,4 @@
-//! Ends processes: kills them, stops them, or lets them leave the cluster.
+//! Stops processes: by SIGKILL, by graceful shutdown, or by leaving the cluster.
 
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -17,7 +17,7 @@ impl Cluster {
         process.with_context(|| format!("{id} is not running"))
     }
 
-    /// Kills `id` with SIGKILL, and waits until the process has ended.
+    /// Kills `id` with SIGKILL, and waits until the process has exited.
     pub(crate) fn kill(&mut self, id: &str) -> anyhow::Result<()> {
         self.take_process(id).map(drop)
     }
@@ -27,8 +27,8 @@ impl Cluster {
         self.stop_together(&[id.to_owned()], timeout).await
     }
 
-    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` until
-    /// all have ended by themselves. Returns the time until the last end. The nodes stay members.
+    /// Sends SIGTERM to the processes of `ids` at the same moment, and waits up to `timeout` for all to exit. Returns
+    /// the time until the last exit. The nodes stay members.
     pub(crate) async fn stop_together(
         &mut self,
         ids: &[String],
@@ -42,28 +42,25 @@ impl Cluster {
         self.wait_for_clean_exit(ids, "SIGTERM", timeout).await
     }
 
-    /// Asks another node to remove `id` from the cluster for good, and waits up to `timeout` until
-    /// its process has ended by itself.
+    /// Requests through another node that `id` leaves the cluster, and waits up to `timeout` for its process to exit.
     pub(crate) async fn leave(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         self.request_leave(id).await?;
-        self.wait_for_clean_exit(&[id.to_owned()], "being asked to leave", timeout)
+        self.wait_for_clean_exit(&[id.to_owned()], "the request to leave", timeout)
             .await
     }
 
-    /// Waits up to `timeout` until the process of `id` has ended with an error, and returns the end
-    /// of its log.
+    /// Waits up to `timeout` for the process of `id` to exit with an error, and returns the tail of its log.
     pub(crate) async fn refused(&mut self, id: &str, timeout: Duration) -> anyhow::Result<String> {
         for (id, status) in self
             .wait_for_exit(&[id.to_owned()], "its start", timeout)
             .await?
         {
-            ensure!(!status.success(), "{id} ended with {status}, not an error");
+            ensure!(!status.success(), "{id} exited with {status}, not an error");
         }
         Ok(log_tail(&self.member(id)?.log, 4))
     }
 
-    /// Waits up to `timeout` until the process of `id`, which was removed, has ended by itself. Returns
-    /// the time taken.
+    /// Waits up to `timeout` for the process of `id`, which was removed, to exit. Returns the time taken.
     pub(crate) async fn gone(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
         let ended = self
@@ -80,13 +77,12 @@ impl Cluster {
     ) -> anyhow::Result<Duration> {
         let watch = Stopwatch::start();
         for (id, status) in self.wait_for_exit(ids, after, timeout).await? {
-            ensure!(status.success(), "{id} ended with {status} after {after}");
+            ensure!(status.success(), "{id} exited with {status} after {after}");
         }
         Ok(watch.elapsed())
     }
 
-    /// Waits until the processes of `ids` have ended by themselves. Kills those that still run at
-    /// the limit.
+    /// Waits for the processes of `ids` to exit. Kills those that still run after `timeout`.
     async fn wait_for_exit(
         &mut self,
         ids: &[String],
@@ -112,7 +108,7 @@ impl Cluster {
             if watch.elapsed() >= timeout {
                 let names: Vec<&str> = left.iter().map(|(id, _)| id.as_str()).collect();
                 bail!(
-                    "{} did not end within {timeout:?} after {after}",
+                    "{} did not exit within {timeout:?} after {after}",
                     names.join(", ")
                 );
             }

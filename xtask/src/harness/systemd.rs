@@ -1,4 +1,4 @@
-//! [`SystemdContainer`]: a container with a real systemd, which runs a program with the unit of `deploy/`.
+//! [`SystemdContainer`]: a container with a real systemd, which runs an application with the unit of `deploy/`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::workspace;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running container. Its disk shows the files of this machine, and keeps changes in memory. Dropping it stops it.
+/// A running container. Its root is an in-memory overlay of this machine's file system. Dropping it stops it.
 #[derive(Debug)]
 pub(crate) struct SystemdContainer {
     root: PathBuf,
@@ -24,7 +24,7 @@ pub(crate) struct SystemdContainer {
 }
 
 impl SystemdContainer {
-    /// Boots a container in which `program` is the service, with these lines in its file of variables.
+    /// Boots a container in which `program` is the service, with these lines in its environment file.
     pub(crate) fn boot(directory: &Path, program: &Path, variables: &str) -> anyhow::Result<Self> {
         let (root, layers) = (directory.join("root"), directory.join("layers"));
         fs::create_dir_all(&root)?;
@@ -80,7 +80,7 @@ impl SystemdContainer {
         Ok(machine)
     }
 
-    /// Runs a command there, and returns what it prints.
+    /// Runs a command in the container, and returns its output.
     pub(crate) fn run(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new("nsenter");
         command.args(["--target", &self.init, "--mount", "--uts", "--ipc"]);

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-/// A cluster whose program is a shell script.
+/// A cluster whose binary is a shell script.
 fn cluster_of(script: &str) -> (TempDir, Cluster) {
     let directory = tempfile::tempdir().unwrap();
     let source = directory.path().join("source");
@@ -41,7 +41,7 @@ async fn a_process_that_ends_by_itself_is_reported_with_its_log() {
         .await;
     let error = format!("{:#}", waited.unwrap_err());
     assert!(
-        error.contains("node-1 ended by itself (exit status: 3)"),
+        error.contains("node-1 exited unexpectedly (exit status: 3)"),
         "{error}"
     );
     assert!(error.contains("| cannot open "), "{error}");

@@ -1,6 +1,6 @@
-//! Checks every acknowledged record at the end of a scenario, through the client and on every copy.
+//! Checks every acknowledged record at the end of a scenario, through the client and on every replica.
 //!
-//! Before that, `convergence` has checked that all nodes agree and that every partition has its copies.
+//! Before that, `convergence` has checked that all nodes agree and that every partition is fully replicated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub(super) async fn readable_through_every_node(
     Ok(())
 }
 
-/// Compares the copies of every partition with the acknowledged records.
+/// Compares the replicas of every partition with the acknowledged records.
 pub(super) async fn on_every_replica(
     cluster: &Cluster,
     records: &Records,
@@ -98,7 +98,7 @@ pub(super) async fn on_every_replica(
                 .collect();
             ensure!(
                 missing.is_empty(),
-                "the copy of partition {partition} on {holder} lacks {} of {}: {}",
+                "the replica of partition {partition} on {holder} lacks {} of {}: {}",
                 missing.len(),
                 records.len(),
                 missing[0]

@@ -3,7 +3,7 @@
 //!
 //! Scenarios with `kv` end with [`Test::settle`]. It checks that there is one cluster, that every node
 //! shows the same complete and balanced partition map, that writes are accepted, and that every
-//! acknowledged record is readable through every node and on every copy. The modules below have the
+//! acknowledged record is readable through every node and on every replica. The modules below have the
 //! scenarios, grouped by theme.
 
 mod alerts;
@@ -211,7 +211,7 @@ impl Test {
         self.form_of(&self.ids.clone()).await
     }
 
-    /// Starts `ids` at once, all with the same seeds. The first seed forms the cluster.
+    /// Starts `ids` at once, all with the same seeds. The first seed bootstraps the cluster.
     async fn form_of(&mut self, ids: &[String]) -> anyhow::Result<()> {
         self.form_healthy(ids).await?;
         self.write().await
@@ -225,14 +225,13 @@ impl Test {
         self.healed("the cluster to form").await
     }
 
-    /// Counts copies from this moment on.
+    /// Counts transfers from this moment on.
     async fn mark(&mut self) -> anyhow::Result<()> {
         self.mark = Some(self.cluster.mark().await?);
         Ok(())
     }
 
-    /// Checks that the cluster made only the minimum of copies since [`Self::mark`], as all nodes
-    /// report it.
+    /// Checks that the cluster copied only the minimum number of replicas since [`Self::mark`], as all nodes report it.
     async fn moved_the_minimum(&mut self) -> anyhow::Result<()> {
         let Some(mark) = self.mark.take() else {
             return Ok(());
@@ -312,7 +311,7 @@ impl Test {
         self.healed("the cluster to recover").await?;
         self.more_writes().await?;
         let acknowledged = self.writer.finish().await?;
-        self.healed("the cluster to stay complete").await?;
+        self.healed("the cluster to stay fully replicated").await?;
         self.moved_the_minimum().await?;
         let ready = async |cluster: &Cluster| cluster.all_ready().await;
         self.cluster
@@ -324,7 +323,7 @@ impl Test {
         let cluster = &self.cluster;
         let read = async |id: &str, key: &str| cluster.record_through(id, key).await;
         audit::readable_through_every_node(cluster, &acknowledged, read).await?;
-        self.note("comparing every copy");
+        self.note("comparing every replica");
         let view = self.cluster.newest_view().await?;
         audit::on_every_replica(&self.cluster, &records, &view, &acknowledged).await?;
         self.cluster.check_no_panic()

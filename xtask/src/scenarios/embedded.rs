@@ -1,7 +1,7 @@
-//! The load for nodes without `kv`: [`CustomData`] writes through every node, and [`Readers`] ask
-//! every node for the partitions of keys and for its events.
+//! The load for nodes without `kv`: [`CustomData`] writes through every node, and [`Readers`] query every node for the
+//! partitions of keys and for its events.
 //!
-//! Only the endpoints of ClusterKit are used, so the nodes can run any program.
+//! Only the endpoints of ClusterKit are used, so the nodes can run any application.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -97,7 +97,7 @@ struct Seen {
 pub(super) struct Progress {
     lookups: u64,
     events: usize,
-    /// Whether the node may fail to answer, because the scenario restarts it.
+    /// Whether the node may be unavailable, because the scenario restarts it.
     is_away: bool,
 }
 
@@ -116,7 +116,7 @@ impl Readers {
         }
     }
 
-    /// Sets whether `id` may fail to answer.
+    /// Sets whether `id` may be unavailable.
     pub(super) fn set_away(&self, id: &str, is_away: bool) {
         if let Some(node) = lock(&self.seen).nodes.get_mut(id) {
             node.is_away = is_away;

@@ -1,8 +1,9 @@
 //! `cargo xtask cluster-test`: injects faults into clusters of real processes while clients write,
 //! and checks the result.
 //!
-//! `catalog` has the scenarios, `writer` and `register` write in the background, `embedded` has the
-//! load for nodes without `kv`, and `audit` checks the records at the end. The simulator runs deterministic clusters in one process instead.
+//! `catalog` has the scenarios, `writer` and `register` write in the background, `embedded` has the load for nodes
+//! without `kv`, and `audit` checks the records at the end. The simulator runs deterministic clusters in one process
+//! instead.
 
 mod audit;
 mod catalog;
@@ -48,7 +49,7 @@ pub(crate) struct ClusterTestArgs {
     /// How to cut links between nodes. Each run prints what it uses.
     #[arg(long, value_enum, default_value = "auto")]
     network: NetworkArg,
-    /// Put the pictures that the scenario `dashboard` takes into the guide.
+    /// Copy the screenshots of the scenario `dashboard` into the guide.
     #[arg(long)]
     pictures: bool,
     /// Stop after the first failed run.

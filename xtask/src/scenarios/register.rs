@@ -1,11 +1,11 @@
 //! A register workload. Each key has one writer that writes it again and again. The history records
 //! every accepted write with the ownership token under which it was acknowledged.
 //!
-//! The checks use the order in which clients saw the accepted writes. A node that acknowledges a
-//! write held its token at some moment between the request and the answer. So a token was held at
-//! least from the first answer under it until the last request. These time spans must not overlap
-//! within a partition, and must follow the order of the epochs. The expiry time of a token proves
-//! nothing more, because a node gives its token back early when the partition moves.
+//! The checks use the order in which clients saw the accepted writes. A node that acknowledges a write held its token
+//! at some moment between the request and the response. So a token was held at least from the first response under it
+//! until the last request. These intervals must not overlap within a partition, and must follow the order of the
+//! epochs. The expiry time of a token proves nothing more, because a node releases its token early when the partition
+//! moves.
 
 // Included by path, because depending on the simulator would make xtask compile the Raft library before it starts.
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
@@ -136,7 +136,7 @@ impl Registers {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.writers.join_next().await {
             if let Err(error) = ended {
-                bail!("a writer ended by itself: {error}");
+                bail!("a writer exited unexpectedly: {error}");
             }
         }
         Ok(lock(&self.history).clone())
@@ -273,7 +273,7 @@ fn claims(partition: PartitionId, by_token: &BTreeMap<u64, Vec<&Accepted>>) -> V
 }
 
 /// Checks that a write has a higher version than every write that was accepted before it was sent.
-/// Otherwise a replaced primary accepted it.
+/// Otherwise a deposed primary accepted it.
 fn versions_rise(accepted: &[&Accepted]) -> anyhow::Result<()> {
     let version = |write: &Accepted| (write.by.epoch, write.by.seq);
     let mut by_sent = accepted.to_vec();

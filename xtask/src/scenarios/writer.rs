@@ -124,7 +124,7 @@ impl Writer {
         self.stop.store(true, Ordering::Relaxed);
         while let Some(ended) = self.workers.join_next().await {
             if let Err(error) = ended {
-                bail!("a writer ended by itself: {error}");
+                bail!("a writer exited unexpectedly: {error}");
             }
         }
         Ok(lock(&self.ledger).acknowledged.clone())

@@ -1,5 +1,5 @@
 //! Checks that calls of a correct hook runner are accepted, also with crashes, and that each way to
-//! break the promise is found.
+//! break the guarantees is found.
 
 use clusterkit_core::event::{ChangeReason, NodeLeft, NodeRejoined, PartitionsChanged, Role};
 use clusterkit_core::id::{Epoch, LogIndex};

@@ -1,12 +1,10 @@
-//! Checks linearizability: one order of all operations on a key must explain every answer.
+//! Checks linearizability: one sequential order of all operations on a key must explain every response.
 //!
-//! The search is that of Wing and Gong with Lowe's memoization, in its forward form. It goes
-//! through the history once and keeps the set of all situations that are possible so far. An
-//! operation is placed in the order only when an answer needs it. So the search stops at the
-//! shortest prefix of the history that no order explains. Each key is judged on its own. An
-//! operation of unknown outcome may take effect at any time after its call, or never. A read
-//! without the promise of freshness returns any state from before its end. `register` defines the
-//! sequential object.
+//! The search is that of Wing and Gong with Lowe's memoization, in its forward form. It goes through the history once
+//! and keeps the set of all configurations that are possible so far. An operation is linearized only when a response
+//! requires it, so the search stops at the shortest prefix of the history that is not linearizable. Each key is checked
+//! on its own. An operation of unknown outcome may take effect at any time after its call, or never. A read that may be
+//! stale returns any state from before its response. `register` has the sequential specification.
 
 mod bits;
 mod register;
@@ -38,8 +36,8 @@ pub enum Linear {
     Undecided(Vec<Arc<str>>),
 }
 
-/// Checks `history`, in which all keys are absent at the begin, with at most `limit` steps per key.
-/// A step examines one situation.
+/// Checks `history`, in which all keys are initially absent, with at most `limit` steps per key. A step examines one
+/// configuration.
 ///
 /// # Errors
 /// `linearizable`, with the key, the last operation of the shortest prefix that no order explains,
@@ -175,7 +173,7 @@ impl Situation {
         Some(next)
     }
 
-    /// Places all running reads whose answer is the present state. A later place cannot be better.
+    /// Places all running reads whose response is the current state. A later place cannot be better.
     fn settle(&mut self, parts: &[Part<'_>], open: &[usize]) {
         for part in open.iter().map(|&number| &parts[number]) {
             let is_told = part.kind == Kind::Told && !self.told.has(part.slot);
@@ -240,7 +238,7 @@ impl<'a> Search<'a> {
                 (Some(_), _, Ending::Unknown) => Kind::May,
                 (None, _, Ending::Unknown) => continue,
                 (Some(_), _, Ending::Done(_)) => Kind::Did,
-                // An answer that does not fit its call matches no state.
+                // A response that does not fit its call matches no state.
                 (None, _, Ending::Done(_)) => Kind::Told,
             };
             let number = parts.len();
@@ -387,11 +385,11 @@ fn seat(parts: &mut [Part<'_>], steps: &[(Step, usize)]) -> usize {
     slots
 }
 
-/// Finds the operations of unknown outcome that the search can skip, because no answer or condition
+/// Finds the operations of unknown outcome that the search can skip, because no response or condition
 /// mentions their value. A history that has an order with them has one without them.
 struct Needless {
     values: BTreeSet<Value>,
-    /// Whether an answer or condition may mean a value that it does not name.
+    /// Whether a response or condition may mean a value that it does not name.
     is_blurred: bool,
 }
 

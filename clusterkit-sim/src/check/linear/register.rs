@@ -1,7 +1,7 @@
 //! [`Register`]: the sequential object that a linearizable key behaves like, one value with its
 //! version.
 //!
-//! The version of a write stays open if its answer did not name it. The first answer that shows a
+//! The version of a write stays open if its response did not name it. The first response that shows a
 //! version for the value decides it. It must be greater than every earlier version.
 
 use std::fmt;
@@ -20,7 +20,7 @@ pub(super) struct Register {
 }
 
 impl Register {
-    /// Returns the state after `operation`, or `None` if the operation cannot have had its answer
+    /// Returns the state after `operation`, or `None` if the operation cannot have had its response
     /// in this state.
     pub(super) fn after(self, operation: &ClientOperation) -> Option<Self> {
         let (expected, value) = match (operation.call, operation.outcome) {
@@ -52,7 +52,7 @@ impl Register {
         })
     }
 
-    /// Returns the state with what the answer `seen` adds, or `None` if the answer contradicts it.
+    /// Returns the state with what the response `seen` adds, or `None` if the response contradicts it.
     fn shows(self, seen: Seen) -> Option<Self> {
         let (value, version) = match seen {
             Seen::Unsaid => return Some(self),

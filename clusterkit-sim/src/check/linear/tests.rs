@@ -1,5 +1,5 @@
 //! Compares the search with known verdicts: histories written by hand, histories of a correct
-//! object, and spoiled histories that a reference judges by trying every order.
+//! object, and spoiled histories that a reference checks by trying every order.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn found(value: u64) -> Ending {
 const ABSENT: Ending = Ending::Done(Answer::Found(Seen::Absent));
 const OK: Ending = Ending::Done(Answer::Written(None));
 
-/// Judges operations on one key. Each has the times of its call and its end.
+/// Checks operations on one key. Each has the times of its call and its end.
 fn run_checker(operations: &[(ClientCall, u64, u64, Ending)]) -> Result<Linear, Violation> {
     let mut history = History::new();
     for &(call, from, to, outcome) in operations {
@@ -136,7 +136,7 @@ fn compare_and_set_compares_the_present_value() {
         ],
         3,
     );
-    // An unknown write has one version. The first answer that shows it decides which.
+    // An unknown write has one version. The first response that shows it decides which.
     let lost = (ClientCall::Write(Value(7)), 2, 3, Ending::Unknown);
     holds(&[
         first,
@@ -272,7 +272,7 @@ fn spoiled_histories_get_the_same_verdict_as_from_the_reference() {
     assert!(verdicts.iter().all(|&count| count > 700), "{verdicts:?}");
 }
 
-/// Checks that an order exists without the answer that `violation` ends with and everything after
+/// Checks that an order exists without the response that `violation` ends with and everything after
 /// it.
 fn shortest(all: &[Planned], violation: &Violation) {
     let end = u64::try_from(violation.at.as_millis()).unwrap();
@@ -288,7 +288,7 @@ fn shortest(all: &[Planned], violation: &Violation) {
 }
 
 /// The definition of linearizability: tries any subset of the unknown operations, in any order that
-/// respects real time, with any versions where no answer names one.
+/// respects real time, with any versions where no response names one.
 mod reference {
     use super::*;
 

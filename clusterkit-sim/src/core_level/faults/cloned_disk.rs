@@ -1,9 +1,8 @@
-//! Copied data directories: a second process of a node, which must not run beside the first one.
+//! Cloned data directories: a second process of a node, which must not run beside the first one.
 //!
-//! One of the two is the process of the slot and behaves like any other. The second one, its twin,
-//! only asks the seeds and must always detect that it runs on a copy. If the original was down when
-//! the copy started, the copy becomes the node, and the original is the twin until the copy is
-//! gone.
+//! One of the two is the process of the slot and behaves like any other. The second one, its twin, only contacts the
+//! seeds and must always detect that it runs on a clone. If the original was down when the clone started, the clone
+//! becomes the node, and the original is the twin until the clone is gone.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -34,7 +34,7 @@ const RUNS_FOR: std::ops::RangeInclusive<Duration> =
 enum Found {
     /// No store.
     Nothing,
-    /// A copy from the start of an earlier process, if there is one. The program detects younger copies,
+    /// A copy from the start of an earlier process, if there is one. The application detects younger copies,
     /// and it only runs at the full level.
     Copy,
     /// A copy of the store of this node.
@@ -167,7 +167,7 @@ impl World {
             }
             Fault::Drift { node, .. } => self.set_drift(node, 0),
             Fault::UnhealthyReport { node, .. } => {
-                // A report that the program made later, or in a later process, stays in force.
+                // A report that the application made later, or in a later process, stays in force.
                 if self.is_known_slot(node) && self.process(node).said == Some(number) {
                     self.say(node, None, Health::Healthy)?;
                 }
@@ -196,7 +196,7 @@ impl World {
             .plan(resumes + runs, Event::Starve { slot, most, until });
     }
 
-    /// Lets the program of `slot` report this health of its node, because of the fault `number`.
+    /// Lets the application of `slot` report this health of its node, because of the fault `number`.
     fn say(&mut self, slot: Slot, number: Option<usize>, health: Health) -> Check {
         let report = HealthReport::new(health, "drawn").unwrap_or_default();
         let process = self.process_mut(slot);
@@ -291,7 +291,7 @@ impl World {
         label.is_some_and(|label| Label::next(Some(label), disk, 0).spec().id == label.spec().id)
     }
 
-    /// Lets the program of `node` report that it has lost its copy of a partition.
+    /// Lets the application of `node` report that it has lost its copy of a partition.
     fn lose_copy(&mut self, node: Slot, partition: u32) {
         if !self.is_known_slot(node) || !self.is_awake(node) {
             return;

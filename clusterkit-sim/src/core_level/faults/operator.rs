@@ -1,5 +1,4 @@
-//! The operator's commands, sent through any node that answers, and how the operator takes changes
-//! back.
+//! The operator's commands, sent through any reachable node, and how the operator reverts changes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub(crate) struct Quiet {
     /// End of the last fault.
     pub(crate) begins: Duration,
-    /// Time limit until the cluster must have settled.
+    /// Timeout until the cluster must have settled.
     pub(crate) limit: Duration,
     /// When the cluster had settled, and the length of the log at that time.
     pub(crate) settled: Option<(Duration, u64)>,

@@ -1,9 +1,8 @@
-//! The simulated program: the data that each node has of each partition, and the acknowledged
-//! writes.
+//! The simulated application: the replicas on each node, and the acknowledged writes.
 //!
-//! It follows the rules that ClusterKit sets for programs. A primary acknowledges a write when
-//! every live member and every joining node of its view has it. A node refuses a write if it has
-//! seen a newer epoch. A node copies only from a primary that knows the stage and is not outdated.
+//! It follows the rules that ClusterKit sets for applications. A primary acknowledges a write when every live member
+//! and every joining node of its view has it. A node rejects a write if it has seen a newer epoch. A node copies only
+//! from a primary that knows the stage and is not stale.
 
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::store::Label;
@@ -38,13 +37,13 @@ impl Truth {
     }
 }
 
-/// The data that one node has of one partition.
+/// One node's replica of one partition.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Held {
     pub(crate) writes: u128,
     /// The newest epoch in which the node accepted a write.
     pub(crate) seen: Epoch,
-    /// The epoch in which the program reported its copy as lost.
+    /// The epoch in which the application reported its copy as lost.
     pub(crate) lost: Option<Epoch>,
 }
 
@@ -114,13 +113,13 @@ impl App {
         self.held[to as usize - 1] = self.held[from as usize - 1].clone();
     }
 
-    /// Deletes a copy that the program has reported as lost in `epoch`.
+    /// Deletes a copy that the application has reported as lost in `epoch`.
     pub(crate) fn lose_copy(&mut self, slot: Slot, id: PartitionId, epoch: Epoch) {
         let held = self.held_mut(slot, id);
         (held.writes, held.lost) = (0, Some(epoch));
     }
 
-    /// Returns whether the program of `slot` serves the partition if it is primary in `epoch`.
+    /// Returns whether the application of `slot` serves the partition if it is primary in `epoch`.
     pub(crate) fn serves(&self, slot: Slot, id: PartitionId, epoch: Epoch) -> bool {
         let lost = self.held[slot as usize - 1][id.index()].lost;
         lost.is_none_or(|lost| epoch > lost)

@@ -1,7 +1,7 @@
-//! The search: how a starting process finds its cluster, as the embedded node does it.
+//! Discovery: how a starting process finds its cluster, as the embedded node does it.
 //!
-//! `clusterkit_core::member::joining` decides whom the process asks and what follows from the
-//! answers. `join` carries the decisions out. Questions and answers use the simulated network.
+//! `clusterkit_core::member::joining` decides which nodes the process contacts and what follows from their
+//! responses. `join` carries the decisions out. Requests and responses use the simulated network.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -310,7 +310,7 @@ impl Disk {
     }
 }
 
-/// Returns the members in `view`, the one on the disk `first` at the begin.
+/// Returns the members in `view`, the one on the disk `first` at the start.
 fn known(view: &ClusterState, first: Option<DiskId>) -> Vec<Peer> {
     let is_first = |node: &&Arc<Node>| Some(node.disk) == first;
     let first = view.nodes().find(is_first);

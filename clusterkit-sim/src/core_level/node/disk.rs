@@ -12,7 +12,7 @@ use clusterkit_core::store::Label;
 pub(crate) struct Disk {
     pub(crate) id: DiskId,
     pub(crate) raft_id: Option<RaftId>,
-    /// The present or last cluster, and whether it is settled.
+    /// The current or last cluster, and whether it is settled.
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) settled: bool,
     pub(crate) incarnation: Incarnation,
@@ -23,11 +23,11 @@ pub(crate) struct Disk {
     pub(crate) others: Vec<Arc<str>>,
     /// Whether the operator allows a process on this disk to form a cluster.
     pub(crate) may_form: bool,
-    /// Proof of the last clean shutdown that the lease was over.
+    /// Proof of the last graceful shutdown that the lease was over.
     pub(crate) farewell: Option<Farewell>,
     /// The hooks have handled all events up to this one.
     pub(crate) cursor: Option<EventSeq>,
-    /// The label in the program's store. The store can be lost alone.
+    /// The label in the application's store. The store can be lost alone.
     pub(crate) label: Option<Label>,
     /// The first process that can report that the store was lost or replaced.
     pub(crate) told_from: Option<Incarnation>,

@@ -1,8 +1,7 @@
-//! The driver of one process: it passes everything that happens to its [`Member`], and carries out what the member
-//! asks for.
+//! The driver of one process: it feeds every input to its [`Member`], and carries out the member's outputs.
 //!
-//! The embedded node runs the same machine. Probes are idealised: the answer is decided when the probe is sent, so
-//! only the answer is an event.
+//! The embedded node drives the same state machine. Probes are idealised: the response is decided when the probe is
+//! sent, so only the response is an event.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -373,7 +372,7 @@ impl World {
         }
     }
 
-    /// Plans the arrival of an answer at the process `life` of `slot`.
+    /// Plans the arrival of a response at the process `life` of `slot`.
     fn deliver_reply(
         &mut self,
         slot: Slot,
@@ -418,7 +417,7 @@ impl World {
         self.send_request(slot, to, None, &request);
     }
 
-    /// Handles the answer to a process that asks for admission to its first cluster.
+    /// Handles the response to a process that asks for admission to its first cluster.
     pub(crate) fn admission_answered(
         &mut self,
         slot: Slot,
@@ -530,7 +529,7 @@ impl World {
         }
     }
 
-    /// Lets a majority confirm the leadership of `slot`, if it is the leader and reaches one. Then
+    /// Lets a quorum confirm the leadership of `slot`, if it is the leader and reaches one. Then
     /// passes the newest confirmation to the member.
     fn confirm_leadership(&mut self, slot: Slot, time: Time) {
         let leads = self.process(slot).leads;

@@ -1,7 +1,7 @@
 //! The hooks of one node: they take time and can fail.
 //!
-//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, as in the embedded node. Events of the
-//! simulator replace the tasks of the program.
+//! `clusterkit_core::hooks::HookOrder` decides which hook is called when, as in the embedded node. Simulator events
+//! stand in for the tasks of the application.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,7 +188,7 @@ impl World {
         self.call_hooks(slot)
     }
 
-    /// Lets the hooks of `slot` continue at the time for which they asked, and sends their answers.
+    /// Lets the hooks of `slot` continue at the time for which they asked, and sends their responses.
     pub(crate) fn wake_hooks(&mut self, slot: Slot) -> Check {
         let (now, local) = (self.now, self.time_of(slot));
         let process = self.process_mut(slot);

@@ -1,8 +1,8 @@
-//! Jobs that must not run twice: a program runs them while it owns a partition.
+//! Singleton jobs: an application runs them while it owns a partition.
 //!
-//! The promise: two jobs of one partition never run at the same time. A job ends by itself, soon after the program
-//! has learned that the ownership is lost, or when its token ends. Before a planned change of the primary, the
-//! cluster lets running jobs end.
+//! The invariant: two jobs of one partition never run at the same time. A job ends by itself, soon after the
+//! application has learned that the ownership is lost, or when its token expires. Before a planned change of the
+//! primary, the cluster lets running jobs finish.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How a process starts, joins or announces itself, and how it ends.
+//! The life cycle of a process: how it starts, joins or announces itself, and exits.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a process keeps for each part of its work. The file of that part uses it.
+//! The state that a process keeps for discovery, replication, jobs and shutdown, and for the oracle of its decisions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use clusterkit_core::time::Instant;
 use super::disk::Disk;
 use crate::core_level::world::agenda::{Answer, Slot};
 
-/// What one leader has heard and decided.
+/// What one leader has received and decided, for `oracles::decisions`.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderHistory {
-    /// When the last reports of each node arrived, by this process's own clock.
+    /// When the last heartbeats of each node arrived, by this process's own clock.
     pub(crate) heard: BTreeMap<RaftId, VecDeque<Instant>>,
-    /// When each node last reported itself down. A paused leader receives many reports at one moment.
+    /// When each node last reported itself down. A paused leader receives many heartbeats at one moment.
     pub(crate) gone: BTreeMap<RaftId, Instant>,
     /// Sightings of nodes that other members have reported.
     pub(crate) seen: BTreeMap<(RaftId, RaftId), Seen>,
-    /// Live nodes that the leader has proposed to mark down, each with the log entry if that is known. The leader repeats the
-    /// proposal until it has applied it.
+    /// Live nodes that the leader has proposed to mark down, each with the log entry if that is known. The leader
+    /// repeats the proposal until it has applied it.
     pub(crate) marked_down: BTreeMap<RaftId, Option<LogIndex>>,
     /// Moves that the leader has proposed to cancel.
     pub(crate) reverted: BTreeSet<(PartitionId, StageId)>,
-    /// The proposals without an answer, each with the nodes that it marks down for the first time.
+    /// The pending proposals, each with the nodes that it marks down for the first time.
     pub(crate) open: BTreeMap<Ticket, Vec<RaftId>>,
 }
 
@@ -54,7 +54,7 @@ impl LeaderHistory {
         }
     }
 
-    /// Returns when the last report of `node` before `by` arrived.
+    /// Returns when the last heartbeat of `node` before `by` arrived.
     pub(crate) fn heard_before(&self, node: RaftId, by: Instant) -> Option<Instant> {
         let heard = self.heard.get(&node)?;
         heard.iter().copied().rfind(|&at| at <= by)
@@ -65,9 +65,9 @@ impl LeaderHistory {
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) joining: ClusterSearch,
-    /// Number of the present round of questions, 0 between two rounds.
+    /// Number of the current round of questions, 0 between two rounds.
     pub(crate) round: u64,
-    /// Number of answers that are still missing.
+    /// Number of responses that are still missing.
     pub(crate) open: usize,
     pub(crate) pause: Duration,
     pub(crate) begun: Duration,
@@ -75,11 +75,11 @@ pub(crate) struct Search {
     pub(crate) is_complete: bool,
     /// Whether a member of a settled cluster has talked to this process.
     pub(crate) knows_cluster: bool,
-    /// Nodes whose answers back this one, and the times of the answers.
+    /// Nodes whose responses back this one, and the times of the responses.
     pub(crate) backers: BTreeMap<DiskId, Duration>,
 }
 
-/// What the program of one process knows of the copies on other nodes, as a primary and as a copying node.
+/// What the application of one process knows of the copies on other nodes, as a primary and as a copying node.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     /// The copies without which this primary acknowledges no write, each with the stage under which it was
@@ -100,10 +100,10 @@ pub(crate) struct Job {
     pub(crate) is_lost: bool,
 }
 
-/// The clean shutdown of a process.
+/// The graceful shutdown of a process.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stop {
-    /// End of the time limit.
+    /// The shutdown deadline.
     pub(crate) by: Duration,
     /// Time until the next process starts, and the feature level of that process.
     pub(crate) lasts: Duration,

@@ -33,7 +33,7 @@ pub(crate) enum Phase {
     Settling,
     /// Is a member whose new process is not announced yet.
     Announcing,
-    /// Is a member that reports to the leader.
+    /// Is a member that sends heartbeats to the leader.
     Member,
     /// Is not a member any more.
     Left,
@@ -58,12 +58,12 @@ pub(crate) struct Process {
     pub(crate) starved_until: Duration,
     /// Its loops run late until this time, also in a new process.
     pub(crate) late_until: Duration,
-    /// The health that its program reports, and the fault that caused it.
+    /// The health that its application reports, and the fault that caused it.
     pub(crate) report: HealthReport,
     pub(crate) said: Option<usize>,
     pub(crate) clock: Clock,
     pub(crate) phase: Phase,
-    /// When this process became a member that reports to the leader.
+    /// When this process became a member that sends heartbeats to the leader.
     pub(crate) member_since: Duration,
     /// The state that this node has applied.
     pub(crate) view: Arc<ClusterState>,
@@ -76,22 +76,22 @@ pub(crate) struct Process {
     pub(crate) asking: Option<Asking>,
     /// The term in which it believes to be the leader.
     pub(crate) leads: Option<u64>,
-    /// What the judge knows of its decisions.
+    /// What the oracle knows of its decisions.
     pub(crate) leader_history: LeaderHistory,
     /// The leader that it knows, with its term.
     pub(crate) follows: Option<(RaftId, u64)>,
-    /// The newest confirmation of its leadership by a majority: the term, and the begin of the
+    /// The newest confirmation of its leadership by a quorum: the term, and the start of the
     /// round.
     pub(crate) confirmed: Option<(u64, Instant)>,
     /// The order of its hooks.
     pub(crate) hooks: Option<Box<HookOrder>>,
-    /// What its program knows of copies on other nodes.
+    /// What its application knows of copies on other nodes.
     pub(crate) copies: Copies,
-    /// The jobs that its program runs, by partition.
+    /// The jobs that its application runs, by partition.
     pub(crate) jobs: BTreeMap<PartitionId, Job>,
     /// When its hooks want to continue. Wake-ups planned for other times are ignored.
     pub(crate) hooks_at: Option<Duration>,
-    /// The clean shutdown, once it has begun.
+    /// The graceful shutdown, once it has begun.
     pub(crate) stop: Option<Stop>,
     /// Its search for its cluster. `None` while the process does not run.
     pub(crate) search: Option<Search>,
@@ -155,7 +155,7 @@ impl Process {
         spec
     }
 
-    /// Returns true if the program reports itself as down. Such a process has no tokens, whatever
+    /// Returns true if the application reports itself as down. Such a process has no tokens, whatever
     /// its lease.
     pub(crate) fn wants_down(&self) -> bool {
         self.report.health == Health::Down

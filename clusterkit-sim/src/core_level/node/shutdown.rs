@@ -1,7 +1,7 @@
-//! Clean shutdown of processes, as the embedded node does it.
+//! Graceful shutdown of processes, as the embedded node does it.
 //!
-//! `clusterkit_core::member::departure` decides the steps. The messages of a stopping process may
-//! get lost or arrive late. After the time limit the process ends in any case.
+//! `clusterkit_core::member::departure` decides the steps. The messages of a stopping process may get lost
+//! or arrive late. After the timeout the process exits in any case.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::core_level::oracles::violation::Check;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Answer, Event, Purpose, Slot, What};
 
-/// Time limit for the messages of a stopping process.
+/// Timeout for the messages of a stopping process.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// The part of it that is left when the process does not wait for its jobs any more.
 const WORK_RESERVE: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Writes of clients, and the copies that the program makes.
+//! Client writes, their replication, and the transfer of a partition to a new replica.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::core_level::oracles::violation::{Check, ensure};
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::{Event, Purpose, Slot};
 
-/// Time after which a primary reports a copy that it does not reach.
+/// Time after which a primary reports an unreachable replica.
 const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl World {
@@ -215,7 +215,8 @@ impl World {
         self.app.held_mut(slot, id).writes = writes;
         let me = self.process(slot).disk.raft_id;
         if me.is_some() && self.log.state.partition(id).and_then(|it| it.primary) == me {
-            // It has already become the successor of a primary that was given up, and gets the writes from it after all.
+            // It has already become the successor of a primary that was given up, and gets the writes from it after
+            // all.
             self.app.truth[id.index()].lost &= !writes;
         }
         if let (true, Some(me)) = (self.settings.admits, me) {

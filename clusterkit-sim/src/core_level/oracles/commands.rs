@@ -1,8 +1,8 @@
-//! The judge checks every command from outside. It compares what the state says about copies with
-//! the data on the simulated disks.
+//! The oracle for committed commands. It compares what the state says about replicas with the data on the simulated
+//! disks.
 //!
-//! It uses only what a program sees: published rows, events and the program's own data. `settle`
-//! checks the final state of a run.
+//! It uses only what an application sees: published rows, events and the application's own data. `convergence` checks
+//! the final state of a run.
 
 mod handovers;
 mod reports;
@@ -82,8 +82,8 @@ impl World {
         }
     }
 
-    /// Checks that a node that said goodbye is not evicted before the repair delay is over, and
-    /// that its stop does not count as a outage.
+    /// Checks that a node that shut down gracefully is not evicted before the repair delay expires, and that its
+    /// shutdown does not count as an outage.
     fn check_stopped(&mut self, step: &Step<'_>) -> Check {
         match step.command {
             Command::Goodbye { node, .. } => {
@@ -251,8 +251,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a partition is lost only when no in-sync copy is left. From then on, the copy of
-    /// the new primary is the truth.
+    /// Checks that a partition is lost only when no in-sync replica is left. From then on, the replica of the new
+    /// primary is authoritative.
     fn check_loss(&mut self, id: PartitionId, successor: Option<RaftId>, step: &Step<'_>) -> Check {
         if let Some(before) = step.before.partition(id) {
             let is_left = |&node: &RaftId| {
@@ -363,7 +363,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks what the state says about copies against the data on the simulated disks.
+    /// Checks what the state says about replicas against the data on the simulated disks.
     fn check_copies(&self, id: PartitionId, partition: &Partition, state: &ClusterState) -> Check {
         let truth = &self.app.truth[id.index()];
         let missing = |node: RaftId| {
@@ -588,8 +588,7 @@ fn gives_up(command: &Command, node: RaftId, id: PartitionId) -> bool {
     copies.any(|&(partition, _, member)| (partition, member) == (id, node))
 }
 
-/// Checks that the number of live in-sync copies falls only with commands about lost nodes or
-/// copies.
+/// Checks that the number of live in-sync replicas falls only with commands about lost nodes or replicas.
 fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_>) -> Check {
     let takes_away = matches!(
         step.command,

@@ -1,4 +1,4 @@
-//! Checks the decisions of leaders, from the reports that each of them has received.
+//! Checks the decisions of each leader against the heartbeats that it has received.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::core_level::node::parts::Seen;
 use crate::core_level::world::World;
 use crate::core_level::world::agenda::Slot;
 
-/// Number of reports whose times are kept for each node. A few can arrive between a decision and its proposal.
+/// Number of heartbeats whose times are kept for each node. A few can arrive between a decision and its proposal.
 const TIMES_KEPT: usize = 8;
 
 impl World {
-    /// Records a report that the leader `slot` has counted.
+    /// Records a heartbeat that the leader `slot` has counted.
     pub(crate) fn note_report(&mut self, slot: Slot, report: &Report) {
         let now = self.now;
         let sightings = report.sightings.iter().filter_map(|seen| {
@@ -91,7 +91,7 @@ impl World {
         })
     }
 
-    /// Checks that a leader marks no node down that has reported within its lease.
+    /// Checks that a leader marks no node down that has sent a heartbeat within its lease.
     fn check_marked_down(&mut self, slot: Slot, nodes: &[RaftId]) -> Result<Vec<RaftId>, Broken> {
         // A node whose disk is gone has ended, whenever it reported last.
         let nodes = nodes.iter().copied();

@@ -1,4 +1,4 @@
-//! [`Oracle`]: the facts that the judge keeps between steps.
+//! [`Oracle`]: the state that the oracles keep between steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) struct Step<'a> {
     pub(crate) after: &'a ClusterState,
 }
 
-/// Facts that the judge keeps between steps.
+/// The state that the oracles keep between steps.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     /// The newest copy that each node was asked for and has not reported.
@@ -31,7 +31,7 @@ pub(crate) struct Oracle {
     pub(crate) plan: Option<PlanId>,
     /// Whether a plan was cancelled and no plan was made since.
     pub(crate) plan_cancelled: bool,
-    /// When nodes said goodbye.
+    /// When nodes announced a graceful shutdown.
     pub(crate) stopped: BTreeMap<RaftId, Duration>,
     /// The epochs of all ownerships of each partition.
     pub(crate) ownerships: BTreeMap<PartitionId, BTreeSet<Epoch>>,

@@ -1,4 +1,4 @@
-//! The checkers that watch a run from outside.
+//! The oracles: checkers that watch a run from outside.
 
 pub(crate) mod commands;
 pub(crate) mod convergence;

@@ -1,8 +1,9 @@
 //! Checks ownership tokens.
 //!
-//! The promise: two processes never hold a live token of one partition at the same time, if all
-//! clocks stay within the margin. This includes a stalled process, whose token stays live until its
-//! lease ends.
+//! The invariant: two processes never hold a live token of one partition at the same time, if all clocks stay within
+//! the drift margin. This includes a stalled process, whose token stays live until its lease expires.
+//!
+//! This oracle inspects the leases at one instant. [`crate::check::owners`] compares recorded intervals instead.
 
 use clusterkit_core::id::PartitionId;
 

@@ -1,6 +1,6 @@
-//! Broken promises.
+//! [`Broken`]: a violated invariant, as the oracles of this level return it.
 
-/// A broken promise, before the time is added.
+/// A violated invariant, before the time is added.
 #[derive(Clone, Debug)]
 pub(crate) struct Broken {
     pub(crate) rule: &'static str,

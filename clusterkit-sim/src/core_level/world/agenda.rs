@@ -1,4 +1,4 @@
-//! [`Agenda`]: the events that are planned, in virtual time.
+//! [`Agenda`]: the queue of scheduled events, in virtual time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -46,7 +46,7 @@ pub(crate) enum Event {
     Elect {
         term: u64,
     },
-    /// A leader that cannot reach a majority steps down.
+    /// A leader that cannot reach a quorum steps down.
     StepDown {
         term: u64,
     },
@@ -80,7 +80,7 @@ pub(crate) enum What {
     Input(Box<Input>),
     /// A request of another process arrives.
     Request(Box<Question>),
-    /// The answer to a process that asks for admission to its first cluster.
+    /// The response to a process that asks for admission to its first cluster.
     Admission(Box<Result<JoinReply, NoReply>>),
     /// The process learns that it is the leader.
     Elected { term: u64 },
@@ -94,7 +94,7 @@ pub(crate) enum What {
     Answer { purpose: Purpose, result: Answer },
     /// A hook of the process ends.
     HookEnds(HookCall),
-    /// A job of the program ends.
+    /// A job of the application ends.
     JobEnds(Ownership),
     /// The hooks continue at the time for which they asked.
     Hooks,
@@ -126,7 +126,7 @@ pub(crate) enum Answer {
     Unknown,
 }
 
-/// A request to a process that has no answer yet.
+/// A request to a process that has no response yet.
 #[derive(Debug)]
 pub(crate) struct Question {
     pub(crate) from: Slot,

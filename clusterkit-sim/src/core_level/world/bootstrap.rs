@@ -1,10 +1,9 @@
-//! Clusters that are not settled yet, and how one of them becomes the cluster of the run.
+//! Bootstrap: clusters that are not settled yet, and how one of them becomes the cluster of the run.
 //!
-//! Until a cluster is settled, no program has seen it and no partition is placed: its log only
-//! lists its members. [`Founded`] stores that log. When a member considers the cluster settled,
-//! these entries become the start of the log of the run. `clusterkit_core::member` decides which node
-//! forms a cluster, which nodes its leader admits, and when it is settled. The checks here verify that
-//! there is never a second cluster.
+//! Until a cluster is settled, no application has seen it and no partition is placed: its log only lists its members.
+//! [`Founded`] stores that log. When a member considers the cluster settled, these entries become the start of the log
+//! of the run. `clusterkit_core::member` decides which node bootstraps a cluster, which nodes its leader admits, and
+//! when it is settled. The checks here verify that there is never a second cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -196,8 +195,8 @@ impl World {
                 let founded = self.founded.get(&cluster);
                 let missed_seeds =
                     self.missed_seeds || founded.is_some_and(|founded| founded.missed_seeds);
-                // So few members can be left that their silence looks like that of nodes that never formed a cluster, unless
-                // one of them has told of it.
+                // So few members can be left that their silence looks like that of nodes that never formed a cluster,
+                // unless one of them has told of it.
                 let disks = || self.processes.iter().map(|process| process.disk.id);
                 let left = self.log.state.nodes();
                 let left = left.filter(|node| disks().any(|disk| disk == node.disk));

@@ -1,4 +1,4 @@
-//! The idealised log: one total order of commands, and the leader that appends to it.
+//! Idealised Raft: one total order of commands, and the leader that appends to it.
 //!
 //! A leader must be awake and reach more than half of the live members. Proposals take time. If the
 //! leader changes in between, some proposals are lost and others arrive late. Every command is
@@ -22,10 +22,10 @@ use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Broken, Check, ensure};
 use crate::schedule::UNCONFIRMED;
 
-/// Time for which a leader that cannot reach a majority stays the leader.
+/// Time for which a leader that cannot reach a quorum stays the leader.
 const CHECK_QUORUM_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Time limit for the answer to a proposal.
+/// Timeout for a proposal.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of forwarded proposals in a thousand that arrive much later.
@@ -208,7 +208,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the leader did not decide to mark a node down which other members reach, or while no majority
+    /// Checks that the leader did not decide to mark a node down which other members reach, or while no quorum
     /// confirmed the leader. The log may take the decision later, when the leader has its connections back.
     fn check_removal(&self, proposal: &Proposal) -> Check {
         let (Command::MarkDown { nodes, .. }, Some(leader)) = (&proposal.command, self.log.leader)
@@ -229,7 +229,7 @@ impl World {
                 continue;
             };
             let process = self.process(home);
-            // A deposed leader that does not know that yet sends its reports to itself.
+            // A deposed leader that does not know that yet sends its heartbeats to itself.
             let reports = process.running && process.leads.is_none();
             let is_member = reports && process.phase == Phase::Member;
             if !is_member || process.member_since > stable_since {
@@ -333,7 +333,7 @@ impl World {
             Ok(_),
         ) = (command, &outcome)
         {
-            // The program has deleted these copies.
+            // The application has deleted these copies.
             for &(id, epoch, node) in copies {
                 if let Some(home) = self.home_of(node) {
                     self.app.lose_copy(home, id, epoch);
@@ -444,7 +444,7 @@ impl World {
     }
 
     /// Returns true if `slot` can be the leader: it votes or leads already, and it reaches a
-    /// majority.
+    /// quorum.
     pub(crate) fn can_lead(&self, slot: Slot) -> bool {
         let may = self.log.leader == Some(slot) || self.log.voters.contains(&slot);
         self.is_awake(slot) && may && self.reaches_quorum(slot)
@@ -459,7 +459,7 @@ impl World {
         with.count() * 2 > voters.len()
     }
 
-    /// Plans that the leader steps down, if it cannot reach a majority any more.
+    /// Plans that the leader steps down, if it cannot reach a quorum any more.
     pub(crate) fn doubt_leader(&mut self) {
         let Some(leader) = self.log.leader else {
             return;

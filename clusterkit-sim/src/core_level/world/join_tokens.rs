@@ -97,7 +97,7 @@ impl Keys {
 }
 
 impl World {
-    /// Lets the operator of a secured cluster make another token, after a node was refused with the present one.
+    /// Lets the operator of a secured cluster make another token, after a node was refused with the current one.
     pub(crate) fn make_token(&mut self) {
         // Until the cluster is settled, its leader alone can write to the log.
         let Some(through) = self.any_member().or(self.log.leader) else {

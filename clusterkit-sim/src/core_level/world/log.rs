@@ -1,4 +1,4 @@
-//! The idealised log and the state that it leads to. `consensus` appends to it.
+//! The idealised Raft log and the state that it leads to. `consensus` appends to it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

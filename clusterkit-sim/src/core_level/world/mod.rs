@@ -35,7 +35,7 @@ use crate::{FaultSchedule, Rng, Trace, Violation};
 pub(crate) struct Settings {
     pub(crate) config: ClusterConfig,
     pub(crate) detector: DetectorConfig,
-    /// Interval between two reports of a node.
+    /// The heartbeat interval.
     pub(crate) pulse: Duration,
     /// Number of nodes that the cluster starts with. The first placement waits for them.
     pub(crate) expected: usize,
@@ -44,7 +44,7 @@ pub(crate) struct Settings {
     /// Whether primaries admit copies and report nodes that they do not reach. Otherwise a write needs all live
     /// members and all joining nodes.
     pub(crate) admits: bool,
-    /// Whether the program declares that it takes no writes below `min_in_sync`.
+    /// Whether the application declares that it takes no writes below `min_in_sync`.
     pub(crate) enforces: bool,
     /// Average interval between two client writes.
     pub(crate) write_every: Duration,
@@ -72,7 +72,7 @@ pub(crate) struct World {
     pub(crate) founded: BTreeMap<ClusterId, Founded>,
     /// Whether the founder of the cluster of the run considered a seed absent.
     pub(crate) missed_seeds: bool,
-    /// Requests to members that have no answer yet, and their number so far.
+    /// Requests to members that have no response yet, and their number so far.
     pub(crate) questions: BTreeMap<RequestId, Question>,
     pub(crate) requests: u64,
     /// The processes by slot, which counts from 1.
@@ -97,7 +97,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Runs until the cluster has settled after the faults, or a promise is broken.
+    /// Runs until the cluster has settled after the faults, or an invariant is violated.
     pub(crate) fn run(&mut self) -> Result<(), Violation> {
         while let Some((at, event)) = self.agenda.next() {
             self.now = at;
@@ -209,7 +209,7 @@ impl World {
         &mut self.processes[slot as usize - 1]
     }
 
-    /// Plans `what` for the present process of `slot`, `after` from now.
+    /// Plans `what` for the current process of `slot`, `after` from now.
     pub(crate) fn plan(&mut self, slot: Slot, after: Duration, what: What) {
         let life = self.process(slot).life;
         let event = Event::Process { slot, life, what };

@@ -24,7 +24,7 @@ use crate::{
     DuelConfig, Fault, FaultKind, FaultSchedule, Rng, ScheduleConfig, ScheduledFault, Trace,
 };
 
-/// Time limit for settling after the last fault.
+/// Timeout for settling after the last fault.
 const SETTLE_MAX: Duration = Duration::from_secs(240);
 
 /// Longest pause before a cancelled copy is tried again.
@@ -296,8 +296,7 @@ fn sharpen(settings: &mut Settings, rng: &mut Rng) {
     settings.hooks_fail_permille = 0;
 }
 
-/// Uses the lease and report intervals of machines that are far apart, and rare client writes,
-/// because hours are simulated.
+/// Uses the lease and heartbeat intervals of a wide-area cluster, and rare client writes, because hours are simulated.
 fn slow_down(settings: &mut Settings, rng: &mut Rng) {
     let timing = LeaseTiming::WAN;
     settings.detector.lease = timing.lease;

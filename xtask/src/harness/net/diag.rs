@@ -1,7 +1,7 @@
 //! Finds the socket with a certain address on this machine, with one netlink request to the kernel.
 //!
 //! `/proc/net/tcp` has the same information. But with a few thousand closed connections, reading it
-//! takes longer than the interval between two reports. `linux/inet_diag.h` defines the format.
+//! takes longer than the heartbeat interval. `linux/inet_diag.h` defines the format.
 
 use std::io::{Error, ErrorKind, Read, Write};
 use std::net::SocketAddrV4;

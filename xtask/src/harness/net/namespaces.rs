@@ -1,5 +1,4 @@
-//! A network namespace per node, all on one bridge. A cut sends messages to a hardware address that
-//! no node has.
+//! A network namespace per node, all on one bridge. A cut sends packets to a MAC address that no node has.
 //!
 //! The bridge has its own namespace. In the namespace of the machine, the firewall would drop
 //! messages between nodes if Docker has configured it.
@@ -21,7 +20,7 @@ use super::endpoint::Endpoint;
 const PREFIX: &str = "ck";
 /// First two bytes of the addresses. The range is reserved for tests of network devices (RFC 2544).
 const SUBNET: &str = "198.18";
-/// A hardware address that no node has.
+/// A MAC address that no node has.
 const NOWHERE: &str = "02:00:00:00:00:fe";
 const INTERFACE: &str = "eth0";
 const BRIDGE: &str = "bridge";

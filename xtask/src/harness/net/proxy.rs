@@ -31,7 +31,7 @@ pub(super) struct Proxies {
     listeners: JoinSet<()>,
 }
 
-/// The data that one proxy uses.
+/// The state of one proxy.
 #[derive(Clone, Debug)]
 struct ProxyState {
     /// The node behind the proxy.
@@ -131,7 +131,7 @@ async fn forward(client: TcpStream, from: SocketAddr, port: u16, state: ProxySta
     let (_, _) = (client.set_nodelay(true), node.set_nodelay(true));
     let (client_read, client_write) = client.into_split();
     let (node_read, node_write) = node.into_split();
-    // The end of one direction is passed on. An error in one direction ends both.
+    // A half-close is forwarded. An error in one direction closes both.
     let _ = tokio::try_join!(
         pump(client_read, node_write, &connection, Direction::Inbound),
         pump(node_read, client_write, &connection, Direction::Outbound)
@@ -175,7 +175,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Waits until none of `directions` is cut. Returns an error if the network has ended.
+    /// Waits until none of `directions` is cut. Returns an error if the network was dropped.
     async fn pass(&self, directions: &[Direction]) -> std::io::Result<()> {
         let mut cuts = self.state.cuts.clone();
         if cuts.borrow().is_empty() {

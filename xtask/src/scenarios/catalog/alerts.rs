@@ -10,7 +10,7 @@ use super::{RECOVERY_TIMEOUT, Test};
 use crate::harness::{Cluster, Prometheus};
 use crate::workspace;
 
-/// The board for Grafana.
+/// The Grafana dashboard.
 const GRAFANA_DASHBOARD: &str = "deploy/grafana/clusterkit.json";
 
 /// Time limit for an alert: `ClusterKitNodeDown` waits for 1 minute after the node was marked down.
@@ -53,7 +53,7 @@ impl Test {
         self.raises(&prometheus, &[]).await
     }
 
-    /// Checks that Prometheus understands every query of the board, and has data for it.
+    /// Checks that Prometheus understands every query of the Grafana dashboard, and has data for it.
     async fn check_grafana_queries(&mut self, prometheus: &Prometheus) -> anyhow::Result<()> {
         let board = std::fs::read_to_string(workspace::root()?.join(GRAFANA_DASHBOARD))?;
         let board: Value = serde_json::from_str(&board)?;
@@ -67,7 +67,7 @@ impl Test {
         let queries: Vec<String> = queries
             .map(|query| query.replace("$cluster", ".*").replace("$job", ".*"))
             .collect();
-        ensure!(queries.len() > 10, "the board has too few queries");
+        ensure!(queries.len() > 10, "the Grafana dashboard has too few queries");
         let condition = async |_: &Cluster| {
             for query in &queries {
                 ensure!(prometheus.count(query).await? > 0, "no data for {query}");
@@ -76,7 +76,7 @@ impl Test {
         };
         let waited = self
             .cluster
-            .wait_until("the board", ALERT_TIMEOUT, condition);
+            .wait_until("the Grafana queries", ALERT_TIMEOUT, condition);
         waited.await.map(drop)
     }
 

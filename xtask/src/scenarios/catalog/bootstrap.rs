@@ -1,5 +1,4 @@
-//! Scenarios of the first start: the nodes must form one cluster, whatever seeds they have and in
-//! whatever order they start.
+//! Bootstrap scenarios: the nodes must form one cluster, whatever seeds they have and in whatever order they start.
 
 use super::Test;
 

@@ -13,7 +13,7 @@ impl Test {
             let seeds = self.cluster.seeds();
             self.mark().await?;
             self.cluster.start(id, &seeds)?;
-            self.healed(&format!("{id} to have its share of copies"))
+            self.healed(&format!("{id} to have its share of replicas"))
                 .await?;
             self.moved_the_minimum().await?;
         }
@@ -38,7 +38,7 @@ impl Test {
         let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
             let holds = view.primaries_of(&victim) + view.replicas_of(&victim);
-            ensure!(holds == 0, "{victim} still has {holds} copies");
+            ensure!(holds == 0, "{victim} still has {holds} replicas");
             Ok(())
         };
         self.cluster
@@ -116,14 +116,14 @@ impl Test {
                 ensure!(wanted == copies, "the replication factor is {wanted}");
                 Ok(())
             };
-            self.rebalanced(&format!("{copies} copies of every partition"), condition)
+            self.rebalanced(&format!("{copies} replicas of every partition"), condition)
                 .await?;
         }
         Ok(())
     }
 
-    /// Waits until a change is visible and carried out, and checks that the cluster made only the
-    /// minimum of copies.
+    /// Waits until a change is visible and carried out, and checks that the cluster copied only the minimum number of
+    /// replicas.
     pub(super) async fn rebalanced<F>(&mut self, what: &str, known: F) -> anyhow::Result<()>
     where
         F: AsyncFnMut(&Cluster) -> anyhow::Result<()>,

@@ -1,4 +1,4 @@
-//! The scenario with the files of `deploy/`: containers are updated, killed, cut off, added and removed while a program
+//! The scenario with the files of `deploy/`: containers are updated, killed, cut off, added and removed while a client
 //! writes.
 
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Test {
             started.compose("new", &["up", "--detach", "--no-deps", node])?;
         }
         self.healthy(&started, "node-1")?;
-        // Docker asks by itself, every 5 s.
+        // Docker runs the health check every 5 s.
         while started
             .docker(
                 "node-1",
@@ -109,9 +109,9 @@ impl Test {
         for node in ["node-2", "node-3"] {
             nodes.push((started.address(node)?, node));
             started.docker(node, &["stop"])?;
-            // Docker sends SIGTERM, and kills a program that does not end within 10 s.
+            // Docker sends SIGTERM, and kills a process that does not exit within 10 s.
             let code = started.docker(node, &["inspect", "--format", "{{.State.ExitCode}}"])?;
-            ensure!(code.trim() == "0", "{node} ended with {code}");
+            ensure!(code.trim() == "0", "{node} exited with {code}");
         }
         // Docker gives the lowest free address to the first one that starts.
         nodes.sort_unstable();
@@ -128,7 +128,7 @@ impl Test {
         self.more_writes().await
     }
 
-    /// Waits until `node` runs, and thinks that the cluster is healthy.
+    /// Waits until `node` runs and reports the cluster as healthy.
     fn healthy(&mut self, containers: &Containers, node: &str) -> anyhow::Result<()> {
         let watch = Stopwatch::start();
         let wait = [
@@ -145,11 +145,11 @@ impl Test {
         Ok(())
     }
 
-    /// Waits until the cluster tells `text` about itself.
+    /// Waits until the status of the cluster contains `text`.
     async fn tells(&mut self, containers: &Containers, text: &str) -> anyhow::Result<()> {
         let watch = Stopwatch::start();
         loop {
-            // The command ends with an error code if the cluster is not healthy.
+            // The command exits with an error code if the cluster is not healthy.
             let told = containers.clusterkit("node-1", &["status"]);
             let told = told.unwrap_or_else(|error| error.to_string());
             if told.contains(text) {

@@ -1,6 +1,6 @@
 //! Scenarios in which processes are killed or paused, and return on their own disks.
 //!
-//! `restarts` has clean shutdowns.
+//! `restarts` has graceful shutdowns.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl Test {
         self.kill_and_restart(&leader).await
     }
 
-    /// A node that returns in time needs no new copies, because its own copies are kept.
+    /// A node that returns in time needs no transfers, because it keeps its replicas.
     pub(super) async fn kill_and_restart(&mut self, victim: &str) -> anyhow::Result<()> {
         self.cluster.kill(victim)?;
         self.failed_over(victim).await?;
@@ -102,7 +102,7 @@ impl Test {
         self.cluster.restart(&second)
     }
 
-    /// Three of five nodes are lost with their disks. The others go on, and name the partitions that lose writes.
+    /// Three of five nodes are lost with their disks. The survivors recover, and name the partitions that lose writes.
     pub(super) async fn lose_majority(&mut self) -> anyhow::Result<()> {
         self.form().await?;
         let acknowledged = self.writer.finish().await?;
@@ -113,7 +113,7 @@ impl Test {
         }
         let unled = async |cluster: &Cluster| {
             for id in survivors {
-                ensure!(!cluster.is_healthy(id).await?, "{id} still has a majority");
+                ensure!(!cluster.is_healthy(id).await?, "{id} still has a quorum");
             }
             Ok(())
         };
@@ -122,18 +122,18 @@ impl Test {
             .wait_until(what, FAILOVER_TIMEOUT, unled)
             .await?;
         let (newest, damaged) = self.cluster.force_recovery(lost, survivors).await?;
-        self.note(&format!("{newest} goes on without {}", lost.join(", ")));
+        self.note(&format!("{newest} recovers without {}", lost.join(", ")));
         let watch = Stopwatch::start();
         self.cluster.kill(&newest)?;
         self.cluster.restart(&newest)?;
-        self.healed("the survivors to go on").await?;
-        self.measured("go on", watch.elapsed());
+        self.healed("the survivors to recover").await?;
+        self.measured("recovery", watch.elapsed());
 
         let ghost = lost.first().context("no node")?;
         self.cluster.restart(ghost)?;
         let refusal = self.cluster.refused(ghost, FAILOVER_TIMEOUT).await?;
         let expected = "went on without this node";
-        ensure!(refusal.contains(expected), "{ghost} ended with: {refusal}");
+        ensure!(refusal.contains(expected), "{ghost} exited with: {refusal}");
 
         let records = Arc::clone(self.records.as_ref().context("no client")?);
         let is_whole = |key: &str| !damaged.contains(&records.locate(key).0);

@@ -1,7 +1,6 @@
 //! Scenarios in which nodes are cut off, paused or killed while clients write to registers.
 //!
-//! Clients reach every node all the time. So these scenarios check that a replaced primary never
-//! accepts a write.
+//! Clients reach every node all the time. So these scenarios check that a deposed primary never accepts a write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use crate::scenarios::register::{self, Registers};
 
 /// Time limit for reading one register at the end.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shortest duration of a fault, in multiples of the time until a silent node is marked down.
+/// Shortest duration of a fault, in multiples of the time until an unreachable node is marked down.
 const REMOVALS: u32 = 3;
 /// Shortest time for which the leader and one follower are cut off from each other.
 const CUT_LASTS: Duration = Duration::from_secs(10);
@@ -30,10 +29,10 @@ const CUTS: [Duration; 3] = [
 ];
 /// Time for which all links are cut.
 const EVERY_LINK_CUT: Duration = Duration::from_secs(3);
-/// Time limit after the leases of the old leader have ended. By then there must be a leader that
-/// hears all nodes, and every primary must have a lease again.
+/// Timeout after the leases of the old leader have expired. By then there must be a leader that gets heartbeats from
+/// all nodes, and every primary must have a lease again.
 const LEASE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a primary to go on without a copy that it does not reach.
+/// Timeout for a primary to continue without an unreachable replica.
 const ISR_SHRINK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Test {
@@ -41,10 +40,10 @@ impl Test {
         self.form_registers().await?;
         let leader = self.leader().await?;
         if self.rng.bool() {
-            self.note(&format!("no node hears the leader {leader}"));
+            self.note(&format!("all links from the leader {leader} are cut"));
             self.cluster.network()?.cut_outbound(&leader)?;
         } else {
-            self.note(&format!("the leader {leader} hears no node"));
+            self.note(&format!("all links to the leader {leader} are cut"));
             self.cluster.network()?.cut_inbound(&leader)?;
         }
         self.replaced_and_healed(&leader).await
@@ -57,8 +56,8 @@ impl Test {
         self.replaced_and_healed(&leader).await
     }
 
-    /// All nodes except the leader hear the follower, so it is not marked down. A node that hears
-    /// it becomes the leader.
+    /// All nodes except the leader reach the follower, so it is not marked down. A node that reaches it becomes the
+    /// leader.
     pub(super) async fn cut_leader_from_one(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         let mark = self.cluster.mark().await?;
@@ -75,7 +74,7 @@ impl Test {
         tokio::time::sleep(removal).await;
         let registers = self.registers.as_ref().context("no writer runs")?;
         let since = registers.elapsed();
-        // If both nodes have a copy, the program replicates over the link that is cut.
+        // If both nodes have a replica, the application replicates over the link that is cut.
         let view = self.cluster.newest_view().await?;
         let torn = |partition: u64| {
             let row = usize::try_from(partition)
@@ -115,7 +114,7 @@ impl Test {
         self.cluster.all_ready().await
     }
 
-    /// The leader hears all nodes. So only the primaries can tell that they do not reach one of their copies.
+    /// The leader reaches all nodes. So only the primaries can detect that one of their replicas is unreachable.
     pub(super) async fn cut_primary_from_copy(&mut self) -> anyhow::Result<()> {
         self.form_registers().await?;
         let (mark, leader) = (self.cluster.mark().await?, self.leader().await?);
@@ -285,7 +284,7 @@ impl Test {
         self.more_accepted().await?;
         let registers = self.registers.as_mut().context("no writer runs")?;
         let history = registers.finish().await?;
-        self.healed("the cluster to stay complete").await?;
+        self.healed("the cluster to stay fully replicated").await?;
         self.note(&format!("checking {} writes", history.accepted.len()));
         register::check(&history)?;
         let records = Arc::clone(self.records.as_ref().context("no client")?);

@@ -54,7 +54,7 @@ impl Test {
         let copy = format!("{original}-copy");
         self.cluster.duplicate(&original, &copy)?;
         let seeds = self.cluster.seeds();
-        self.note(&format!("a copy of {original} starts"));
+        self.note(&format!("a clone of {original} starts"));
         self.cluster.start(&copy, &seeds)?;
         self.cluster.refused(&copy, FAILOVER_TIMEOUT).await?;
         self.more_writes().await

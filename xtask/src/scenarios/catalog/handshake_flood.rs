@@ -1,4 +1,4 @@
-//! [`HandshakeFlood`]: strangers who begin handshakes and never end them.
+//! [`HandshakeFlood`]: unauthenticated clients that begin TLS handshakes and never complete them.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,14 +17,14 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::clock::Stopwatch;
 
-/// Number of strangers. Together they begin 2,000 handshakes in a second, if the machine can.
+/// Number of clients. Together they begin 2,000 handshakes per second, if the machine can.
 const CLIENTS: u8 = 100;
 /// How often each of them begins one.
 const EVERY: Duration = Duration::from_millis(50);
-/// How long a stranger waits for an answer.
+/// How long a client waits for a response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Strangers at one node. Each has an address of its own.
+/// A flood of one node. Each client has a source address of its own.
 pub(super) struct HandshakeFlood {
     greeted: Arc<AtomicU32>,
     since: Stopwatch,
@@ -32,7 +32,7 @@ pub(super) struct HandshakeFlood {
 }
 
 impl HandshakeFlood {
-    /// Lets the strangers come to the node at `address`.
+    /// Starts flooding the node at `address`.
     pub(super) async fn start(address: &str) -> anyhow::Result<Self> {
         let to: SocketAddr = address.parse()?;
         let hello: Arc<[u8]> = hello().await?.into();
@@ -59,15 +59,15 @@ impl HandshakeFlood {
         })
     }
 
-    /// Ends the crowd. Returns how many handshakes the node has answered, and in which time.
-    pub(super) fn leave(self) -> anyhow::Result<(u32, Duration)> {
+    /// Stops the flood. Returns how many handshakes the node has responded to, and in which time.
+    pub(super) fn stop(self) -> anyhow::Result<(u32, Duration)> {
         let greeted = self.greeted.load(Ordering::Relaxed);
-        ensure!(greeted > 0, "no stranger was greeted");
+        ensure!(greeted > 0, "the node responded to no handshake");
         Ok((greeted, self.since.elapsed()))
     }
 }
 
-/// Begins a handshake, and returns whether the node has answered.
+/// Begins a handshake, and returns whether the node has responded.
 async fn begin_handshake(to: SocketAddr, from: Ipv4Addr, hello: &[u8]) -> io::Result<bool> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
@@ -78,7 +78,7 @@ async fn begin_handshake(to: SocketAddr, from: Ipv4Addr, hello: &[u8]) -> io::Re
     Ok(matches!(answered, Ok(Ok(1))))
 }
 
-/// Returns the first message of a client that speaks TLS.
+/// Returns a TLS `ClientHello`.
 async fn hello() -> anyhow::Result<Vec<u8>> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();

@@ -22,7 +22,7 @@ impl Test {
         let busy = Burners::start(BUSY_THREADS);
         tokio::time::sleep(BUSY_FOR).await;
         drop(busy);
-        self.healed("the cluster to be complete").await?;
+        self.healed("the cluster to be fully replicated").await?;
         self.cluster.no_node_left_since(&mark, None).await
     }
 
@@ -39,11 +39,11 @@ impl Test {
         self.write().await
     }
 
-    /// Waits until the hooks of every node were called for each partition of which it has a copy.
+    /// Waits until the hooks of every node were called for each partition of which it has a replica.
     pub(super) async fn every_hook_called(&mut self) -> anyhow::Result<()> {
         let view = self.cluster.newest_view().await?;
         let ids = self.ids.clone();
-        // The view shows the copies before the hooks of the program are called.
+        // The view shows the replicas before the hooks of the application are called.
         let condition = async |cluster: &Cluster| {
             for id in &ids {
                 let told = cluster.member(id)?.partitions_with_hooks()?;
@@ -53,7 +53,7 @@ impl Test {
                 let missed = held.difference(&told).count();
                 ensure!(
                     missed == 0,
-                    "no hook of {id} was called for {missed} of {} partitions of which it has a copy",
+                    "no hook of {id} was called for {missed} of {} partitions of which it has a replica",
                     held.len()
                 );
             }

@@ -7,13 +7,13 @@ use anyhow::{Context, ensure};
 use super::{FAILOVER_TIMEOUT, Test};
 use crate::harness::Cluster;
 
-/// Time limit for nodes to end after SIGTERM, also if all of them stop.
+/// Timeout for nodes to exit after SIGTERM, also if all of them stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Test {
     pub(super) async fn restart_first_node(&mut self) -> anyhow::Result<()> {
         self.join_all_at_once().await?;
-        self.healed("every node to have its share of copies")
+        self.healed("every node to have its share of replicas")
             .await?;
         self.mark().await?;
         let first = self.ids.first().context("no node")?.clone();
@@ -88,7 +88,7 @@ impl Test {
                 "{survivor} gives no reason for not being ready"
             );
             let healthy = cluster.is_healthy(&survivor).await?;
-            ensure!(!healthy, "{survivor} is healthy without a majority");
+            ensure!(!healthy, "{survivor} is healthy without a quorum");
             Ok(())
         };
         let what = "the remaining node to report that it cannot serve";
@@ -107,7 +107,7 @@ impl Test {
         let victim = self.any()?;
         self.cluster.kill(&victim)?;
         self.note(&format!(
-            "the only copies of some partitions are on {victim}, which is down"
+            "the only replicas of some partitions are on {victim}, which is down"
         ));
         let condition = async |cluster: &Cluster| {
             let view = cluster.newest_view().await?;
@@ -122,7 +122,7 @@ impl Test {
         self.cluster.restart(&victim)
     }
 
-    /// Stops `id`, which must end by itself within the limit.
+    /// Stops `id`, which must exit within the timeout.
     async fn stop_gracefully(&mut self, id: &str) -> anyhow::Result<()> {
         self.note(&format!("{id} stops"));
         let took = self.cluster.stop(id, SHUTDOWN_TIMEOUT).await?;

@@ -76,10 +76,10 @@ impl Scenario {
             .unwrap_or_default()
     }
 
-    /// Returns a description for people.
+    /// Returns the description that `--list` prints.
     pub(in crate::scenarios) fn about(self) -> &'static str {
         match self {
-            Self::Form1 => "one node forms a cluster",
+            Self::Form1 => "one node bootstraps a cluster",
             Self::Form3 => "three nodes start at once, each with all three as seeds",
             Self::Form5 => "five nodes start at once, each with all five as seeds",
             Self::JoinOneByOne => {
@@ -97,12 +97,12 @@ impl Scenario {
             Self::Drain => "a node is drained during writes and then leaves",
             Self::KillTwo => "kill -9 of two of five nodes at once, restart of both",
             Self::LoseMajority => {
-                "kill -9 of three of five nodes for good: the others go on, and name the damage"
+                "kill -9 of three of five nodes for good: the survivors recover, and name the partitions that lose writes"
             }
             Self::KillWhileMoving => {
                 "kill -9 of a node while partitions move to a new node, restart"
             }
-            Self::Leave => "a node leaves during writes: its data moves, then its process ends",
+            Self::Leave => "a node leaves during writes: its data moves, then its process exits",
             Self::Weight => "the weight of a node goes to three and back to one, during writes",
             Self::Zones => "a third of the nodes gets a zone, then another one, during writes",
             Self::ReplicationFactor => {
@@ -116,7 +116,7 @@ impl Scenario {
                 "only the link between the leader and one follower is cut and restored"
             }
             Self::CutPrimaryFromCopy => {
-                "only the link between two followers is cut, and writes go on"
+                "only the link between two followers is cut, and writes continue"
             }
             Self::CutFollower => "a follower is cut off from all nodes and returns",
             Self::PausePrimary => {
@@ -124,11 +124,11 @@ impl Scenario {
             }
             Self::KillPrimary => "kill -9 of a primary, often the leader, restart on its disk",
             Self::RestartFirstNode => {
-                "SIGTERM of the node that formed the cluster, restart with the same environment"
+                "SIGTERM of the node that bootstrapped the cluster, restart with the same environment"
             }
             Self::StopInTurn => "SIGTERM of every node, one after another, then restart of all",
             Self::StopAllAtOnce => {
-                "SIGTERM of every node at once: all end within 2 s, then restart"
+                "SIGTERM of every node at once: all exit within 2 s, then restart"
             }
             Self::LoseOneStore => "kill -9 of every node, one loses its records, restart of all",
             Self::RestoreOldStore => {
@@ -147,23 +147,23 @@ impl Scenario {
                 "kill -9 of two of three nodes: the third one reports that it is not ready"
             }
             Self::PartitionWithoutPrimary => {
-                "kill -9 of the only node with a copy of some partitions: the other nodes stay ready"
+                "kill -9 of the only node with a replica of some partitions: the other nodes stay ready"
             }
-            Self::SeedsOneName => "first start, one DNS name for all nodes is the seed",
-            Self::SeedsNameTheOthers => "first start, the seeds of each node are the other nodes",
+            Self::SeedsOneName => "bootstrap, one DNS name for all nodes is the seed",
+            Self::SeedsNameTheOthers => "bootstrap, the seeds of each node are the other nodes",
             Self::SeedsSelfFirst => {
-                "first start, the seeds of each node are itself, then the other nodes"
+                "bootstrap, the seeds of each node are itself, then the other nodes"
             }
             Self::SeedsSelfLast => {
-                "first start, the seeds of each node are the other nodes, then itself"
+                "bootstrap, the seeds of each node are the other nodes, then itself"
             }
             Self::SeedsInOrder => {
-                "first start one after another with EXPECT=3, the seeds are the earlier nodes or all nodes"
+                "bootstrap one after another with EXPECT=3, the seeds are the earlier nodes or all nodes"
             }
             Self::ServiceAsPort => {
                 "each node listens on `:port` and announces its service as `:port` or `0.0.0.0:port`"
             }
-            Self::WebServerFirst => "each program stops its web server first and its node second",
+            Self::WebServerFirst => "each application stops its web server first and its node second",
             Self::BusyMachine => "14 threads compute for 30 s: no node is marked down",
             Self::ManyPartitions => {
                 "16,384 partitions: the cluster settles, and every hook is called"
@@ -172,16 +172,16 @@ impl Scenario {
                 "a real Prometheus raises the right alerts, and no others, while nodes are killed"
             }
             Self::Containers => {
-                "the files of `deploy` run as containers: an update, a crash, a cut, two nodes more and less"
+                "the files of `deploy` run as containers: an update, a crash, a cut, two nodes added and removed"
             }
             Self::Dashboard => {
                 "a browser shows the dashboard and drains a node, another node is killed and restarted"
             }
             Self::DashboardLarge => {
-                "a browser shows a made-up cluster of 100 nodes and 16,384 partitions, and stays quick"
+                "a browser shows a synthetic cluster of 100 nodes and 16,384 partitions, and stays responsive"
             }
             Self::ReplaceAuthority => {
-                "a secured cluster gets a new authority under load, removes a node, and loses every copy of the authority's key"
+                "a secured cluster rotates its CA under load, removes a node, and loses every copy of the CA key"
             }
             Self::RollingRestart => {
                 "SIGTERM and restart of five nodes one after another, twice: no request fails"
@@ -190,13 +190,13 @@ impl Scenario {
                 "a real systemd runs a node with the unit of `deploy`: a crash, a stop and a start"
             }
             Self::Strangers => {
-                "strangers try to get into a secured cluster; members return although their certificates have expired"
+                "a secured cluster rejects unauthenticated callers; members rejoin although their certificates have expired"
             }
             Self::RollingUpgradeKv => {
-                "a secured kv goes from a release to the present build, back, and forward, during writes"
+                "a secured kv goes from a release to the current build, back, and forward, during writes"
             }
             Self::RollingUpgrade => {
-                "three nodes go from an older build to the present one; then two of three, and back"
+                "three nodes go from an older build to the current one; then two of three, and back"
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The scenario of a secured cluster: its authority is replaced under load, a node is removed, and every copy of the
-//! authority's key is lost.
+//! The scenario of a secured cluster: its CA is rotated under load, a node is removed, and every copy of the CA key is
+//! lost.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,13 +16,13 @@ use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
 use crate::harness::{Cluster, build_key_eraser};
 use crate::kv::Records;
 
-/// How long clients accept the former authority. The nodes get new certificates in the first quarter.
+/// How long clients trust the previous CA. The nodes get new certificates in the first quarter.
 const OVERLAP: Duration = Duration::from_secs(20);
 /// Time limit for one request of the load.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
 const REQUEST_EVERY: Duration = Duration::from_millis(100);
-/// Time limit for nodes to end after SIGTERM, also if all of them stop.
+/// Timeout for nodes to exit after SIGTERM, also if all of them stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
@@ -35,7 +35,7 @@ impl Test {
         self.lose_every_copy(&first, &eraser).await
     }
 
-    /// Starts all nodes with one token. Then a new token lets this program use the cluster.
+    /// Starts all nodes with one token. Then a new token lets the harness use the cluster.
     pub(super) async fn form_secured(&mut self, first: &str) -> anyhow::Result<()> {
         let shared = Token::generate(Grant::Join)?.to_string();
         for id in &self.ids {
@@ -97,28 +97,28 @@ impl Test {
         let addresses = self.addresses(&self.ids.clone())?;
         let token = self.new_token(first, "operate", "old").await?;
         let old_clients = Requests::start(&token, &addresses);
-        self.note("the authority is replaced");
+        self.note("rotating the CA");
         let until = self.cluster.rotate_ca(first, OVERLAP).await?;
-        ensure!(until.is_some(), "the former authority does not count");
+        ensure!(until.is_some(), "the previous CA is not trusted during the overlap");
         let token = self.new_token(first, "operate", "new").await?;
         let new_clients = Requests::start(&token, &addresses);
         self.write_with(&token).await?;
-        // By then, all nodes have certificates of the new authority, and clients still accept both.
+        // By then, all nodes have certificates of the new CA, and clients still trust both.
         tokio::time::sleep(OVERLAP / 2).await;
         let answered = old_clients.end()?;
 
-        self.note("waiting for the end of the former authority");
+        self.note("waiting for the previous CA to expire");
         let is_alone = async |cluster: &Cluster| {
             for id in cluster.up() {
                 let now = cluster.ca_certificates(&id).await?;
-                ensure!(now.len() == 1, "{id} shows {} authorities", now.len());
-                ensure!(now != old, "{id} shows the former authority");
+                ensure!(now.len() == 1, "{id} shows {} CAs", now.len());
+                ensure!(now != old, "{id} shows the previous CA");
             }
             Ok(())
         };
         self.cluster
             .wait_until(
-                "only the new authority to be left",
+                "only the new CA to be left",
                 RECOVERY_TIMEOUT,
                 is_alone,
             )
@@ -157,7 +157,7 @@ impl Test {
         let rest = self.cluster.up();
         self.writer.finish().await?;
         self.no_write_failed()?;
-        self.note("every copy of the authority's key is lost");
+        self.note("every copy of the CA key is lost");
         self.cluster.stop_together(&rest, SHUTDOWN_TIMEOUT).await?;
         for id in &rest {
             self.cluster.erase_ca_key(id, eraser)?;
@@ -176,7 +176,7 @@ impl Test {
         self.no_write_failed()?;
 
         let until = self.cluster.rotate_ca(first, OVERLAP).await?;
-        ensure!(until.is_none(), "no node could sign for the new authority");
+        ensure!(until.is_none(), "no node could sign for the new CA");
         let token = self.new_token(first, "operate", "again").await?;
         self.write_with(&token).await?;
         let joins = self.new_token(first, "join", "late").await?;

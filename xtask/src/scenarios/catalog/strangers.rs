@@ -1,4 +1,5 @@
-//! The scenario of strangers who try to get into a secured cluster, and of members whose certificates have expired.
+//! The scenario `strangers`: a secured cluster rejects unauthenticated callers, and accepts members whose certificates
+//! have expired.
 
 use std::path::Path;
 
@@ -12,7 +13,7 @@ use super::handshake_flood::HandshakeFlood;
 use super::{FAILOVER_TIMEOUT, Test};
 use crate::harness::Cluster;
 
-/// Requests that change or end a cluster that is not secured.
+/// Requests that would change or stop a cluster that is not secured.
 const HARMFUL: [(Method, &str); 9] = [
     (Method::Post, "/v1/nodes/node-2/drain"),
     (Method::Post, "/v1/nodes/node-2/remove?force=true"),
@@ -28,11 +29,11 @@ const HARMFUL: [(Method, &str); 9] = [
 /// How long a node tries to join.
 const JOIN_TIMEOUT_MS: &str = "3000";
 
-/// Shows a program another time: Debian's package `faketime`.
+/// Fakes the clock of a process: Debian's package `faketime`.
 const LIBFAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// By how much clocks are wrong. Certificates of members are valid for 30 days. A node whose clock is behind would refuse this
-/// program: its certificate begins in the future of that node.
+/// The clock skew. Certificates of members are valid for 30 days. A node whose clock is behind would reject the
+/// harness, whose certificate is not yet valid for that node.
 const CLOCK_SKEW: &str = "+100d";
 
 impl Test {
@@ -46,9 +47,9 @@ impl Test {
         self.with_wrong_clocks().await
     }
 
-    /// Sends without encryption what would end a cluster that is not secured.
+    /// Sends in plaintext what would stop a cluster that is not secured.
     async fn without_encryption(&mut self, first: &str) -> anyhow::Result<()> {
-        self.note("a stranger sends requests without encryption");
+        self.note("an unauthenticated caller sends plaintext requests");
         let address = self.cluster.member(first)?.address();
         let http = HttpClient::default();
         for (method, path) in HARMFUL {
@@ -59,7 +60,7 @@ impl Test {
         self.more_writes().await
     }
 
-    /// Lets nodes start with tokens that do not count, or not any more.
+    /// Starts nodes with tokens that are foreign, used up or revoked.
     async fn with_wrong_tokens(&mut self, first: &str) -> anyhow::Result<()> {
         let foreign = Token::generate(Grant::Join)?.to_string();
         self.assert_rejected("foreign", &foreign, "does not know the token")
@@ -94,7 +95,7 @@ impl Test {
             made.map(drop)
         };
         other
-            .wait_until("the false cluster", FAILOVER_TIMEOUT, formed)
+            .wait_until("the impostor cluster", FAILOVER_TIMEOUT, formed)
             .await?;
         let token = self.new_token(first, "join", "victim").await?;
         let seeds = other.seeds();
@@ -103,33 +104,34 @@ impl Test {
         other.check_alive()
     }
 
-    /// Begins more handshakes than a node may answer, while a member returns.
+    /// Begins more handshakes than a node may serve, while a member rejoins.
     async fn during_handshake_flood(&mut self) -> anyhow::Result<()> {
         let leader = self.leader().await?;
         let address = self.cluster.member(&leader)?.address();
         let mut others = self.ids.iter().filter(|id| **id != leader);
         let member = others.next().context("no other member")?.clone();
-        self.note(&format!("strangers crowd around {leader}"));
+        self.note(&format!("flooding {leader} with handshakes"));
         let flood = HandshakeFlood::start(&address).await?;
         self.cluster.kill(&member)?;
         self.cluster.restart(&member)?;
         self.healed("the node to return").await?;
         self.more_writes().await?;
-        let (greeted, lasted) = flood.leave()?;
+        let (greeted, lasted) = flood.stop()?;
         let most = 1_500.0 + 500.0 * lasted.as_secs_f64();
         ensure!(
             f64::from(greeted) < most,
-            "{greeted} handshakes with strangers in {lasted:?}"
+            "{greeted} unauthenticated handshakes in {lasted:?}"
         );
         let now = self.leader().await?;
         ensure!(
             now == leader,
-            "the leader changed from {leader} to {now}: {greeted} strangers were greeted in {lasted:?}"
+            "the leader changed from {leader} to {now}: {greeted} unauthenticated handshakes in {lasted:?}"
         );
         Ok(())
     }
 
-    /// Restarts members whose clocks are so wrong that all certificates have expired. The log knows their keys.
+    /// Restarts members whose clocks are so skewed that all certificates have expired. Their keys are in the replicated
+    /// state.
     async fn with_wrong_clocks(&mut self) -> anyhow::Result<()> {
         ensure!(
             Path::new(LIBFAKETIME).exists(),
@@ -170,7 +172,7 @@ impl Test {
         self.cluster.start(id, seeds)
     }
 
-    /// Checks that the node `id` does not get in with `token`, and that its log says why.
+    /// Checks that the node `id` cannot join with `token`, and that its log says why.
     async fn assert_rejected(&mut self, id: &str, token: &str, why: &str) -> anyhow::Result<()> {
         let seeds = self.cluster.seeds();
         self.refused_at(id, token, &seeds, why).await

@@ -6,7 +6,7 @@ use super::Test;
 use crate::harness::SystemdContainer;
 
 const VARIABLES: &str = "NODE_ID=node-1\nHTTP_ADDR=127.0.0.1:7300\nPORT=7301\n";
-/// Asks until the node answers.
+/// Retries until the node responds.
 const CURL: &str =
     "curl --silent --fail --retry 20 --retry-delay 1 --retry-all-errors --max-time 30";
 

@@ -1,5 +1,5 @@
-//! A cluster goes from an older build to the present one while it is used, and back: once with a
-//! program that only embeds ClusterKit, once with the secured, replicated `kv` of a release.
+//! Rolling upgrades and rollbacks under load: once with an application that only embeds ClusterKit, once with the
+//! secured, replicated `kv` of a release.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::harness::{Builds, Cluster};
 use crate::scenarios::audit;
 use crate::scenarios::embedded::{CustomData, Readers};
 
-/// Time limit for a node to end after SIGTERM. It is longer than the limit of the node itself, 2 s,
-/// for which the older build waits if a write through it is in progress.
+/// Timeout for a node to exit after SIGTERM. It is longer than the node's own shutdown timeout, 2 s, for which the
+/// older build waits if a write through it is in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
@@ -119,7 +119,7 @@ impl Test {
             let mut calls = told.iter().zip(&told_before);
             ensure!(
                 calls.all(|(now, before)| now > before),
-                "some node has not called its hook for the return of {id}: {told_before:?} calls \
+                "some node has not called its hook for the rejoin of {id}: {told_before:?} calls \
                  before, {told:?} now"
             );
             readers.check_continued(&read_before)
@@ -135,7 +135,7 @@ impl Test {
     /// has all acknowledged data.
     async fn complete(&mut self, program: &Path, level: u32) -> anyhow::Result<()> {
         let acknowledged = self.writer.finish().await?;
-        self.healed("the cluster to stay complete").await?;
+        self.healed("the cluster to stay fully replicated").await?;
         self.every_hook_called().await?;
         let ready = async |cluster: &Cluster| cluster.all_ready().await;
         let what = "every node to be ready";

@@ -1,4 +1,4 @@
-//! Checks what the report of a primary about copies that it does not reach may change.
+//! Checks what a primary's report of unreachable replicas may change.
 
 use clusterkit_core::command::Command;
 
