@@ -29,7 +29,7 @@ pub(crate) fn balanced(view: &View) -> anyhow::Result<()> {
         };
         let led = view.primaries_of(id);
         check(
-            "copies",
+            "replicas",
             led + view.replicas_of(id),
             share.floor,
             share.ceil,
@@ -63,7 +63,7 @@ fn prove(input: &PlacementInput) -> anyhow::Result<Placement> {
     Ok(placement)
 }
 
-/// Returns the placement input: the nodes of `view`, with the rows of `before` as the present ones.
+/// Returns the placement input: the nodes of `view`, with the rows of `before` as the current ones.
 fn input(before: &View, view: &View) -> anyhow::Result<PlacementInput> {
     let active = view.active();
     let nodes = view.nodes.iter().map(|(id, row)| {
@@ -111,7 +111,7 @@ mod tests {
         uneven.nodes.get_mut("c").unwrap().weight = 2;
         assert_eq!(
             says(&uneven),
-            Err("not balanced: a has 3 copies, expected 2 to 2".to_owned())
+            Err("not balanced: a has 3 replicas, expected 2 to 2".to_owned())
         );
         let fair = view(
             &["a", "b", "c"],

@@ -35,7 +35,7 @@ pub(crate) fn seed_of_now() -> u64 {
     wall().0 / 1_000 % 1_000_000
 }
 
-/// Formats a duration for people: `38 ms`, `1.42 s`, `3 min 07 s`.
+/// Formats a duration for humans: `38 ms`, `1.42 s`, `3 min 07 s`.
 pub(crate) fn human(took: Duration) -> String {
     let seconds = took.as_secs();
     if took < Duration::from_millis(1) {

@@ -26,13 +26,13 @@ use crate::clock::{Stopwatch, human, wall};
 use crate::harness::{Cluster, NodeArgs, ProgramArgs};
 use crate::{convergence, runtime, ui};
 
-/// Time limit for one message.
+/// Timeout for one message.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a write or a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long a node may be down before its partitions are copied to other nodes: short, so that this can be seen.
 const REPAIR_DELAY: Duration = Duration::from_secs(2);
-/// Time limit for a write or a read with all attempts, and for the cluster to recover.
+/// Timeout for a write or a read with all attempts, and for the cluster to recover.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A way to replicate data.
@@ -170,7 +170,9 @@ async fn healed(cluster: &mut Cluster) -> anyhow::Result<()> {
     let condition =
         async |cluster: &Cluster| convergence::healed(&cluster.views().await?, &cluster.up());
     let waiting = ui::spinner("waiting for all replicas".to_owned());
-    cluster.wait_until("all replicas", TIMEOUT, condition).await?;
+    cluster
+        .wait_until("all replicas", TIMEOUT, condition)
+        .await?;
     waiting.finish_and_clear();
     Ok(())
 }
@@ -345,7 +347,7 @@ fn is_written(targets: &[Target], done: &[bool]) -> anyhow::Result<()> {
     let is_joined = answers().all(|(target, done)| target.role() != TargetRole::Joining || *done);
     ensure!(
         have.count() > members / 2 && is_joined,
-        "no answer from {missing:?}"
+        "no response from {missing:?}"
     );
     Ok(())
 }

@@ -15,7 +15,7 @@ use clusterkit_http::query::escape;
 use clusterkit_tls::Secured;
 use serde_json::{Value, json};
 
-/// Time limit for one attempt, after which the client tries another node.
+/// Timeout for one attempt, after which the client tries another node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The records of a running cluster.
@@ -25,7 +25,7 @@ pub(crate) struct Records {
     http: HttpClient,
 }
 
-/// The answer of a primary to an accepted write.
+/// The response of a primary to an accepted write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Acceptance {
     /// The node.
@@ -114,7 +114,7 @@ impl Records {
             .send(|target| self.set_routed(target, &document))
             .await
             .with_context(|| format!("cannot write `{key}`"))?;
-        Acceptance::read(&accepted).with_context(|| format!("unexpected answer: {accepted}"))
+        Acceptance::read(&accepted).with_context(|| format!("unexpected response: {accepted}"))
     }
 
     async fn set(&self, target: Target, document: &Value) -> Result<(), HttpError> {

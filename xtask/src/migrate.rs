@@ -54,7 +54,8 @@ pub(crate) fn run(args: &MigrateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks out the old release, and returns `cargo SUBCOMMAND` for the converter, in the target directory of the workspace.
+/// Checks out the old release, and returns `cargo SUBCOMMAND` for the converter, in the target directory of the
+/// workspace.
 pub(crate) fn converter_cargo(subcommand: &str) -> anyhow::Result<Command> {
     let root = root()?;
     check_out(&root, FORMAT_1)?;

@@ -1,4 +1,5 @@
-//! Writes `clusterkit.redb` and `replica.log` in format 2, which every later release reads. `format1` reads the old files.
+//! Writes `clusterkit.redb` and `replica.log` in format 2, which every later release reads.
+//! `format1` reads the old files.
 //!
 //! The types here mirror private ones of `clusterkit-raft` and `clusterkit-replica`, so that the converter need not
 //! compile these crates. The test `releases` of `clusterkit-examples` starts `kv` on the result.

@@ -1,7 +1,7 @@
 //! Sends prepared requests over plain sockets, for `bench writes`.
 //!
-//! The load shares the processors with the nodes, and xtask is not optimised. So a writer that uses a client of ours takes more
-//! time than the node that answers it.
+//! The load shares the processors with the nodes, and xtask is not optimised. So a writer that uses a client of ours
+//! takes more time than the node that answers it.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +15,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::clock::Stopwatch;
 
-/// Time limit for an answer.
+/// Timeout for a response.
 const RESPONSE_TIMEOUT_MS: u16 = 10_000;
 
 /// A request, and the addresses that get it one after the other.
@@ -37,7 +37,7 @@ impl Exchange {
 /// Repeats some of the exchanges, with one request in flight.
 struct Writer<'a> {
     exchanges: Box<dyn Iterator<Item = &'a Exchange> + 'a>,
-    /// The present request, and the addresses that have not answered it yet.
+    /// The current request, and the addresses that have not answered it yet.
     request: &'a str,
     addresses: &'a [String],
     open: BTreeMap<&'a str, TcpStream>,
@@ -63,7 +63,7 @@ impl Writer<'_> {
         Ok(self.stream().write_all(self.request.as_bytes())?)
     }
 
-    /// Reads the answer: status 200 with one flat JSON object. Returns whether the exchange is complete.
+    /// Reads the response: status 200 with one flat JSON object. Returns whether the exchange is complete.
     fn receive(&mut self, buffer: &mut [u8]) -> anyhow::Result<bool> {
         let mut length = 0;
         while !buffer[..length].trim_ascii_end().ends_with(b"}") {
@@ -71,7 +71,7 @@ impl Writer<'_> {
             length += read;
             ensure!(
                 read > 0 && buffer.starts_with(b"HTTP/1.1 200"),
-                "unexpected answer of {}: {}",
+                "unexpected response of {}: {}",
                 self.addresses[0],
                 String::from_utf8_lossy(&buffer[..length])
             );
@@ -81,7 +81,8 @@ impl Writer<'_> {
     }
 }
 
-/// Lets `count` writers repeat `exchanges` for about `lasts`, and returns the number of exchanges per second. Blocks the thread.
+/// Lets `count` writers repeat `exchanges` for about `lasts`, and returns the number of exchanges per second. Blocks
+/// the thread.
 pub(super) fn rate(
     exchanges: &[Exchange],
     count: usize,
@@ -102,7 +103,7 @@ pub(super) fn rate(
         let streams = streams.map(|stream| PollFd::new(stream, PollFlags::POLLIN));
         let mut streams: Vec<PollFd<'_>> = streams.collect();
         let answers = poll(&mut streams, RESPONSE_TIMEOUT_MS)?;
-        ensure!(answers > 0, "no answer within {RESPONSE_TIMEOUT_MS} ms");
+        ensure!(answers > 0, "no response within {RESPONSE_TIMEOUT_MS} ms");
         let answered: Vec<bool> = streams.iter().map(|it| it.any() != Some(false)).collect();
         for (writer, _) in writers.iter_mut().zip(answered).filter(|(_, is)| *is) {
             done += u32::from(writer.receive(&mut buffer)?);

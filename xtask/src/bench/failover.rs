@@ -26,9 +26,9 @@ use crate::{convergence, runtime, ui};
 
 /// Number of runs per cluster. Every node then fails about twice within a minute.
 const RUNS_PER_CLUSTER: usize = 6;
-/// Time limit for a cluster to form or to recover.
+/// Timeout for a cluster to form or to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for a failover.
+/// Timeout for a failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options of `cargo xtask bench failover`.
@@ -113,7 +113,7 @@ struct Bench<'a> {
     runs: Vec<Run>,
 }
 
-/// A cluster that is healthy at the begin of each run.
+/// A cluster that is healthy at the start of each run.
 pub(super) struct Subject {
     pub(super) cluster: Cluster,
     pub(super) records: Records,
@@ -239,7 +239,7 @@ impl Bench<'_> {
                     .records
                     .write(&key, b"after", FAILOVER_TIMEOUT)
                     .await?;
-                // The victim may have sent an answer just before it was killed.
+                // The victim may have sent a response just before it was killed.
                 if accepted.node != victim {
                     return anyhow::Ok((accepted, subject.watch.elapsed()));
                 }

@@ -1,4 +1,4 @@
-//! Results of a bench: percentiles, the table for people and the JSON line.
+//! Results of a bench: percentiles, the table for humans and the JSON line.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct Run {
     pub(super) write: Duration,
 }
 
-/// One measurement: its name in JSON, its name for people and its value in a run.
+/// One measurement: its name in JSON, its name for humans and its value in a run.
 type Measure = (&'static str, &'static str, fn(&Run) -> Option<Duration>);
 
 const MEASURES: [Measure; 5] = [

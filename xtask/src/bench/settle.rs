@@ -21,7 +21,7 @@ use crate::{runtime, ui};
 
 /// Interval between two checks. Each check also costs the nodes time.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// Time limit for a cluster to settle.
+/// Timeout for a cluster to settle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `cargo xtask bench settle`.

@@ -26,7 +26,7 @@ use crate::{runtime, ui};
 
 /// Interval between two writes.
 const WRITE_EVERY: Duration = Duration::from_millis(20);
-/// Time limit for a write.
+/// Timeout for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `cargo xtask bench steady`.

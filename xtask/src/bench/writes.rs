@@ -1,5 +1,5 @@
-//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second, and measures the
-//! memory that records take.
+//! `cargo xtask bench writes`: counts the writes that a cluster of three nodes acknowledges in a second, and measures
+//! the memory that records take.
 //!
 //! With `--against`, a second binary runs in turn with the measured one; with `--secured`, the same binary in a secured
 //! cluster. Only the ratios say something about the binaries: the rest depends on the machine. The rows "no write" show
@@ -31,7 +31,7 @@ const VALUE: [u8; 100] = [b'v'; 100];
 const RECORDS: u32 = 20_000;
 /// Number of writers that make these records.
 const MAKERS: u16 = 64;
-/// Time limit for a write.
+/// Timeout for a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of `cargo xtask bench writes`.
@@ -90,7 +90,7 @@ struct Load {
 struct Found {
     /// Writes per second: one list for each load, with one value for each round.
     rates: Vec<Vec<f64>>,
-    /// How much memory a node uses at the begin, in bytes.
+    /// How much memory a node uses at the start, in bytes.
     begun: u64,
     /// How much memory the records have added to the node that has grown most, in bytes.
     grown: u64,

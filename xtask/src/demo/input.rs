@@ -9,7 +9,7 @@ use crate::workspace::{Files, files, root};
 /// The records to load.
 #[derive(Debug)]
 pub(super) struct Input {
-    /// Their origin, for people.
+    /// Their origin, for humans.
     pub(super) origin: String,
     /// Keys and values. Each key is unique.
     pub(super) records: Vec<(String, Vec<u8>)>,

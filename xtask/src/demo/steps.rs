@@ -16,9 +16,9 @@ use crate::kv::Records;
 use crate::ui::{self, headline, say};
 use crate::{convergence, picture};
 
-/// Time limit for the recovery after a step.
+/// Timeout for the recovery after a step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for one record, including a failover.
+/// Timeout for one record, including a failover.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of records that are written or read at the same time.
 const IN_FLIGHT: usize = 16;

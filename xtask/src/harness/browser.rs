@@ -15,7 +15,7 @@ use super::ports::Ports;
 use super::process::{Process, SpawnOptions, installed};
 use crate::clock::Stopwatch;
 
-/// Time limit for the start of the browser, and for each request.
+/// Timeout for the start of the browser, and for each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a screenshot.
 const PICTURE_BYTES: usize = 32 << 20;

@@ -360,7 +360,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts `id` with its present seeds.
+    /// Starts `id` with its current seeds.
     pub(crate) fn restart(&mut self, id: &str) -> anyhow::Result<()> {
         let seeds = self.member(id)?.seeds.clone();
         self.start(id, &seeds)

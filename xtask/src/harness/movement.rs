@@ -47,7 +47,7 @@ impl Movement {
 }
 
 impl Cluster {
-    /// Returns the present moment as a [`Mark`].
+    /// Returns the current moment as a [`Mark`].
     pub(crate) async fn mark(&self) -> anyhow::Result<Mark> {
         let id = self.up().into_iter().next().context("no node runs")?;
         let end: EventsDocument = self.read(&id, &events_after(u64::MAX)).await?;

@@ -19,7 +19,7 @@ use serde_json::Value;
 use super::Cluster;
 use crate::kv::decode;
 
-/// Time limit for one request to one node.
+/// Timeout for one request to one node.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One node's view of the cluster.
@@ -157,7 +157,7 @@ impl View {
     }
 }
 
-/// The answer to `/ready`.
+/// The response to `/ready`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Readiness {
     /// Whether the node is ready.
@@ -196,8 +196,9 @@ impl Cluster {
     pub(crate) async fn is_healthy(&self, id: &str) -> anyhow::Result<bool> {
         let (_, document) = self.get_json(id, "/health/detailed").await?;
         let healthy = document["healthy"].as_bool();
-        healthy
-            .with_context(|| format!("the answer of {id} does not contain its health: {document}"))
+        healthy.with_context(|| {
+            format!("the response of {id} does not contain its health: {document}")
+        })
     }
 
     /// Returns the leader that `id` knows.
@@ -346,7 +347,7 @@ impl Cluster {
         let document: Value = self.http.json(&self.service(id)?, request).await?;
         let keys = document["keys"]
             .as_object()
-            .context("no `keys` in the answer")?;
+            .context("no `keys` in the response")?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         Ok(keys
             .iter()

@@ -113,7 +113,10 @@ impl Cluster {
         let response = self.http.send(&address, request).await?;
         if !response.is_success() {
             let body = String::from_utf8_lossy(response.body()).into_owned();
-            bail!("{through} responded {} to {path}: {body}", response.status());
+            bail!(
+                "{through} responded {} to {path}: {body}",
+                response.status()
+            );
         }
         serde_json::from_slice(response.body()).context("the response is not JSON")
     }

@@ -41,7 +41,7 @@ impl Cluster {
         let request = request.json_body(&json!({ "name": name, "grant": grant }));
         let made: serde_json::Value = http.json(&member.address(), request).await?;
         let token = made["token"].as_str();
-        Ok(token.context("the answer has no token")?.to_owned())
+        Ok(token.context("the response has no token")?.to_owned())
     }
 
     /// Rotates the CA through `id`. Returns until when clients trust the previous one.

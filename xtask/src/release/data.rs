@@ -1,6 +1,7 @@
 //! Records the data directories of a release: runs `kv`, fills it, kills it, and archives what it leaves behind.
 //!
-//! Each archive has a manifest of all that a later build must return. `clusterkit-examples/tests/it/releases.rs` checks it.
+//! Each archive has a manifest of all that a later build must return. `clusterkit-examples/tests/it/releases.rs` checks
+//! it.
 
 use std::collections::BTreeMap;
 use std::fs;

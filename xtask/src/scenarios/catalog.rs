@@ -44,9 +44,9 @@ use bootstrap::Seeds;
 pub(super) use dashboard::renew_pictures;
 pub(super) use scenario::Scenario;
 
-/// Time limit for a cluster to recover.
+/// Timeout for a cluster to recover.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit until every partition has a live primary after a failure.
+/// Timeout until every partition has a live primary after a failure.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of further writes that must be acknowledged before a scenario continues.
 const WRITES: usize = 40;
@@ -344,7 +344,7 @@ impl Test {
         ids
     }
 
-    /// Starts every node with its present seeds, in random order: all within a moment, or with
+    /// Starts every node with its current seeds, in random order: all within a moment, or with
     /// pauses that can be longer than the time for which nodes wait for each other.
     async fn start_in_any_order(&mut self) -> anyhow::Result<()> {
         let order = self.shuffled_ids();

@@ -21,11 +21,11 @@ use super::writer::Destination;
 
 /// Pause of a reader between two rounds.
 const READ_EVERY: Duration = Duration::from_millis(50);
-/// Time limit for one request of a reader.
+/// Timeout for one request of a reader.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of different keys that the readers ask for.
 const KEYS: u64 = 64;
-/// Number of answers that a node must give before its lookups count as continued.
+/// Number of responses that a node must give before its lookups count as continued.
 const LOOKUPS: u64 = 10;
 
 /// The custom data of a cluster.
@@ -80,15 +80,15 @@ pub(super) struct Readers {
     _tasks: JoinSet<()>,
 }
 
-/// The answers so far.
+/// The responses so far.
 #[derive(Debug, Default)]
 struct Seen {
     nodes: BTreeMap<String, Progress>,
-    /// The partition of each key, as the first answer named it.
+    /// The partition of each key, as the first response named it.
     partitions: BTreeMap<String, String>,
-    /// The log index and the epoch of each event, as the first answer gave them.
+    /// The log index and the epoch of each event, as the first response gave them.
     events: Vec<(LogIndex, Epoch)>,
-    /// The first wrong answer, or missing answer of a node that was not away.
+    /// The first wrong response, or missing response of a node that was not away.
     wrong: Option<String>,
 }
 
@@ -123,12 +123,12 @@ impl Readers {
         }
     }
 
-    /// Returns the present progress of every node.
+    /// Returns the current progress of every node.
     pub(super) fn progress(&self) -> BTreeMap<String, Progress> {
         lock(&self.seen).nodes.clone()
     }
 
-    /// Checks that no answer was wrong, and that every node has answered more lookups since `before`
+    /// Checks that no response was wrong, and that every node has answered more lookups since `before`
     /// and has shown all events, with new ones among them.
     pub(super) fn check_continued(
         &self,
@@ -177,7 +177,7 @@ async fn ask(
 }
 
 impl Seen {
-    /// Records the answers of the node `id`. `before` is its progress when it was asked.
+    /// Records the responses of the node `id`. `before` is its progress when it was asked.
     fn add_unless_away(
         &mut self,
         id: &str,
@@ -194,7 +194,7 @@ impl Seen {
         }
     }
 
-    /// Compares the answers of the node `id` with those of the other nodes.
+    /// Compares the responses of the node `id` with those of the other nodes.
     fn add(
         &mut self,
         id: &str,
@@ -209,7 +209,7 @@ impl Seen {
         let first = first.or_insert_with(|| partition.clone());
         ensure!(
             first == partition,
-            "`{key}` is in {partition}, but another answer named {first}"
+            "`{key}` is in {partition}, but another response named {first}"
         );
         node.lookups += 1;
         for event in &page.events {

@@ -33,7 +33,7 @@ use violation::Violation;
 const REGISTERS: u64 = 24;
 /// Pause between two writes to a register.
 const PACE: Duration = Duration::from_millis(60);
-/// Time limit for a write, after which its outcome counts as unknown.
+/// Timeout for a write, after which its outcome counts as unknown.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A write that the cluster acknowledged.
@@ -47,14 +47,14 @@ pub(super) struct Accepted {
     pub(super) by: Acceptance,
     /// Time of the request.
     pub(super) sent: Duration,
-    /// Time of the answer.
+    /// Time of the response.
     pub(super) acked: Duration,
 }
 
 /// All writes of a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    /// In the order of the answers.
+    /// In the order of the responses.
     pub(super) accepted: Vec<Accepted>,
     /// Writes with an unknown outcome: the register and the value.
     pub(super) unknown: Vec<(String, u64)>,

@@ -14,7 +14,7 @@ use crate::clock::{Stopwatch, human};
 use crate::kv::Records;
 
 const WORKERS: u64 = 4;
-/// Time limit for a write, after which its outcome counts as unknown. This is the default of the
+/// Timeout for a write, after which its outcome counts as unknown. This is the default of the
 /// client.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 const AF_NETLINK: i32 = 16;
 const NETLINK_SOCK_DIAG: i32 = 4;
-/// The message type of the request and the answer.
+/// The message type of the request and the response.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const AF_INET: u8 = 2;
@@ -21,9 +21,9 @@ const NO_COOKIE: [u8; 8] = [0xff; 8];
 
 const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: u32 = 72;
-/// Position of the inode in an answer: after the header, the addresses and five numbers.
+/// Position of the inode in a response: after the header, the addresses and five numbers.
 const INODE_AT: usize = HEADER_BYTES + 4 + 48 + 4 * 4;
-/// Time limit for the answer, which normally comes at once.
+/// Timeout for the response, which normally comes at once.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the inode of the TCP socket that is bound to `local` and connected to `remote`.

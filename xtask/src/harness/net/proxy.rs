@@ -49,7 +49,7 @@ impl Proxies {
         }
     }
 
-    /// Starts a proxy for each of the `ports` of node `id`, on the present runtime.
+    /// Starts a proxy for each of the `ports` of node `id`, on the current runtime.
     pub(super) fn add(
         &mut self,
         id: &str,

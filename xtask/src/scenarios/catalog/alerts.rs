@@ -13,7 +13,7 @@ use crate::workspace;
 /// The Grafana dashboard.
 const GRAFANA_DASHBOARD: &str = "deploy/grafana/clusterkit.json";
 
-/// Time limit for an alert: `ClusterKitNodeDown` waits for 1 minute after the node was marked down.
+/// Timeout for an alert: `ClusterKitNodeDown` waits for 1 minute after the node was marked down.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(100);
 
 impl Test {
@@ -67,7 +67,10 @@ impl Test {
         let queries: Vec<String> = queries
             .map(|query| query.replace("$cluster", ".*").replace("$job", ".*"))
             .collect();
-        ensure!(queries.len() > 10, "the Grafana dashboard has too few queries");
+        ensure!(
+            queries.len() > 10,
+            "the Grafana dashboard has too few queries"
+        );
         let condition = async |_: &Cluster| {
             for query in &queries {
                 ensure!(prometheus.count(query).await? > 0, "no data for {query}");

@@ -15,7 +15,7 @@ use crate::kv::Records;
 use crate::scenarios::audit;
 use crate::scenarios::register::{self, Registers};
 
-/// Time limit for reading one register at the end.
+/// Timeout for reading one register at the end.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shortest duration of a fault, in multiples of the time until an unreachable node is marked down.
 const REMOVALS: u32 = 3;

@@ -89,8 +89,8 @@ impl Test {
         Ok(())
     }
 
-    /// Checks how much the page consists of, and how much it has drawn since the last check. Prints how long it did not answer:
-    /// that depends on the machine.
+    /// Checks how much the page consists of, and how much it has drawn since the last check. Prints how long it did not
+    /// answer: that depends on the machine.
     async fn check_load(&mut self, browser: &Browser, what: &'static str) -> anyhow::Result<()> {
         let script = "const seen = [document.querySelectorAll('*').length, drawn, longestTask]; drawn = longestTask = 0; return seen";
         let seen = browser.run(script, &[]).await?;

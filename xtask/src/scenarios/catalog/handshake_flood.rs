@@ -92,6 +92,6 @@ async fn hello() -> anyhow::Result<Vec<u8>> {
     };
     tokio::select! {
         heard = hears => heard.context("cannot record a handshake"),
-        response = http.send(&address, HttpRequest::get("/")) => bail!("unexpected answer: {response:?}"),
+        response = http.send(&address, HttpRequest::get("/")) => bail!("unexpected response: {response:?}"),
     }
 }

@@ -163,7 +163,9 @@ impl Scenario {
             Self::ServiceAsPort => {
                 "each node listens on `:port` and announces its service as `:port` or `0.0.0.0:port`"
             }
-            Self::WebServerFirst => "each application stops its web server first and its node second",
+            Self::WebServerFirst => {
+                "each application stops its web server first and its node second"
+            }
             Self::BusyMachine => "14 threads compute for 30 s: no node is marked down",
             Self::ManyPartitions => {
                 "16,384 partitions: the cluster settles, and every hook is called"

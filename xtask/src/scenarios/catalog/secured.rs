@@ -18,7 +18,7 @@ use crate::kv::Records;
 
 /// How long clients trust the previous CA. The nodes get new certificates in the first quarter.
 const OVERLAP: Duration = Duration::from_secs(20);
-/// Time limit for one request of the load.
+/// Timeout for one request of the load.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
 const REQUEST_EVERY: Duration = Duration::from_millis(100);
@@ -99,7 +99,10 @@ impl Test {
         let old_clients = Requests::start(&token, &addresses);
         self.note("rotating the CA");
         let until = self.cluster.rotate_ca(first, OVERLAP).await?;
-        ensure!(until.is_some(), "the previous CA is not trusted during the overlap");
+        ensure!(
+            until.is_some(),
+            "the previous CA is not trusted during the overlap"
+        );
         let token = self.new_token(first, "operate", "new").await?;
         let new_clients = Requests::start(&token, &addresses);
         self.write_with(&token).await?;
@@ -117,11 +120,7 @@ impl Test {
             Ok(())
         };
         self.cluster
-            .wait_until(
-                "only the new CA to be left",
-                RECOVERY_TIMEOUT,
-                is_alone,
-            )
+            .wait_until("only the new CA to be left", RECOVERY_TIMEOUT, is_alone)
             .await?;
         self.more_writes().await?;
         let answered = answered + new_clients.end()?;
@@ -132,8 +131,8 @@ impl Test {
         Ok(())
     }
 
-    /// Removes a node whose disk was copied. The node is paused, and so it still runs with its connections when the others
-    /// know of the removal. A process on the copy must not get in, either.
+    /// Removes a node whose disk was copied. The node is paused, and so it still runs with its connections when the
+    /// others know of the removal. A process on the copy must not get in, either.
     async fn remove_one(&mut self, first: &str) -> anyhow::Result<()> {
         let leader = self.leader().await?;
         let mut others = self.ids.iter();
@@ -241,7 +240,7 @@ impl Requests {
     }
 }
 
-/// Counts an answer, or keeps the first failure.
+/// Counts a response, or keeps the first failure.
 fn note(seen: &Mutex<Result<usize, String>>, address: &str, answered: anyhow::Result<()>) {
     let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
     match (&mut *seen, answered) {

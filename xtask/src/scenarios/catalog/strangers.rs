@@ -70,7 +70,7 @@ impl Test {
             .cluster
             .send(Method::Post, first, "/v1/tokens", Some(once));
         let once = made.await?["token"].as_str().map(str::to_owned);
-        let once = once.context("the answer has no token")?;
+        let once = once.context("the response has no token")?;
         self.join_with("guest", &once)?;
         self.healed("the guest to join").await?;
         self.assert_rejected("second", &once, "the token `once` is used up")
