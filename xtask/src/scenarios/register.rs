@@ -7,12 +7,10 @@
 //! epochs. The expiry time of a token proves nothing more, because a node releases its token early when the partition
 //! moves.
 
-// Included by path, because depending on the simulator would make xtask compile the Raft library before it starts.
+// Symbolic links to the simulator's files: depending on that crate would make xtask compile openraft before it starts.
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
-#[path = "../../../clusterkit-sim/src/check/owners.rs"]
 mod owners;
 #[allow(unreachable_pub, reason = "shared with clusterkit-sim")]
-#[path = "../../../clusterkit-sim/src/violation.rs"]
 mod violation;
 
 use std::collections::{BTreeMap, BTreeSet};

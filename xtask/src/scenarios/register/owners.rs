@@ -1,0 +1,1 @@
+../../../../clusterkit-sim/src/check/owners.rs

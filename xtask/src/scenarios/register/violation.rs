@@ -1,0 +1,1 @@
+../../../../clusterkit-sim/src/violation.rs
