@@ -1,4 +1,4 @@
-//! The only file of this crate that reads clocks. It also reads and writes times for people.
+//! The only file of this crate that reads clocks. It also parses and formats times.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
-/// How often a command that waits asks again.
+/// The polling interval of commands that wait.
 pub(crate) const POLL: Duration = Duration::from_millis(500);
 
 /// Measures time since it was started.
@@ -46,7 +46,7 @@ fn now() -> Timestamp {
     Timestamp::now()
 }
 
-/// Returns the present time as part of a name.
+/// Returns the current time in a form that can be part of a name.
 pub(crate) fn stamp() -> String {
     now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }

@@ -1,4 +1,4 @@
-//! [`Cluster`]: sends requests to the nodes that the user named, until one answers.
+//! [`Cluster`]: sends each request to the nodes that the user named, in order, until one responds.
 
 use std::cell::RefCell;
 use std::io::ErrorKind;
@@ -22,41 +22,41 @@ use crate::clock::{POLL, Stopwatch, human};
 use crate::failure::Failure;
 use crate::output;
 
-/// The longest time for one request, unless `--timeout` says something else.
-const REQUEST_MAX: Duration = Duration::from_secs(10);
-/// How often a command that waits tells new numbers.
-const TELL_AGAIN: Duration = Duration::from_secs(5);
-/// How long a usual address may take to answer.
-const FIND_MAX: Duration = Duration::from_secs(2);
+/// The request timeout, unless `--timeout` overrides it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a waiting command prints its progress if only the numbers change.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout for probing a default address or a single node.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The nodes that the user named.
 pub(crate) struct Cluster {
     nodes: RefCell<Vec<String>>,
     token_file: Option<PathBuf>,
-    /// The token, and the client that proves it.
+    /// The token, and the client that authenticates with it.
     client: RefCell<(Option<String>, HttpClient)>,
     operator: Option<String>,
     pub(crate) format: Format,
-    request_limit: Duration,
+    request_timeout: Duration,
     /// How long the command may wait for the cluster.
-    pub(crate) patience: Option<Duration>,
+    pub(crate) wait_timeout: Option<Duration>,
 }
 
-/// Returns the first usual address at which a node answers.
+/// Returns the first default address at which a node responds.
 async fn find(http: &HttpClient) -> Result<String, Failure> {
     for address in USUAL {
-        let request = HttpRequest::get("/v1/status").within(FIND_MAX);
-        let answer = http.send(address, request).await;
-        // Something else may listen there. A node answers with one of these documents, also if it refuses.
-        let is_node = answer.is_ok_and(|answer| {
-            answer.problem().is_some() || answer.json::<StatusDocument>(address).is_ok()
+        let request = HttpRequest::get("/v1/status").within(PROBE_TIMEOUT);
+        let response = http.send(address, request).await;
+        // Another service may listen there. A node sends one of these documents, even if it rejects the request.
+        let is_node = response.is_ok_and(|response| {
+            response.problem().is_some() || response.json::<StatusDocument>(address).is_ok()
         });
         if is_node {
             return Ok(String::from(address));
         }
     }
     let text = format!(
-        "no node answers at {}. Name one with --connect",
+        "no node responds at {}. Name one with --connect",
         USUAL.join(" or ")
     );
     Err(Failure::Unreachable(text))
@@ -67,16 +67,16 @@ fn token_in(path: &Path) -> std::io::Result<String> {
     Ok(token.map_err(std::io::Error::other)?.to_string())
 }
 
-/// Reads the token in `path`. A node writes its file when it starts, so this waits for it while `is_early`.
-async fn read_token(path: &Path, is_early: impl Fn() -> bool) -> Result<String, Failure> {
-    let mut is_told = false;
+/// Reads the token in `path`. A node writes this file at startup, so a missing file is retried while `may_wait`.
+async fn read_token(path: &Path, may_wait: impl Fn() -> bool) -> Result<String, Failure> {
+    let mut is_announced = false;
     loop {
         match token_in(path) {
             Ok(token) => return Ok(token),
-            Err(error) if error.kind() == ErrorKind::NotFound && is_early() => {
-                if !is_told {
+            Err(error) if error.kind() == ErrorKind::NotFound && may_wait() => {
+                if !is_announced {
                     output::tell(format_args!("waiting for the file {}", path.display()));
-                    is_told = true;
+                    is_announced = true;
                 }
                 sleep(POLL).await;
             }
@@ -88,48 +88,48 @@ async fn read_token(path: &Path, is_early: impl Fn() -> bool) -> Result<String, 
     }
 }
 
-/// Returns a client for a cluster that knows `token`, or for one without keys.
-fn holder_of(token: Option<&str>) -> Result<HttpClient, Failure> {
+/// Returns a client that authenticates with `token`, or a plain one for an unsecured cluster.
+fn client_for(token: Option<&str>) -> Result<HttpClient, Failure> {
     let Some(token) = token else {
         return Ok(HttpClient::default());
     };
     secured_http(token).map_err(|error| Failure::Usage(error.to_string()))
 }
 
-/// Returns how a question failed. It changes nothing, so it may be asked again.
-fn question(failure: Failure) -> Failure {
+/// Maps the failure of a read. A read changes nothing, so an unknown outcome is safe to retry.
+fn read_failure(failure: Failure) -> Failure {
     match failure {
         Failure::Unknown(text) => Failure::Unreachable(text),
         failure => failure,
     }
 }
 
-/// A document, and the bytes from which it was read.
+/// A decoded document and its raw response.
 pub(crate) struct Document<T> {
     pub(crate) read: T,
-    pub(crate) answer: HttpResponse,
+    pub(crate) response: HttpResponse,
 }
 
 impl Cluster {
-    /// Returns whether requests have a token: then the cluster is secured.
+    /// Returns whether requests carry a token, which means that the cluster is secured.
     pub(crate) const fn has_token(&self) -> bool {
         self.token_file.is_some()
     }
 
-    /// With `waits`, the time that the user gives limits the whole command, otherwise each answer.
+    /// With `waits`, `--timeout` applies to the whole command, otherwise to each request.
     pub(crate) async fn new(common: &Common, waits: bool) -> Result<Self, Failure> {
         let waited = Stopwatch::start();
-        let is_early = || waits && common.timeout.is_none_or(|limit| waited.elapsed() < limit);
+        let may_wait = || waits && common.timeout.is_none_or(|limit| waited.elapsed() < limit);
         let token = match &common.token_file {
-            Some(path) => Some(read_token(path, is_early).await?),
+            Some(path) => Some(read_token(path, may_wait).await?),
             None => None,
         };
-        let http = holder_of(token.as_deref())?;
+        let http = client_for(token.as_deref())?;
         let mut nodes = common.connect.concat();
         while nodes.is_empty() {
             match find(&http).await {
                 Ok(node) => nodes.push(node),
-                Err(_) if is_early() => sleep(POLL).await,
+                Err(_) if may_wait() => sleep(POLL).await,
                 Err(failure) => return Err(failure),
             }
         }
@@ -139,13 +139,13 @@ impl Cluster {
             client: RefCell::new((token, http)),
             operator: common.operator.clone(),
             format: common.format,
-            request_limit: common.timeout.filter(|_| !waits).unwrap_or(REQUEST_MAX),
-            patience: common.timeout,
+            request_timeout: common.timeout.filter(|_| !waits).unwrap_or(REQUEST_TIMEOUT),
+            wait_timeout: common.timeout,
         })
     }
 
-    /// Also asks the other members from now on, because `node` will soon not answer any more.
-    pub(crate) async fn ask_others_than(&self, node: &str) -> Result<(), Failure> {
+    /// Adds the other members as fallbacks, because `node` is about to stop responding.
+    pub(crate) async fn add_fallbacks_for(&self, node: &str) -> Result<(), Failure> {
         let found: Document<NodeListDocument> = self.get("/v1/nodes").await?;
         let others = found.read.nodes.into_iter().map(|it| it.node);
         let others = others.filter(|it| it.id.as_str() != node && it.status.as_str() != "down");
@@ -153,15 +153,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks only the node whose log is the newest from now on. All named nodes must answer.
-    pub(crate) async fn ask_only_the_newest(&self) -> Result<(), Failure> {
+    /// Sends all further requests to the node with the most up-to-date Raft log. All named nodes must respond.
+    pub(crate) async fn select_most_up_to_date(&self) -> Result<(), Failure> {
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         let mut newest = None;
         for node in nodes {
-            let request = HttpRequest::get("/consensus/stats").within(self.request_limit);
-            let answer = http.send(&node, request).await;
-            let answer = answer.and_then(|answer| answer.require_success(&node));
-            let log: ConsensusStatsDocument = answer.map_err(|it| self.explain(it))?.json(&node)?;
+            let request = HttpRequest::get("/consensus/stats").within(self.request_timeout);
+            let response = http.send(&node, request).await;
+            let response = response.and_then(|response| response.require_success(&node));
+            let log: ConsensusStatsDocument =
+                response.map_err(|it| self.explain(it))?.json(&node)?;
             newest = newest.max(Some((log.last_log_term, log.last_log_index, node)));
         }
         let newest = newest.into_iter().map(|(_, _, node)| node);
@@ -174,12 +175,12 @@ impl Cluster {
     }
 
     /// Reads the token again, because a node writes a new one into its data directory each time it starts.
-    fn renew(&self) {
+    fn reload_token(&self) {
         let read = self.token_file.as_deref().map(token_in);
         let Some(Ok(token)) = read else { return };
         let mut client = self.client.borrow_mut();
         if client.0.as_ref() != Some(&token)
-            && let Ok(http) = holder_of(Some(&token))
+            && let Ok(http) = client_for(Some(&token))
         {
             *client = (Some(token), http);
         }
@@ -193,77 +194,78 @@ impl Cluster {
         self.decode(self.send(Method::Get, path, |request| request).await?)
     }
 
-    /// Asks the first node whether it is ready. No other node can answer for it.
+    /// Checks the readiness of the first node. Readiness is per node, so there is no fallback.
     pub(crate) async fn ready(&self) -> Result<Document<ReadyDocument>, Failure> {
         let node = self.nodes.borrow().first().cloned().unwrap_or_default();
-        let request = HttpRequest::get("/v1/ready").within(self.request_limit);
-        let answer = self.http().send(&node, request).await;
-        answer
-            .map_err(|error| question(self.explain(error)))
-            .and_then(|answer| self.decode(answer))
+        let request = HttpRequest::get("/v1/ready").within(self.request_timeout);
+        let response = self.http().send(&node, request).await;
+        response
+            .map_err(|error| read_failure(self.explain(error)))
+            .and_then(|response| self.decode(response))
     }
 
-    /// Asks `node` what it knows of itself. `None` if it does not answer soon.
-    pub(crate) async fn ask_itself(&self, node: &MemberDocument) -> Option<NodeDetailDocument> {
+    /// Fetches `node`'s own view of itself. Returns `None` if the request fails or times out.
+    pub(crate) async fn node_detail(&self, node: &MemberDocument) -> Option<NodeDetailDocument> {
         let path = format!("/v1/nodes/{}", escape(node.id.as_str()));
-        let request = HttpRequest::get(path).within(FIND_MAX.min(self.request_limit));
-        let answer = self.http().send(&node.address, request).await.ok()?;
-        answer
+        let request = HttpRequest::get(path).within(PROBE_TIMEOUT.min(self.request_timeout));
+        let response = self.http().send(&node.address, request).await.ok()?;
+        response
             .require_success(&node.address)
             .ok()?
             .json(&node.address)
             .ok()
     }
 
-    /// Looks again and again until `left` returns `None` for what it sees, and returns that.
+    /// Polls `fetch` until `left` returns `None` for the document, and returns that document.
     pub(crate) async fn wait_until<T>(
         &self,
-        look: impl AsyncFn() -> Result<Document<T>, Failure>,
+        fetch: impl AsyncFn() -> Result<Document<T>, Failure>,
         left: impl Fn(&T) -> Option<String>,
     ) -> Result<Document<T>, Failure> {
         let seen = RefCell::new(None);
         self.wait_while(async || {
-            let found = look().await?;
+            let found = fetch().await?;
             let left = left(&found.read);
             seen.replace(Some(found));
             Ok(left)
         })
         .await?;
         seen.take()
-            .ok_or_else(|| Failure::Refused(String::from("the cluster does not know it any more")))
+            .ok_or_else(|| Failure::Refused(String::from("the resource no longer exists")))
     }
 
-    /// Waits until `left` returns `None` or asks for something that does not exist any more. Tells what is left when that
-    /// changes, and from time to time if only its numbers do.
+    /// Polls until `left` returns `None` or its resource no longer exists. Prints the remaining work when it changes,
+    /// but only periodically if just the numbers do.
     pub(crate) async fn wait_while(
         &self,
         left: impl AsyncFn() -> Result<Option<String>, Failure>,
     ) -> Result<(), Failure> {
         let waited = Stopwatch::start();
-        let (mut told, mut told_at) = (String::new(), Stopwatch::start());
+        let (mut printed, mut printed_at) = (String::new(), Stopwatch::start());
         let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
         loop {
             let left = match left().await {
                 Ok(None) | Err(Failure::Missing(_)) => return Ok(()),
-                // A cluster that starts does not answer yet.
+                // A cluster that is starting does not respond yet.
                 Ok(Some(left)) | Err(Failure::Unreachable(left)) => left,
                 Err(failure) => return Err(failure),
             };
-            if self.patience.is_some_and(|it| waited.elapsed() >= it) {
+            if self.wait_timeout.is_some_and(|it| waited.elapsed() >= it) {
                 let after = human(waited.elapsed());
-                let text = format!("not finished after {after}, and the cluster goes on: {left}");
+                let text =
+                    format!("timed out after {after}; the work continues in the cluster: {left}");
                 return Err(Failure::Unfinished(text));
             }
-            let is_time = told_at.elapsed() >= TELL_AGAIN;
-            if left != told && (is_time || words(&left) != words(&told)) {
+            let is_time = printed_at.elapsed() >= PROGRESS_INTERVAL;
+            if left != printed && (is_time || words(&left) != words(&printed)) {
                 output::tell(format_args!("  {}", output::escaped_lines(&left)));
-                (told, told_at) = (left, Stopwatch::start());
+                (printed, printed_at) = (left, Stopwatch::start());
             }
             sleep(POLL).await;
         }
     }
 
-    /// Makes a change, and returns the answer.
+    /// Sends a change, and returns the response.
     pub(crate) async fn change<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -277,7 +279,7 @@ impl Cluster {
         self.decode(self.send(method, path, with_body).await?)
     }
 
-    /// Sends a request to one node after the other, until one answers it. `build` adds headers and the body.
+    /// Sends a request to each node in turn, until one responds. `build` adds headers and the body.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -287,14 +289,14 @@ impl Cluster {
         let mut failed: Option<HttpError> = None;
         let (http, nodes) = (self.http(), self.nodes.borrow().clone());
         for node in &nodes {
-            let mut request = build(HttpRequest::new(method, path).within(self.request_limit));
+            let mut request = build(HttpRequest::new(method, path).within(self.request_timeout));
             if let Some(operator) = &self.operator {
                 request = request.header(OPERATOR, operator);
             }
             let sent = http.send(node, request).await;
-            match sent.and_then(|answer| answer.require_success(node)) {
-                Ok(answer) => return Ok(answer),
-                // Only a question may be asked twice.
+            match sent.and_then(|response| response.require_success(node)) {
+                Ok(response) => return Ok(response),
+                // After an unknown outcome, only a read may be retried.
                 Err(error)
                     if error.is_retryable()
                         || method == Method::Get && error.is_outcome_unknown() =>
@@ -304,9 +306,9 @@ impl Cluster {
                 Err(error) => return Err(self.explain(error)),
             }
         }
-        self.renew();
+        self.reload_token();
         Err(match failed.map(|error| self.explain(error)) {
-            Some(failure) if method == Method::Get => question(failure),
+            Some(failure) if method == Method::Get => read_failure(failure),
             Some(failure) => failure,
             None => Failure::Usage(String::from("--connect names no node")),
         })
@@ -321,26 +323,26 @@ impl Cluster {
         let mut failed = Failure::Usage(String::from("--connect names no node"));
         let nodes = self.nodes.borrow().clone();
         for node in &nodes {
-            let request = HttpRequest::get(path).within(self.request_limit);
+            let request = HttpRequest::get(path).within(self.request_timeout);
             match self.http().events(node, request, silence).await {
                 Ok(events) => return Ok(events),
                 Err(error) => failed = self.explain(error),
             }
         }
-        Err(question(failed))
+        Err(read_failure(failed))
     }
 
     pub(crate) fn decode<T: DeserializeOwned>(
         &self,
-        answer: HttpResponse,
+        response: HttpResponse,
     ) -> Result<Document<T>, Failure> {
-        let read = answer.json("the node")?;
-        Ok(Document { read, answer })
+        let read = response.json("the node")?;
+        Ok(Document { read, response })
     }
 
     fn explain(&self, error: HttpError) -> Failure {
         let code = error.problem().map(|problem| problem.code);
-        let is_stranger = matches!(
+        let is_auth_error = matches!(
             code,
             Some(ProblemCode::Forbidden | ProblemCode::Unauthorized)
         );
@@ -348,19 +350,19 @@ impl Cluster {
             Failure::Unreachable(text) if code.is_none() => {
                 Failure::Unreachable(format!("{text}. Name other nodes with --connect"))
             }
-            Failure::Refused(text) if is_stranger && self.token_file.is_none() => {
+            Failure::Refused(text) if is_auth_error && self.token_file.is_none() => {
                 Failure::Refused(format!(
-                    "{text}. Give a token with --token-file; the file `operator` in the data directory of a node has one"
+                    "{text}. Pass a token with --token-file; the file `operator` in the data directory of a node has one"
                 ))
             }
             failure => failure,
         }
     }
 
-    /// Prints the answer unchanged if the user wants JSON, otherwise the text that `write` makes of it.
+    /// Prints the response unchanged with `--format json`, otherwise the text that `write` renders from it.
     pub(crate) fn show<T>(&self, document: &Document<T>, write: impl FnOnce(&T) -> String) {
         match self.format {
-            Format::Json => output::say(String::from_utf8_lossy(document.answer.body())),
+            Format::Json => output::say(String::from_utf8_lossy(document.response.body())),
             Format::Table | Format::Wide => output::say(write(&document.read)),
         }
     }

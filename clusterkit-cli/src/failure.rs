@@ -1,4 +1,4 @@
-//! How a command ends. Scripts rely on the exit codes: docs/cli.md lists them.
+//! The outcome of a command. Scripts rely on the exit codes: docs/cli.md lists them.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -7,12 +7,12 @@ use clusterkit_client::http::HttpError;
 use clusterkit_http::api::{ProblemCode, describe};
 use clusterkit_http::input::escaped;
 
-/// A command did what it should.
+/// The result of a command that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// It is done, or the answer is yes.
+    /// The change was made, or the check passed.
     Yes,
-    /// The answer is no.
+    /// The check failed, or the user declined.
     No,
 }
 
@@ -31,12 +31,12 @@ impl From<Answer> for ExitCode {
     }
 }
 
-/// A command did not do what it should, for this reason.
+/// The reason why a command failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// The cluster or this machine refused it.
     Refused(String),
-    /// The thing does not exist, or not any more.
+    /// The resource does not exist, or no longer does.
     Missing(String),
     /// The arguments are wrong.
     Usage(String),
@@ -44,9 +44,9 @@ pub(crate) enum Failure {
     Unreachable(String),
     /// The cluster has changed since the preview or the revision.
     Outdated(String),
-    /// There was no answer: the change may have been made or not.
+    /// The outcome is unknown: the change may or may not have been applied.
     Unknown(String),
-    /// The wait ended, and the work goes on.
+    /// The wait timed out; the work continues in the cluster.
     Unfinished(String),
 }
 
@@ -75,7 +75,7 @@ impl fmt::Display for Failure {
             Self::Unknown(text) => {
                 write!(
                     f,
-                    "{}. Look at the cluster before you repeat the command",
+                    "{}. Check the cluster's state before you retry the command",
                     escaped(text)
                 )
             }
@@ -91,7 +91,7 @@ impl From<HttpError> for Failure {
                 HttpError::Unreachable { .. } => Self::Unreachable(text),
                 HttpError::Invalid { .. } => Self::Usage(text),
                 HttpError::Status { .. } | HttpError::Protocol { .. } => {
-                    Self::Refused(format!("{text}. That is no node of ClusterKit"))
+                    Self::Refused(format!("{text}. This is not a ClusterKit node"))
                 }
                 _ if error.is_outcome_unknown() => Self::Unknown(text),
                 _ => Self::Refused(text),

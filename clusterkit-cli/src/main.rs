@@ -1,8 +1,8 @@
-//! The command `clusterkit`: looks at a cluster, operates it, and runs one on this machine.
+//! The `clusterkit` command: inspects and operates a cluster, and runs one on this machine.
 //!
-//! `args` has the commands with their options. `look` only reads, `act` changes the cluster, `data` has the commands for
-//! custom data and tokens, and `dev` runs a program as a local cluster. `cluster` sends the requests. No rule about clusters
-//! is here: the nodes judge, plan and explain.
+//! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change` changes the cluster,
+//! `data` handles custom data, tokens and the CA, and `dev` runs an application as a local cluster. `cluster` sends the
+//! requests. There is no cluster logic here: the nodes validate, plan and explain.
 
 mod args;
 mod clock;
@@ -21,7 +21,7 @@ use cluster::Cluster;
 use failure::{Answer, Failure};
 
 fn main() -> ExitCode {
-    // Answers the shell if it asks for completions, and ends then.
+    // If the shell requests completions, this prints them and exits.
     CompleteEnv::with_factory(Cli::command).complete();
     args::normalize::warn_of_misspelt_variables(&Cli::command());
     let matches = args::normalize::without_unset_variables(Cli::command()).try_get_matches();

@@ -25,7 +25,7 @@ pub(crate) fn say(text: impl Display) {
         if error.kind() == ErrorKind::BrokenPipe {
             std::process::exit(0);
         }
-        warn(format_args!("the answer could not be written: {error}"));
+        warn(format_args!("cannot write the output: {error}"));
         std::process::exit(1);
     }
 }
@@ -49,18 +49,20 @@ pub(crate) fn warn(text: impl Display) {
     ));
 }
 
-/// Asks the user whether to go on. Returns `None` if there is no terminal to ask on.
+/// Asks the user for confirmation. Returns `None` without a terminal.
 pub(crate) fn ask(question: &str) -> Option<bool> {
     let term = Term::stderr();
     if !term.is_term() || !Term::stdout().is_term() {
         return None;
     }
-    term.write_str(&format!("{question} Go on? [y/N] ")).ok()?;
+    term.write_str(&format!("{question} Continue? [y/N] "))
+        .ok()?;
     let answer = term.read_line().ok()?;
     Some(matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes"))
 }
 
-/// Formats rows as a table, and escapes its cells. `heads` are the titles of the columns; those that end with `#` are numbers.
+/// Formats rows as a table, and escapes its cells. `heads` are the column titles; a trailing `#` marks a numeric
+/// column.
 pub(crate) fn table(heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);

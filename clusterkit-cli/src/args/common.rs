@@ -1,4 +1,4 @@
-//! The options of all commands.
+//! The global options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use clusterkit_http::input;
 use crate::args::normalize::{Lenient, name};
 use crate::clock::duration;
 
-/// Where a cluster is looked for if the user names no node: the usual port, and the first nodes of `clusterkit dev`.
+/// The addresses tried without `--connect`: the default port, and the first nodes of `clusterkit dev`.
 pub(crate) const USUAL: [&str; 4] = [
     "127.0.0.1:8080",
     "127.0.0.1:28001",
@@ -18,11 +18,11 @@ pub(crate) const USUAL: [&str; 4] = [
     "127.0.0.1:28003",
 ];
 
-/// The options of all commands.
+/// The global options.
 #[derive(Debug, Args)]
 pub(crate) struct Common {
-    /// Nodes of the cluster, separated by commas. If one does not answer, the next one is asked. Default: 127.0.0.1:8080, or
-    /// the cluster that `clusterkit dev` runs.
+    /// Node addresses, separated by commas and tried in order. Default: 127.0.0.1:8080, or the cluster that `clusterkit
+    /// dev` runs.
     #[arg(
         long,
         global = true,
@@ -31,13 +31,13 @@ pub(crate) struct Common {
         value_name = "HOST:PORT"
     )]
     pub(crate) connect: Vec<Addresses>,
-    /// How the answer is written. `json` prints the document of the node unchanged.
+    /// Output format. `json` prints the node's response unchanged.
     #[arg(long, global = true, value_parser = Lenient(EnumValueParser::<Format>::new()), default_value = "table")]
     pub(crate) format: Format,
-    /// How long the command may wait for the cluster, such as `30s`. Default: 10 s for an answer, no limit with `--wait`.
+    /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`.
     #[arg(long, global = true, value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Option<Duration>,
-    /// File with a token, for a secured cluster. On the machine of a node: DATA_DIR/operator.
+    /// File with a token, for a secured cluster. On a node's machine: DATA_DIR/operator.
     #[arg(
         long,
         global = true,
@@ -46,10 +46,10 @@ pub(crate) struct Common {
         value_parser = input::path
     )]
     pub(crate) token_file: Option<PathBuf>,
-    /// Your name, for the events of the cluster. In a secured cluster, the name of your token counts.
+    /// Your name, recorded in cluster events. A secured cluster records the name of your token instead.
     #[arg(long, global = true, env = "CLUSTERKIT_OPERATOR", value_name = "NAME", value_parser = name())]
     pub(crate) operator: Option<String>,
-    /// Print without colours. The variable NO_COLOR does the same.
+    /// Disable colours. The variable NO_COLOR does the same.
     #[arg(long, global = true)]
     pub(crate) no_color: bool,
 }
@@ -72,7 +72,7 @@ fn addresses(text: &str) -> Result<Addresses, String> {
     }
 }
 
-/// Reads an address, also in the form in which a browser shows it.
+/// Parses an address, which may be written as a URL.
 fn address(text: &str) -> Result<String, String> {
     let bare = input::address(text);
     let port = bare.rsplit_once(':').map(|(_, port)| port.parse::<u16>());

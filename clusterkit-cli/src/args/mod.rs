@@ -24,7 +24,7 @@ const WORK: [&str; 3] = ["repair", "drain", "balance"];
 /// The value of one `--type`.
 type Kinds = Vec<&'static str>;
 
-/// Looks at a cluster, operates it, and runs one on this machine.
+/// Inspect and operate a ClusterKit cluster, or run one on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "clusterkit", version, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -36,13 +36,13 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a program as a cluster on this machine.
+    /// Run an application as a local cluster.
     Dev(DevArgs),
-    /// Say how the cluster is doing. Exits with 0 if it is healthy or moving, else with 10.
+    /// Show cluster health. Exits with 0 if it is healthy or moving, else with 10.
     Status(StatusArgs),
-    /// Say whether a node can serve: for health checks. Asks only the first node that `--connect` names. Exits with 10 if not.
+    /// Check whether a node is ready to serve. Queries only the first node in `--connect`. Exits with 10 if not.
     Ready {
-        /// Wait until it can. `--timeout` limits the wait.
+        /// Wait until it is ready, or until `--timeout` expires.
         #[arg(long)]
         wait: bool,
     },
@@ -50,35 +50,36 @@ pub(crate) enum Command {
     Watch,
     /// List the nodes.
     Nodes(NodesArgs),
-    /// List the partitions and their holders.
+    /// List the partitions and their replicas.
     Partitions(PartitionsArgs),
-    /// Say which nodes have a key.
+    /// Show which nodes hold a key.
     Locate(LocateArgs),
-    /// Say why data is where it is.
+    /// Explain the placement of a key, a partition or a node's replicas.
     Explain(ExplainArgs),
-    /// List what has happened, the newest last.
+    /// List cluster events, oldest first.
     Events(EventsArgs),
-    /// List what is going on, or cancel it.
+    /// List running operations, or cancel one.
     Operations(OperationsArgs),
     /// List the work that operators have paused.
     Pauses,
-    /// Say whether nodes may be stopped together. Exits with 10 if not.
+    /// Check whether nodes can safely be stopped together. Exits with 10 if not.
     MayStop {
-        /// The nodes. In a container of a node, NODE_ID names it.
+        /// The node ids. Inside a node's container, NODE_ID supplies it.
         #[arg(required = true, env = "NODE_ID", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
         nodes: Vec<String>,
-        /// Wait until the answer is yes. `--timeout` limits the wait.
+        /// Wait until it is safe, or until `--timeout` expires.
         #[arg(long)]
         wait: bool,
-        /// Reserve the stop of one node for this long, or until it has restarted. Other nodes get no yes that would conflict with it.
+        /// Reserve the stop of one node for this long, or until it has restarted. Conflicting stops are refused
+        /// meanwhile.
         #[arg(long, value_name = "TIME", value_parser = duration)]
         reserve: Option<Duration>,
     },
-    /// Show what a rebalance or another change would move. Changes nothing.
+    /// Preview what a rebalance or another change would move. Changes nothing.
     Plan(PlanArgs),
-    /// Carry out a rebalance exactly as `plan` has shown it.
+    /// Apply a rebalance exactly as `plan` previewed it.
     Apply {
-        /// The id that `plan` has printed.
+        /// The id that `plan` printed.
         #[arg(value_parser = name())]
         id: String,
         /// Wait until the data has moved.
@@ -89,50 +90,50 @@ pub(crate) enum Command {
     Set(SetArgs),
     /// Move all data of a node to other nodes.
     Drain(DrainArgs),
-    /// End the membership of a node that will not come back.
+    /// Remove a node permanently from the cluster.
     Remove(RemoveArgs),
-    /// Go on after the majority of the nodes that vote is lost for good. Name the survivors with --connect.
+    /// Recover from the permanent loss of quorum. Name the surviving nodes with --connect.
     Recover {
-        /// The nodes that do not come back. Name none if most nodes were restored from backups.
+        /// The permanently lost nodes. Name none if most nodes were restored from backups.
         #[arg(value_parser = node_id())]
         lost: Vec<String>,
         /// Only show which data is lost.
         #[arg(long)]
         dry_run: bool,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
     },
-    /// Let other nodes take over the primaries of a node. No data moves.
+    /// Hand a node's primaries over to other nodes. No data moves.
     Handover(HandoverArgs),
     /// Pause a kind of work: `repair`, `drain` or `balance`.
     Pause {
-        /// The work.
+        /// The kind of work.
         #[arg(value_parser = keyword(WORK))]
         work: String,
-        /// A reason, for the others.
+        /// The reason, shown to other operators.
         #[arg(long, default_value = "")]
         reason: String,
     },
     /// Resume paused work.
     Resume {
-        /// The work.
+        /// The kind of work.
         #[arg(value_parser = keyword(WORK))]
         work: String,
         /// Only show what would move.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Read and write the small values that the cluster keeps for its program.
+    /// Read and write the application's small values in the cluster state.
     #[command(subcommand)]
     Data(DataCommand),
-    /// Make, list and revoke the tokens of a secured cluster.
+    /// Create, list and revoke the tokens of a secured cluster.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Replace the authority of a secured cluster, which signs the certificates of its nodes.
+    /// Rotate the certificate authority (CA) of a secured cluster, which signs the node certificates.
     #[command(subcommand)]
     Authority(AuthorityCommand),
-    /// Print the script that completes commands in a shell.
+    /// Print a shell completion script.
     Completions {
         /// The shell.
         #[arg(value_parser = keyword(["bash", "zsh", "fish"]))]
@@ -141,7 +142,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns whether `--timeout` limits a wait, and not a single answer.
+    /// Returns whether `--timeout` applies to the whole wait instead of each request.
     pub(crate) const fn waits(&self) -> bool {
         match self {
             Self::Status(args) => args.wait.is_some(),
@@ -163,7 +164,7 @@ pub(crate) struct StatusArgs {
     /// Wait until the cluster has this state.
     #[arg(long, value_name = "STATE", value_parser = keyword(["healthy", "moving", "degraded", "unavailable"]))]
     pub(crate) wait: Option<String>,
-    /// With `--wait`: until it has had this state for so long.
+    /// With `--wait`: require the state to hold for this long.
     #[arg(long = "for", value_parser = duration, value_name = "TIME", requires = "wait")]
     pub(crate) lasting: Option<Duration>,
 }
@@ -180,10 +181,10 @@ pub(crate) struct NodesArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct PartitionsArgs {
-    /// Only partitions that lack complete copies. Exits with 10 if there are any.
+    /// Only under-replicated partitions. Exits with 10 if there are any.
     #[arg(long)]
     pub(crate) short: bool,
-    /// Only partitions that are copied to other nodes.
+    /// Only partitions that are moving to other nodes.
     #[arg(long)]
     pub(crate) moving: bool,
     /// Only partitions of this node.
@@ -196,7 +197,7 @@ pub(crate) struct LocateArgs {
     /// The key.
     #[arg(required_unless_present = "stdin")]
     pub(crate) key: Option<String>,
-    /// The key is written in hexadecimal digits.
+    /// The key is hex-encoded.
     #[arg(long)]
     pub(crate) hex: bool,
     /// Read one key per line from standard input.
@@ -212,10 +213,10 @@ pub(crate) struct ExplainArgs {
     /// Explain this partition.
     #[arg(long, value_parser = Lenient(clap::value_parser!(u32)))]
     pub(crate) partition: Option<u32>,
-    /// Explain what this node has.
+    /// Explain this node's share of the replicas.
     #[arg(long, value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: Option<String>,
-    /// List the last plans instead.
+    /// List recent plans instead.
     #[arg(long, conflicts_with_all = ["key", "partition", "node"])]
     pub(crate) history: bool,
 }
@@ -225,7 +226,7 @@ pub(crate) struct EventsArgs {
     /// Print each event as it happens.
     #[arg(long)]
     pub(crate) follow: bool,
-    /// Only events of the last `1h`, for example.
+    /// Only events newer than this, such as `1h`.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(crate) since: Option<Duration>,
     /// Only events of these kinds, such as `node_left`, separated by commas.
@@ -238,7 +239,7 @@ pub(crate) struct EventsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct OperationsArgs {
-    /// Only operations that take longer than they should.
+    /// Only overdue operations.
     #[arg(long)]
     pub(crate) overdue: bool,
     #[command(subcommand)]
@@ -260,7 +261,7 @@ pub(crate) struct PlanArgs {
     /// Show what a drain of this node would move.
     #[arg(long, conflicts_with = "weight", value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) drain: Option<String>,
-    /// Show what another weight of a node would move, as `node-1=2`.
+    /// Show what a new weight would move, written as `node-1=2`.
     #[arg(long, value_parser = node_weight, value_name = "NODE=WEIGHT")]
     pub(crate) weight: Option<(String, u32)>,
 }
@@ -283,7 +284,7 @@ pub(crate) struct SetArgs {
     /// Its share of the data relative to other nodes; 0 means none.
     #[arg(long, required_unless_present = "zone", allow_negative_numbers = true, value_parser = Lenient(clap::value_parser!(u32)))]
     pub(crate) weight: Option<u32>,
-    /// Its failure domain; an empty text means none.
+    /// Its failure domain; an empty string means none.
     #[arg(long, value_parser = name())]
     pub(crate) zone: Option<String>,
     /// Only show what would move.
@@ -299,16 +300,16 @@ pub(crate) struct DrainArgs {
     /// Wait until the node has no data.
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Let the node leave the cluster when it has no data.
+    /// Make the node leave the cluster once it is drained.
     #[arg(long)]
     pub(crate) remove: bool,
-    /// End the drain: the node takes data again.
+    /// Cancel the drain: the node accepts data again.
     #[arg(long, conflicts_with_all = ["wait", "remove"])]
     pub(crate) cancel: bool,
     /// Only show what would move.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -321,7 +322,7 @@ pub(crate) struct RemoveArgs {
     /// Remove it even if it has data. Data that only this node has is lost.
     #[arg(long)]
     pub(crate) force: bool,
-    /// Do not ask.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub(crate) yes: bool,
 }
@@ -331,13 +332,13 @@ pub(crate) struct HandoverArgs {
     /// The node.
     #[arg(value_parser = node_id(), add = ArgValueCandidates::new(nodes))]
     pub(crate) node: String,
-    /// The node will restart within this time. Until then, its copies are not replaced.
+    /// The node will restart within this time. Until then, its replicas are not replaced.
     #[arg(long, value_parser = duration, value_name = "TIME")]
     pub(crate) restart: Option<Duration>,
-    /// Let the node be primary again.
+    /// Cancel the handover: the node may be primary again.
     #[arg(long, conflicts_with_all = ["restart", "wait", "dry_run"])]
     pub(crate) back: bool,
-    /// Wait until the node is primary of nothing.
+    /// Wait until the node has no primaries.
     #[arg(long)]
     pub(crate) wait: bool,
     /// Only show which primaries would change.
@@ -349,7 +350,7 @@ pub(crate) struct HandoverArgs {
 pub(crate) enum DataCommand {
     /// List the keys.
     List {
-        /// Only keys that begin with this text.
+        /// Only keys with this prefix.
         #[arg(default_value = "")]
         prefix: String,
     },
@@ -367,7 +368,7 @@ pub(crate) enum DataCommand {
         /// Read the value from this file.
         #[arg(long, conflicts_with = "value", value_parser = input::path)]
         file: Option<PathBuf>,
-        /// Only if the value still has this revision; 0 means that there is none.
+        /// Only if the value still has this revision; 0 requires that the key does not exist.
         #[arg(long, value_name = "REVISION", value_parser = Lenient(clap::value_parser!(u64)))]
         if_revision: Option<u64>,
     },
@@ -380,22 +381,22 @@ pub(crate) enum DataCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Make a token and print it. The cluster does not keep its secret.
+    /// Create a token and print it. The cluster does not store its secret.
     Create {
-        /// What the token is for: `join`, `read`, `data` or `operate`.
+        /// Its role: `join`, `read`, `data` or `operate`.
         #[arg(long, default_value = "join", value_parser = role)]
         role: GrantName,
-        /// Its name, unique in the cluster. Default: its role and the present time.
+        /// Its name, unique in the cluster. Default: its role and the current time.
         #[arg(long, value_parser = name())]
         name: Option<String>,
-        /// When it ends. Default: a token for joining after one day, others never.
+        /// Its lifetime. Default: one day for a join token; other tokens never expire.
         #[arg(long = "for", value_parser = duration, value_name = "TIME")]
         lifetime: Option<Duration>,
         /// How many nodes may join with it.
         #[arg(long, value_parser = Lenient(clap::value_parser!(u32)))]
         uses: Option<u32>,
     },
-    /// Print a new token for nodes that will form a cluster together. Asks no cluster.
+    /// Print a new token for nodes that will bootstrap a cluster together. Works offline.
     Generate,
     /// Revoke a token. Nodes that have joined with it stay.
     Revoke {
@@ -408,12 +409,12 @@ pub(crate) enum TokenCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthorityCommand {
-    /// Make a new authority. Nodes need no restart, and no request fails.
+    /// Create a new CA. Nodes need no restart, and no request fails.
     Rotate {
-        /// How long clients accept the former authority, too. Default: 30 days.
+        /// How long clients still trust the previous CA. Default: 30 days.
         #[arg(long, value_parser = duration, value_name = "TIME", conflicts_with = "distrust")]
         overlap: Option<Duration>,
-        /// Refuse the former authority at once, because its key was stolen. Make new tokens then.
+        /// Distrust the previous CA at once, because its key is compromised. Create new tokens afterwards.
         #[arg(long)]
         distrust: bool,
     },
@@ -421,19 +422,19 @@ pub(crate) enum AuthorityCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// How many nodes start.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = Lenient(clap::value_parser!(u16).range(1..=40)))]
     pub(crate) nodes: u16,
-    /// Zones, separated by commas. The nodes take them in turn.
+    /// Zones, separated by commas. They are assigned to the nodes round-robin.
     #[arg(long)]
     pub(crate) zones: Vec<String>,
-    /// Node N gets the ports PORT + N for the cluster and PORT + 50 + N for the program.
+    /// Node N gets the ports PORT + N for the cluster and PORT + 50 + N for the application.
     #[arg(long, default_value_t = 28_000, value_parser = Lenient(clap::value_parser!(u16).range(1_024..=65_400)))]
     pub(crate) port: u16,
-    /// Where the nodes keep their data and logs. Without it, the data is deleted at the end.
+    /// Directory for the nodes' data and logs. Without it, the data is deleted on exit.
     #[arg(long, value_name = "DIR", value_parser = input::path)]
     pub(crate) keep: Option<PathBuf>,
-    /// The program and its arguments. It reads its options from the environment, as `Options::from_env` does.
+    /// The application and its arguments. It must read its options from the environment, as `Options::from_env` does.
     #[arg(required = true, last = true, value_name = "PROGRAM")]
     pub(crate) program: Vec<String>,
 }

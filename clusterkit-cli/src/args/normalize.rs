@@ -8,7 +8,7 @@ use clusterkit_http::input;
 
 use crate::output::tell;
 
-/// Parses a keyword or a number with `P`, regardless of letter case and of white space and quotes around it.
+/// Parses a keyword or a number with `P`, ignoring case and surrounding white space and quotes.
 #[derive(Clone)]
 pub(crate) struct Lenient<P>(pub(crate) P);
 
@@ -47,7 +47,7 @@ pub(crate) fn node_id() -> impl TypedValueParser<Value = String> {
     clap::builder::StringValueParser::new().map(|text| text.trim().to_owned())
 }
 
-/// Returns `command` without the variables that do not count as set.
+/// Returns `command` without the environment variables that are treated as unset.
 pub(crate) fn without_unset_variables(command: Command) -> Command {
     let is_set =
         |name: &OsStr| std::env::var_os(name).is_none_or(|value| input::is_set(name, &value));
@@ -62,7 +62,7 @@ pub(crate) fn without_unset_variables(command: Command) -> Command {
         .mut_subcommands(without_unset_variables)
 }
 
-/// Warns of variables that are nearly one of those of `command`. The others may be meant for a node.
+/// Warns about likely misspellings of the variables of `command`. Other unknown variables may be meant for a node.
 pub(crate) fn warn_of_misspelt_variables(command: &Command) {
     let known = command
         .get_arguments()

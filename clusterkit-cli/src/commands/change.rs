@@ -1,4 +1,4 @@
-//! The commands that change the cluster. Those that move much show the cost first, and ask.
+//! The commands that change the cluster. Expensive ones show their cost first and ask for confirmation.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -50,14 +50,14 @@ pub(crate) async fn plan(cluster: &Cluster, args: &PlanArgs) -> Result<Answer, F
             let _ = write!(shown, "\nApply exactly this with:  clusterkit apply {id}");
         }
         if is_held {
-            shown += "\nbalance is paused. Continue it with:  clusterkit resume balance";
+            shown += "\nbalance is paused. Resume it with:  clusterkit resume balance";
         }
         shown
     });
     Ok(Answer::Yes)
 }
 
-/// Returns what a drain would move, or its end (`DELETE`).
+/// Previews a drain, or its cancellation (`DELETE`).
 async fn preview_drain(
     cluster: &Cluster,
     node: &str,
@@ -67,7 +67,7 @@ async fn preview_drain(
     cluster.change(method, &path, NONE).await
 }
 
-/// Returns what would move if `work` went on.
+/// Previews what would move if `work` were resumed.
 async fn preview_resume(
     cluster: &Cluster,
     work: &str,
@@ -94,8 +94,8 @@ fn cost(plan: &RebalanceDocument) -> Option<String> {
     let (copies, primaries) = (plan.copies, plan.primary_changes.len());
     let is_fewest = plan.minimum == Some(copies) && copies > 0;
     let copies = (copies > 0).then(|| match copies {
-        1 => String::from("1 copy to make"),
-        copies => format!("{copies} copies to make"),
+        1 => String::from("1 replica to copy"),
+        copies => format!("{copies} replicas to copy"),
     });
     let copies = copies.map(|it| match is_fewest {
         true => it + " (the fewest possible)",
@@ -125,7 +125,7 @@ fn describe(plan: &RebalanceDocument) -> String {
             change(it.primaries_before, it.primaries_after),
         ]
     });
-    let _ = write!(shown, "\n{}", table(&["NODE", "COPIES", "PRIMARY"], rows));
+    let _ = write!(shown, "\n{}", table(&["NODE", "REPLICAS", "PRIMARY"], rows));
     for limit in &plan.limits {
         let _ = write!(shown, "\n{}", escaped(&limit.text));
     }
@@ -144,14 +144,14 @@ fn warn_if_under_replicated(plan: &RebalanceDocument) {
     }
 }
 
-/// Asks whether to go on, unless `is_sure`. Without a terminal, only `--yes` lets a command go on.
+/// Asks for confirmation, unless `is_sure`. Without a terminal, `--yes` is required.
 fn confirm(question: &str, is_sure: bool) -> Result<bool, Failure> {
     if is_sure {
         return Ok(true);
     }
     ask(question).ok_or_else(|| {
         Failure::Usage(format!(
-            "{question} Nothing has changed: without a terminal, give --yes"
+            "{question} Nothing has changed: without a terminal, pass --yes"
         ))
     })
 }
@@ -160,7 +160,7 @@ pub(crate) async fn apply(cluster: &Cluster, id: &str, wait: bool) -> Result<Ans
     let path = format!("/v1/rebalance?apply={}", escape(id));
     let done: Document<RebalanceDocument> = cluster.change(Method::Post, &path, NONE).await?;
     cluster.show(&done, |it| match cost(it) {
-        Some(cost) => format!("The cluster has begun: {cost}"),
+        Some(cost) => format!("Rebalance started: {cost}"),
         None => String::from("Nothing had to move."),
     });
     if let Some(plan) = done.read.plan.filter(|_| wait) {
@@ -175,12 +175,12 @@ pub(crate) async fn apply(cluster: &Cluster, id: &str, wait: bool) -> Result<Ans
                 )))
             })
             .await?;
-        tell("the plan has ended");
+        tell("the plan has finished");
     }
     Ok(Answer::Yes)
 }
 
-/// Returns what an operation waits for, such as its slowest copy.
+/// Returns what blocks an operation, such as its slowest transfer.
 fn reason(operation: &OperationDocument) -> String {
     let reason = operation.blockers.first();
     reason.map_or_else(String::new, |it| format!(": {}", escaped(&it.text)))
@@ -216,7 +216,7 @@ pub(crate) async fn set(cluster: &Cluster, args: &SetArgs) -> Result<Answer, Fai
     }
     warn_if_under_replicated(&preview.read);
     let cost = cost(&preview.read).unwrap_or_else(|| String::from("nothing moves"));
-    let text = format!("{} is changed: {cost}", args.node);
+    let text = format!("{} is updated: {cost}", args.node);
     done(cluster, Method::Post, &path, Some(&change), &text).await
 }
 
@@ -239,19 +239,19 @@ pub(crate) async fn recover(
     dry_run: bool,
     is_sure: bool,
 ) -> Result<Answer, Failure> {
-    cluster.ask_only_the_newest().await?;
+    cluster.select_most_up_to_date().await?;
     let names = lost.join(", ");
     let lost: Result<Vec<NodeId>, _> = lost.iter().map(NodeId::new).collect();
     let lost = lost.map_err(|error| Failure::Usage(error.to_string()))?;
-    let order = RecoveryRequest::new(lost);
+    let request = RecoveryRequest::new(lost);
     let path = "/v1/recovery?dry_run=true";
     let preview: Document<RecoveryDocument> =
-        cluster.change(Method::Post, path, Some(&order)).await?;
+        cluster.change(Method::Post, path, Some(&request)).await?;
     let cost = |it: &RecoveryDocument| {
         let gone = &it.without_copy;
         let older = it.partitions.iter().filter(|id| !gone.contains(id));
         let older: Vec<_> = older.copied().collect();
-        let losses = [(&older, "only an older copy"), (gone, "no copy")];
+        let losses = [(&older, "only a stale replica"), (gone, "no replica")];
         let losses = losses.into_iter().filter(|(ids, _)| !ids.is_empty());
         let losses = losses.map(|(ids, left)| {
             let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
@@ -260,7 +260,7 @@ pub(crate) async fn recover(
         });
         let losses: Vec<_> = losses.collect();
         let left = match losses.is_empty() {
-            true => String::from("every partition has a complete copy"),
+            true => String::from("every partition has an in-sync replica"),
             false => format!("there are {}", losses.join(" and ")),
         };
         let (node, known_at) = (&it.node, local(&it.known_at));
@@ -270,7 +270,7 @@ pub(crate) async fn recover(
             );
         }
         format!(
-            "without {names}, {left}. {node} last heard from the cluster at {known_at}: of later writes, more may be lost"
+            "without {names}, {left}. {node} last heard from the cluster at {known_at}: later writes may also be lost"
         )
     };
     if dry_run {
@@ -287,10 +287,10 @@ pub(crate) async fn recover(
     if is_sure {
         tell(&question);
     }
-    let ordered: Document<RecoveryDocument> = cluster
-        .change(Method::Post, "/v1/recovery", Some(&order))
+    let accepted: Document<RecoveryDocument> = cluster
+        .change(Method::Post, "/v1/recovery", Some(&request))
         .await?;
-    cluster.show(&ordered, |it| {
+    cluster.show(&accepted, |it| {
         if names.is_empty() {
             return format!(
                 "The process of {} exits: start it again, unless a supervisor does. The other nodes follow it by themselves.",
@@ -309,7 +309,7 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
     let node = &args.node;
     let path = path_of(node, "/drain");
     if args.cancel && !args.dry_run {
-        let text = format!("{node} takes data again");
+        let text = format!("{node} accepts data again");
         return done(cluster, Method::Delete, &path, NONE, &text).await;
     }
     let method = match args.cancel {
@@ -336,17 +336,17 @@ pub(crate) async fn drain(cluster: &Cluster, args: &DrainArgs) -> Result<Answer,
     } else {
         path
     };
-    let text = format!("{node} gives its data to other nodes");
+    let text = format!("{node} is draining");
     done(cluster, Method::Post, &target, NONE, &text).await?;
     if args.wait {
         if args.remove {
-            cluster.ask_others_than(node).await?;
+            cluster.add_fallbacks_for(node).await?;
         }
         wait_until_empty(cluster, node, args.remove).await?;
         tell(match args.remove {
             true => format!("{node} has left the cluster"),
             false => format!(
-                "{node} is empty. Stop its process for good, and then run:  clusterkit remove {node}"
+                "{node} is empty. Stop its process permanently, then run:  clusterkit remove {node}"
             ),
         });
     }
@@ -370,7 +370,10 @@ async fn wait_until_empty(cluster: &Cluster, node: &str, leaves: bool) -> Result
                 // The node cannot be removed before the operation has ended. Its 404 ends the wait.
                 let path = format!("/v1/operations/{}", escape(&operation));
                 let found = cluster.get::<OperationDocument>(&path).await?.read;
-                return Ok(Some(format!("{node} deletes its copies{}", reason(&found))));
+                return Ok(Some(format!(
+                    "{node} is deleting its replicas{}",
+                    reason(&found)
+                )));
             }
             let left = counted(held, "partition");
             let slowest = slowest(cluster, &operation).await;
@@ -385,8 +388,9 @@ pub(crate) async fn remove(cluster: &Cluster, args: &RemoveArgs) -> Result<Answe
     if args.force {
         let found: Document<NodeDetailDocument> = cluster.get(&path_of(node, "")).await?;
         let held = found.read.primaries + found.read.replicas;
-        let question =
-            format!("remove {node} with its {held} copies: data that only this node has is lost.");
+        let question = format!(
+            "remove {node} with its {held} replicas: data that only this node has is lost."
+        );
         if !confirm(&question, args.yes)? {
             return Ok(Answer::No);
         }
@@ -396,7 +400,7 @@ pub(crate) async fn remove(cluster: &Cluster, args: &RemoveArgs) -> Result<Answe
     done(cluster, Method::Post, &path, NONE, &text).await?;
     if cluster.has_token() {
         tell(
-            "If its disk was stolen, the thief has keys of the cluster: clusterkit authority rotate --distrust",
+            "If its disk was stolen, the cluster's keys are compromised: clusterkit authority rotate --distrust",
         );
     }
     Ok(Answer::Yes)
@@ -427,7 +431,7 @@ pub(crate) async fn reserve_stop(
         },
         // A reservation may be repeated.
         Err(Failure::Unknown(text)) => Err(Failure::Unreachable(text)),
-        // A wait would take this for its end.
+        // `wait_while` would treat this as completion.
         Err(Failure::Missing(text)) => Err(Failure::Refused(text)),
         Err(failure) => Err(failure),
     };
@@ -462,10 +466,10 @@ pub(crate) async fn handover(cluster: &Cluster, args: &HandoverArgs) -> Result<A
     }
     let text = match args.restart {
         Some(time) => format!(
-            "{node} hands over its primaries. Restart it within {}",
+            "{node} is handing over its primaries. Restart it within {}",
             human(time)
         ),
-        None => format!("{node} hands over its primaries"),
+        None => format!("{node} is handing over its primaries"),
     };
     done(cluster, Method::Post, &target, NONE, &text).await?;
     if args.wait {
@@ -492,7 +496,7 @@ pub(crate) async fn handover(cluster: &Cluster, args: &HandoverArgs) -> Result<A
                 Ok(Some(format!("{node} is still primary of {left}{slowest}")))
             })
             .await?;
-        tell(format_args!("{node} is primary of nothing any more"));
+        tell(format_args!("{node} has no primaries left"));
     }
     Ok(Answer::Yes)
 }
@@ -507,7 +511,7 @@ pub(crate) async fn pause(
     let path = format!("/v1/pauses/{work}");
     let text = format!("{work} is paused");
     done(cluster, Method::Put, &path, Some(&body), &text).await?;
-    // The pause holds, also if this question fails.
+    // The pause is in effect even if this request fails.
     let held = preview_resume(cluster, work).await.ok();
     if let Some(cost) = held.and_then(|it| cost(&it.read)) {
         tell(format_args!("It holds back: {cost}"));
@@ -531,7 +535,7 @@ pub(crate) async fn resume(
         Method::Delete,
         &path,
         NONE,
-        &format!("{work} goes on"),
+        &format!("{work} is resumed"),
     )
     .await
 }

@@ -1,4 +1,4 @@
-//! Completions for shells. They also name the nodes of the running cluster.
+//! Shell completions, including the node ids of the running cluster.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::cluster::{Cluster, Document};
 use crate::failure::{Answer, Failure};
 use crate::output;
 
-/// The longest time that a shell waits for the names of nodes.
-const COMPLETION_MAX: Duration = Duration::from_millis(200);
+/// How long a shell waits for node ids.
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Prints the script that makes the shell ask this program.
+/// Prints the script that registers this binary as the shell's completer.
 pub(crate) fn print_registration(name: &str) -> Result<Answer, Failure> {
     let known = Shells::builtins();
     let mut script = Vec::new();
@@ -41,14 +41,14 @@ pub(crate) fn print_registration(name: &str) -> Result<Answer, Failure> {
     }
 }
 
-/// What the shell does not tell: the options that the environment sets.
+/// The global options, read from the environment only: the shell does not pass them to a completer.
 #[derive(Parser)]
 struct Environment {
     #[command(flatten)]
     common: Common,
 }
 
-/// Returns the ids of the nodes in the cluster that the environment names, none if that takes long.
+/// Returns the node ids of the cluster that the environment names, or none after a timeout.
 pub(crate) fn nodes() -> Vec<CompletionCandidate> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -59,13 +59,13 @@ pub(crate) fn nodes() -> Vec<CompletionCandidate> {
     let (Ok(Environment { common }), Ok(runtime)) = (environment, runtime) else {
         return Vec::new();
     };
-    let asking = async {
+    let fetch = async {
         let cluster = Cluster::new(&common, false).await?;
         let found: Document<NodeListDocument> = cluster.get("/v1/nodes").await?;
         Ok::<_, Failure>(found.read.nodes)
     };
     // The timer needs the runtime.
-    let found = runtime.block_on(async { timeout(COMPLETION_MAX, asking).await });
+    let found = runtime.block_on(async { timeout(COMPLETION_TIMEOUT, fetch).await });
     let nodes = found.into_iter().flatten().flatten();
     let ids = nodes.map(|it| it.node.id.to_string());
     ids.map(CompletionCandidate::new).collect()

@@ -1,4 +1,4 @@
-//! The commands for custom data, for tokens and for the authority.
+//! The commands for custom data, tokens and the CA.
 
 use std::io::{Read, Write};
 
@@ -85,7 +85,7 @@ pub(crate) async fn data(cluster: &Cluster, command: DataCommand) -> Result<Answ
     Ok(Answer::Yes)
 }
 
-/// Prints a token that no cluster knows yet: the nodes that start with it form one.
+/// Prints a token that no cluster knows yet: nodes that start with it bootstrap one.
 pub(crate) fn generate_token() -> Result<Answer, Failure> {
     let token = Token::generate(Grant::Join);
     say(token.map_err(|error| Failure::Refused(error.to_string()))?);
@@ -139,7 +139,10 @@ pub(crate) async fn token(cluster: &Cluster, command: TokenCommand) -> Result<An
                         token.members.join(", "),
                     ]
                 });
-                table(&["NAME", "ROLE", "CREATED", "ENDS", "STATE", "NODES"], rows)
+                table(
+                    &["NAME", "ROLE", "CREATED", "EXPIRES", "STATE", "NODES"],
+                    rows,
+                )
             });
         }
     }
@@ -161,11 +164,11 @@ pub(crate) async fn authority(
     let rotated = cluster.change(Method::Post, path, Some(&wanted)).await?;
     cluster.show(&rotated, |it: &RotationDocument| match &it.former_until {
         Some(end) => format!(
-            "the cluster has a new authority; clients accept the former one until {}",
+            "the cluster has a new CA; clients trust the previous one until {}",
             local(end)
         ),
         None => String::from(
-            "the cluster has a new authority, and the former one does not count any more: make new tokens for joining and for Rust \
+            "the cluster has a new CA, and the previous one is no longer trusted: create new tokens for joining and for Rust \
              clients, and give clients the new ca.pem",
         ),
     });

@@ -1,4 +1,4 @@
-//! The commands that only read.
+//! The read-only commands.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
@@ -31,16 +31,16 @@ use crate::failure::{Answer, Failure};
 use crate::output::{escaped_lines, say, table, tell};
 
 pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answer, Failure> {
-    let look = async || cluster.get::<StatusDocument>("/v1/status").await;
+    let fetch = async || cluster.get::<StatusDocument>("/v1/status").await;
     let found = match &args.wait {
-        None => look().await?,
+        None => fetch().await?,
         Some(wanted) => {
             let lasting = args.lasting.unwrap_or_default();
             let has_it: Cell<Option<Stopwatch>> = Cell::new(None);
-            // An interruption counts, too.
+            // A failed request also restarts the `--for` timer.
             let reason = RefCell::new(String::new());
-            let look = async || {
-                let found = look().await.inspect_err(|_| has_it.set(None))?;
+            let fetch = async || {
+                let found = fetch().await.inspect_err(|_| has_it.set(None))?;
                 if found.read.state != *wanted {
                     reason.replace(first_reason(cluster).await);
                 }
@@ -54,7 +54,7 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
                 let reason = reason.borrow();
                 (!is_over).then(|| format!("{}: {}{reason}", status.state, escaped(&status.text)))
             };
-            cluster.wait_until(look, left).await?
+            cluster.wait_until(fetch, left).await?
         }
     };
     cluster.show(&found, describe);
@@ -62,7 +62,7 @@ pub(crate) async fn status(cluster: &Cluster, args: &StatusArgs) -> Result<Answe
     Ok(Answer::is(is_fine || args.wait.is_some()))
 }
 
-/// Returns the verdict in one line.
+/// Returns the cluster status in one line.
 pub(crate) fn headline(status: &StatusDocument) -> String {
     let state = match status.state.as_str() {
         "healthy" => style("healthy").bold(),
@@ -81,7 +81,7 @@ pub(crate) fn headline(status: &StatusDocument) -> String {
     )
 }
 
-/// Returns the verdict with the figures behind it.
+/// Returns the cluster status with the figures behind it.
 fn describe(status: &StatusDocument) -> String {
     let mut text = headline(status);
     let mut line = |name: &str, value: String| {
@@ -95,10 +95,10 @@ fn describe(status: &StatusDocument) -> String {
         count => format!(", {count} read-only"),
     };
     let short = match partitions.short {
-        0 => String::from("all copies are complete"),
-        short => format!("{short} lack complete copies"),
+        0 => String::from("all replicas are in sync"),
+        short => format!("{short} under-replicated"),
     };
-    // Without a majority, other nodes may know more.
+    // Without a quorum, this node's view may be stale.
     let known = if status.quorum.ok { "" } else { "last known: " };
     line(
         "partitions",
@@ -126,7 +126,7 @@ fn describe(status: &StatusDocument) -> String {
         standbys => format!(", {}", counted(standbys, "standby")),
     };
     line(
-        "log",
+        "raft",
         format!("{known}leader {leader}, {up} of {voters} up{standbys}"),
     );
     let spare = match status.may_fail.nodes {
@@ -142,14 +142,14 @@ fn describe(status: &StatusDocument) -> String {
 }
 
 pub(crate) async fn ready(cluster: &Cluster, wait: bool) -> Result<Answer, Failure> {
-    let look = async || cluster.ready().await;
+    let fetch = async || cluster.ready().await;
     let found = match wait {
         true => {
             cluster
-                .wait_until(look, |it| it.message.as_deref().map(escaped))
+                .wait_until(fetch, |it| it.message.as_deref().map(escaped))
                 .await?
         }
-        false => look().await?,
+        false => fetch().await?,
     };
     cluster.show(&found, |it| match &it.message {
         Some(reason) => format!("not ready: {}", escaped(reason)),
@@ -164,7 +164,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
     loop {
         let status = cluster.get::<StatusDocument>("/v1/status").await;
         if told.is_empty() && lines == 0 && status.is_err() {
-            // The cluster was never there.
+            // The first request failed.
             return status.map(|_| Answer::Yes);
         }
         let shown = match &status {
@@ -180,13 +180,13 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
             Err(failure) => failure.to_string(),
         };
         if term.is_term() {
-            // A terminal that cannot go back shows the pictures one below the other.
+            // A terminal that cannot clear lines shows the frames one below the other.
             let _ = term.clear_last_lines(lines);
             let shown = fitted(&shown, term.size());
             lines = shown.lines().count();
             say(&shown);
         } else {
-            // The time since the beginning of a state is no change.
+            // The age of a state does not count as a change.
             let key = match &status {
                 Ok(it) => format!("{}{}", it.read.state, it.read.text),
                 Err(_) => shown.clone(),
@@ -203,7 +203,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
     }
 }
 
-/// Returns the part of `text` that a terminal with so many rows and columns shows, without its last row.
+/// Crops `text` to the terminal's size, leaving the last row free.
 fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
     let lines = text.lines().take(usize::from(rows).saturating_sub(1));
     let cut = lines.map(|line| console::truncate_str(line, columns.into(), "…"));
@@ -218,7 +218,7 @@ async fn nodes_now(cluster: &Cluster) -> Result<String, Failure> {
 async fn operations_now(cluster: &Cluster) -> Result<String, Failure> {
     let found: Document<OperationsDocument> = cluster.get("/v1/operations?limit=10").await?;
     Ok(match found.read.operations.is_empty() {
-        true => String::from("Nothing moves."),
+        true => String::from("No operation is running."),
         false => operations_table(found.read.operations.iter(), false),
     })
 }
@@ -226,16 +226,16 @@ async fn operations_now(cluster: &Cluster) -> Result<String, Failure> {
 pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer, Failure> {
     let mut found: Document<NodeListDocument> = cluster.get("/v1/nodes").await?;
     if cluster.format == Format::Wide {
-        // Only a node itself knows its version, and how much of the log it has applied.
-        let asked = found
+        // Only the node itself knows its version and its applied index.
+        let requests = found
             .read
             .nodes
             .iter()
-            .map(|it| cluster.ask_itself(&it.node));
-        let answers = join_all(asked).await;
-        for (node, answer) in found.read.nodes.iter_mut().zip(answers) {
-            if let Some(answer) = answer {
-                (node.version, node.applied) = (answer.version, answer.applied);
+            .map(|it| cluster.node_detail(&it.node));
+        let details = join_all(requests).await;
+        for (node, detail) in found.read.nodes.iter_mut().zip(details) {
+            if let Some(detail) = detail {
+                (node.version, node.applied) = (detail.version, detail.applied);
             }
         }
     }
@@ -251,7 +251,7 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
     if cluster.format != Format::Json {
         let status = cluster.get::<StatusDocument>("/v1/status").await;
         if status.is_ok_and(|status| !status.read.quorum.ok) {
-            tell("No majority of the voters answers. This is what the node knew last.");
+            tell("No quorum. This is the node's last known state.");
         }
     }
     Ok(Answer::Yes)
@@ -259,7 +259,15 @@ pub(crate) async fn nodes(cluster: &Cluster, args: &NodesArgs) -> Result<Answer,
 
 fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide: bool) -> String {
     let mut heads = vec![
-        "NODE", "ZONE", "WEIGHT#", "STATUS", "LOG", "PRIMARY#", "COPIES#", "SHARE#", "SINCE",
+        "NODE",
+        "ZONE",
+        "WEIGHT#",
+        "STATUS",
+        "RAFT",
+        "PRIMARY#",
+        "REPLICAS#",
+        "SHARE#",
+        "SINCE",
     ];
     if is_wide {
         heads.extend([
@@ -295,7 +303,7 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide:
                 .intent
                 .as_ref()
                 .map(|it| format!("{} announced", it.intent));
-            let behind = (it.behind > 0).then(|| format!("{} copies behind", it.behind));
+            let behind = (it.behind > 0).then(|| format!("{} replicas behind", it.behind));
             let notes = [unhealthy, intent, behind].into_iter().flatten();
             row.extend([
                 node.address.clone(),
@@ -328,7 +336,7 @@ pub(crate) async fn partitions(
     {
         return Err(Failure::Refused(format!("no member is called `{node}`")));
     }
-    // As `/v1/status` counts: the copies of a node that stays away are still missed.
+    // As in `/v1/status`: the replicas of an evicted node still count as missing.
     let is_missed = |node: &Node| {
         let mut all = topology.partitions();
         node.evicted && all.any(|id| topology.members(id).any(|it| it.raft_id == node.raft_id))
@@ -361,7 +369,7 @@ pub(crate) async fn partitions(
             let name = holder.node.to_string();
             match holder.role.as_str() {
                 "primary" => primary = name,
-                "joining" => notes.push(format!("copied to {name}")),
+                "joining" => notes.push(format!("copying to {name}")),
                 role => {
                     if !is_up(&name) {
                         notes.push(format!("{name} is down"));
@@ -381,9 +389,9 @@ pub(crate) async fn partitions(
         ]);
     }
     let is_clean = !args.short || rows.is_empty();
-    let heads = ["PARTITION#", "PRIMARY", "REPLICAS", "COMPLETE", "NOTES"];
+    let heads = ["PARTITION#", "PRIMARY", "REPLICAS", "IN SYNC", "NOTES"];
     cluster.show(&document, |_| match rows.is_empty() {
-        true => String::from("No partition."),
+        true => String::from("No matching partitions."),
         false => table(&heads, rows),
     });
     Ok(Answer::is(is_clean))
@@ -557,10 +565,10 @@ pub(crate) async fn events(cluster: &Cluster, args: &EventsArgs) -> Result<Answe
             }
             Err(failure) => return Err(failure),
         };
-        // A stream ends when its node stops. Then another one goes on after the last event.
+        // A stream ends when its node stops. The next stream resumes after the last event.
         while let Ok(Some(event)) = stream.next().await {
             if event.kind == "expired" {
-                tell("some events were deleted before they arrived here");
+                tell("some events expired before they were received");
                 let newest: Document<EventsDocument> = cluster.get("/v1/events?last=1").await?;
                 after = newest.read.next_after;
                 break;
@@ -597,7 +605,7 @@ pub(crate) async fn operations(
         let listed = listed.filter(|it| !args.overdue || it.state.as_str() == "overdue");
         let listed: Vec<_> = listed.collect();
         if listed.is_empty() {
-            return String::from("Nothing moves.");
+            return String::from("No operation is running.");
         }
         let is_wide = cluster.format == Format::Wide || args.overdue;
         let mut shown = operations_table(listed.into_iter(), is_wide);
@@ -632,7 +640,7 @@ fn operations_table<'a>(
     };
     if !counted_only.is_empty() {
         let count = counted(counted_only.len(), "partition");
-        let _ = write!(shown, "{count} at work (`--format wide` lists them)");
+        let _ = write!(shown, "{count} in progress (`--format wide` lists them)");
     }
     shown
 }
@@ -647,8 +655,8 @@ pub(crate) async fn pauses(cluster: &Cluster) -> Result<Answer, Failure> {
             let held = pause.held.map(|held| match (held.copies, held.partitions) {
                 (0, 0) => String::from("nothing"),
                 (0, partitions) => counted(partitions, "primary change"),
-                (1, _) => String::from("1 copy"),
-                (copies, _) => format!("{copies} copies"),
+                (1, _) => String::from("1 replica"),
+                (copies, _) => format!("{copies} replicas"),
             });
             vec![
                 pause.work.to_string(),
@@ -673,11 +681,11 @@ pub(crate) async fn may_stop(
         let risks: Vec<_> = it.risks.iter().map(|risk| escaped(&risk.text)).collect();
         risks.join("\n    ")
     };
-    let look = async || cluster.get::<MayStopDocument>(&path).await;
+    let fetch = async || cluster.get::<MayStopDocument>(&path).await;
     let left = |it: &MayStopDocument| (!it.may_stop).then(|| risks(it));
     let found = match wait {
-        true => cluster.wait_until(look, left).await?,
-        false => look().await?,
+        true => cluster.wait_until(fetch, left).await?,
+        false => fetch().await?,
     };
     cluster.show(&found, |it| match it.may_stop {
         true => String::from("yes"),

@@ -1,4 +1,5 @@
-//! Runs the commands of some pages of the guide in order, and compares what they print with the page. `BLESS=1` writes it there.
+//! Runs the commands of some pages of the guide in order, and compares their output with the page. `BLESS=1` updates
+//! the page.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,9 +9,9 @@ use clusterkit::{Grant, Token};
 
 use crate::dev::{Dev, program, wait_for_voters};
 
-/// How many lines of a long answer the page has.
+/// How many lines of a long output the page shows.
 const SHOWN: usize = 6;
-/// Other tests run these, and call [`check_sample`]: they do not end by themselves, or need a special state of the cluster.
+/// Other tests run these and call [`check_sample`]: they never exit, or need a special cluster state.
 const ELSEWHERE: [&str; 5] = [
     "clusterkit dev ",
     "clusterkit watch ",
@@ -51,14 +52,14 @@ fn compare(page_name: &str) {
             renewed.extend(printed.iter().flat_map(|line| [line, "\n"]));
             continue;
         }
-        let told = run(&dev, command);
-        let shown: Vec<&str> = told.lines().take(SHOWN).map(without_secret).collect();
+        let actual = run(&dev, command);
+        let shown: Vec<&str> = actual.lines().take(SHOWN).map(without_secret).collect();
         renewed += &format!("{}\n", shown.join("\n"));
-        if told.lines().count() > SHOWN {
+        if actual.lines().count() > SHOWN {
             renewed += "...\n";
         }
         if std::env::var_os("BLESS").is_none() {
-            check(page_name, command, &printed, &told);
+            check(page_name, command, &printed, &actual);
         }
     }
     if std::env::var_os("BLESS").is_some() {
@@ -66,13 +67,13 @@ fn compare(page_name: &str) {
     }
 }
 
-/// Fails if `told` has not the shape of the sample in `docs/cli.md` that begins with `first`.
-pub(crate) fn check_sample(first: &str, told: &str) {
+/// Fails if `actual` has not the shape of the sample in `docs/cli.md` that begins with `first`.
+pub(crate) fn check_sample(first: &str, actual: &str) {
     let page = include_str!("../../../docs/cli.md");
     let from = page.find(first).unwrap();
     let sample = page[from..].split("```").next().unwrap();
     let printed: Vec<&str> = sample.lines().filter(|it| !it.starts_with("$ ")).collect();
-    check("cli.md", first, &printed, told);
+    check("cli.md", first, &printed, actual);
 }
 
 #[test]
@@ -114,12 +115,12 @@ fn run(dev: &Dev, command: &str) -> String {
     let words = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{command}: {results}{words}");
     let words = words.lines().filter(|line| !line.starts_with(' '));
-    let told: Vec<&str> = match results.ends_with('\n') {
+    let actual: Vec<&str> = match results.ends_with('\n') {
         true => results.lines().chain(words).collect(),
         // A value as it is comes last, because it may end without a new line.
         false => words.chain(results.lines()).collect(),
     };
-    told.join("\n")
+    actual.join("\n")
 }
 
 fn operator(dev: &Dev) -> PathBuf {
@@ -127,8 +128,8 @@ fn operator(dev: &Dev) -> PathBuf {
 }
 
 /// Fails if the page shows a line that the command did not print.
-fn check(page: &str, command: &str, printed: &[&str], told: &str) {
-    let shapes: Vec<String> = told.lines().map(shape).collect();
+fn check(page: &str, command: &str, printed: &[&str], actual: &str) {
+    let shapes: Vec<String> = actual.lines().map(shape).collect();
     let known: BTreeSet<&String> = shapes.iter().collect();
     let printed: Vec<String> = printed.iter().map(|line| shape(line)).collect();
     let is_alike = printed.first() == shapes.first()
@@ -137,7 +138,7 @@ fn check(page: &str, command: &str, printed: &[&str], told: &str) {
             .all(|line| line == "..." || known.contains(line));
     assert!(
         is_alike,
-        "`{command}` prints something else than docs/{page} shows. If it is right, run this test with BLESS=1.\n{told}"
+        "`{command}` prints something else than docs/{page} shows. If it is right, run this test with BLESS=1.\n{actual}"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Arguments as people type them, and output that a terminal can show, against a node in this process.
+//! Tests argument parsing and output escaping against an in-process node.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -48,7 +48,7 @@ async fn arguments_are_read_as_typed() {
         (
             "set|a\r|--zone|'east' |--weight| 2|--operator|José",
             0,
-            "a is changed",
+            "a is updated",
         ),
         (
             "events|--since|1d|--type|Node_Changed, node_left,",
