@@ -8,20 +8,20 @@ const EVENTS = 200;
 const MARKS = { healthy: "M4 12.5l5.5 5.5L20 6.5", moving: "M4 8h15l-4-4M20 16H5l4 4", degraded: "M12 3L2 21h20zM12 10v5M12 18v.2",
   unavailable: "M8 2h8l6 6v8l-6 6H8l-6-6V8zM8.5 8.5l7 7M15.5 8.5l-7 7" };
 const WORK = {
-  repair: ["Replace the copies of dead nodes", "The copies of nodes that stay down are not replaced."],
-  drain: ["Empty nodes that leave", "Drains are recorded, but the nodes keep their copies."],
-  balance: ["Balance after changes", "New nodes stay empty, and changed weights and zones move nothing."],
+  repair: ["Replace the replicas of dead nodes", "The replicas of nodes that stay down are not replaced."],
+  drain: ["Move data off draining nodes", "Drains are recorded, but the nodes keep their replicas."],
+  balance: ["Rebalance after changes", "New nodes stay empty, and changed weights and zones move nothing."],
 };
 
 let cluster, order, status, operations = [], paused = [], events = [];
 let seen = 0, isLive = false, pointed = null, selected = null, painting = false;
 const open = new Set();
 
-// What arrives.
+// Polling.
 
 const pause = ms => new Promise(resolve => setTimeout(resolve, ms));
 
-/** Repeats `step` for ever. Asks for a token when the node wants one. */
+/** Repeats `step` forever. Prompts for a token when the node requires one. */
 async function keep(step, interval) {
   for (;;) {
     try {
@@ -32,7 +32,7 @@ async function keep(step, interval) {
       isLive = false;
       if (error.status === 403 && location.protocol === "http:") return location.replace(`https://${location.host}/ui/${location.search}`);
       if (needsToken(error)) await panels.askToken(error);
-      show($("link"), `${error.status ? error.message : "This node does not answer"}${seen ? `; as of ${time(seen)}` : ""}`);
+      show($("link"), `${error.status ? error.message : "This node is unreachable"}${seen ? `; as of ${time(seen)}` : ""}`);
       await pause(1000);
     }
     paint();
@@ -40,7 +40,7 @@ async function keep(step, interval) {
   }
 }
 
-/** Adds how many copies the cluster wants, which the status says. What is drawn depends on the object. */
+/** Adds the wanted replica count from the status. Returns a new object on a change, which triggers a redraw. */
 function complete(cluster) {
   const wanted = status?.partitions.wanted || cluster.replication_factor;
   return cluster.wanted === wanted ? cluster : { ...cluster, wanted };
@@ -80,7 +80,7 @@ async function look() {
   if (selected && selected.epoch !== cluster?.epoch) inspect(selected);
 }
 
-// What is shown.
+// Rendering.
 
 function paint() {
   if (painting || !cluster || !status) return;
@@ -109,7 +109,7 @@ function paintVerdict() {
   show($("news"), state, () => [title]);
   show($("headline"), title);
   const began = since && `Since ${time(since)}, ${duration(Date.now() - Date.parse(since))}.`;
-  show($("story"), [began, state === "degraded" && !text.includes("min_in_sync") && "Every partition is still in use.",
+  show($("story"), [began, state === "degraded" && !text.includes("min_in_sync") && "Every partition is still available.",
     sentence(next)].filter(Boolean).join(" "));
   if ($("mark").dataset.state !== state) {
     $("mark").dataset.state = state;
@@ -148,8 +148,8 @@ function paintRows() {
     : status.quorum.voters.includes(node.id) ? "voter" : "";
   const shape = rows.map(row => row.node ? [row.node.id, label(row.node)] : [row.zone, row.isShut, row.nodes.length]);
   show($("rows"), shape, () => [
-    h("div", { class: "row" }, h("span", {}, "Complete copies"), h("canvas", { id: "sum", tabindex: 0, role: "slider", "aria-label": "Partition",
-      "aria-valuemin": 0, "aria-valuemax": cluster.size - 1, "aria-valuenow": 0 }), h("span", { class: "soft" }, "copies")),
+    h("div", { class: "row" }, h("span", {}, "In-sync replicas"), h("canvas", { id: "sum", tabindex: 0, role: "slider", "aria-label": "Partition",
+      "aria-valuemin": 0, "aria-valuemax": cluster.size - 1, "aria-valuenow": 0 }), h("span", { class: "soft" }, "replicas")),
     ...rows.map(row => row.node ? nodeRow(row.node, label(row.node)) : zoneRow(row))]);
   drawSum($("sum"), order, cluster);
   for (const row of rows) {
@@ -181,18 +181,18 @@ function zoneRow({ zone, nodes, isShut, isLarge }) {
     isShut && [h("canvas", {}), h("span", { class: "number" })]);
 }
 
-/** Says who has the partition under the pointer. */
+/** Shows the replicas of the partition under the pointer. */
 function paintPointed() {
   const column = pointed ?? selected?.column;
   if (column == null) {
-    show($("pointed"), `${count(cluster.size, "partition")} from left to right, in the order of their holders when this page was opened. Click one for the reasons.`);
+    show($("pointed"), `${count(cluster.size, "partition")} from left to right, sorted by their nodes when this page was opened. Click one to see why it is placed there.`);
     return;
   }
   const partition = order[column];
   const name = at => `${cluster.nodes[at].id}${cluster.nodes[at].status === "down" ? " (down)" : ""}`;
   const primary = cluster.primaries[partition];
   const copies = cluster.replicas[partition].map(name).join(", ");
-  show($("pointed"), `Partition ${partition}: primary ${primary < 0 ? "none" : name(primary)}${copies && `, copies ${copies}`}`);
+  show($("pointed"), `Partition ${partition}: primary ${primary < 0 ? "none" : name(primary)}${copies && `, replicas ${copies}`}`);
   $("sum").setAttribute("aria-valuenow", partition);
   $("sum").setAttribute("aria-valuetext", $("pointed").textContent);
 }
@@ -200,7 +200,7 @@ function paintPointed() {
 function paintWork() {
   const lines = underway(operations);
   show($("operations"), lines, () => lines.length ? lines.slice(0, 12).map(({ title, done, total, text, late }) => h("li", {}, h("span", { class: late ? "warn" : "" }, title),
-    total > 1 && h("progress", { max: total, value: done }), text && h("small", {}, text))) : [h("li", { class: "soft" }, "Nothing moves.")]);
+    total > 1 && h("progress", { max: total, value: done }), text && h("small", {}, text))) : [h("li", { class: "soft" }, "No operation is running.")]);
   show($("pauses"), paused, () => Object.entries(WORK).map(([work, [what, effect]]) => {
     const held = paused.find(it => it.work === work);
     const name = held ? "resume" : "pause", text = held ? "Resume" : "Pause";
@@ -210,7 +210,7 @@ function paintWork() {
   }));
 }
 
-// What the operator asks for.
+// Operator input.
 
 const refresh = () => look().then(paint, () => {});
 const current = subject => cluster.nodes.find(node => node.id === subject.id) ?? subject;
@@ -227,7 +227,7 @@ async function inspect(what) {
   paint();
   if (!what) return;
   const asked = what.node ? panels.node(cluster, what, { leader: status.leader, voters: status.quorum.voters }, act) : panels.partition(cluster, what, inspect);
-  const content = await asked.catch(error => [panels.title("No answer"), h("p", {}, sentence(error.message))]);
+  const content = await asked.catch(error => [panels.title("Request failed"), h("p", {}, sentence(error.message))]);
   if (selected !== what) return;
   replace($("details"), content);
   $("details").querySelector("[data-close]").onclick = () => inspect(null);
@@ -263,7 +263,7 @@ addEventListener("keydown", event => {
 addEventListener("resize", paint);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { readColours(); paint(); });
 
-// `/ui/?look` is for screens on a wall: it has no buttons that change the cluster.
+// `/ui/?look` is for wall displays: it has no buttons that change the cluster.
 if (new URLSearchParams(location.search).has("look")) document.documentElement.dataset.only = "look";
 readColours();
 keep(watch, 100);

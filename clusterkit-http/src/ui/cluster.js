@@ -1,5 +1,5 @@
 // Turns the documents of a node into what the page shows. Touches neither the page nor the network.
-// The verdict is not made here: `/v1/status` has it.
+// The cluster status is not computed here: it comes from `/v1/status`.
 
 export const byName = new Intl.Collator("en", { numeric: true }).compare;
 export const number = value => value.toLocaleString("en");
@@ -20,7 +20,7 @@ export function duration(ms) {
   return seconds < 48 * 3600 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
-/** What a node has of a partition. */
+/** The state of a partition on one node. */
 export const NONE = 0, COPY = 1, PRIMARY = 2, BEHIND = 3, DOWN = 4, COPYING = 5;
 
 /** Reads a topology: for each node one cell per partition. */
@@ -47,7 +47,7 @@ export function read(topology) {
 
 const zones = new WeakMap();
 
-/** Returns the best that any node of a zone has of each partition. Computed once for each topology. */
+/** Merges the cells of a zone's nodes; a primary takes precedence. Computed once for each topology. */
 export function ofZone(cluster, zone, nodes) {
   if (!zones.has(cluster)) zones.set(cluster, new Map());
   const known = zones.get(cluster);
@@ -76,14 +76,14 @@ export function columns(cluster) {
 }
 
 const because = ({ trigger, trigger_node: node }) => ({
-  node_join: `${node ?? "a node"} joined`, node_leave: `${node ?? "a node"} leaves`, repair: `${node ?? "a node"} stayed down`,
-  bootstrap: "the cluster was formed", manual: "an operator asked for it" })[trigger] ?? "the balance had changed";
+  node_join: `${node ?? "a node"} joined`, node_leave: `${node ?? "a node"} is draining`, repair: `${node ?? "a node"} stayed down`,
+  bootstrap: "the cluster was bootstrapped", manual: "an operator requested it" })[trigger] ?? "the balance had changed";
 
 /** Returns the events as sentences, newest first. */
 export function story(events) {
   const lines = [];
   const plans = new Map(), outages = new Map();
-  // The node writes the sentences. Only here, one line tells what belongs together.
+  // The node supplies the sentences. The page only merges related events into one line.
   const alone = { node_joined: "", node_rejoined: "", leader_changed: "", node_changed: "", drain_started: "",
     drain_cancelled: "", config_changed: "", work_paused: "", work_resumed: "", partition_lost: "bad" };
   for (const { seq, index, at, by, type, data, text } of events) {
@@ -99,27 +99,27 @@ export function story(events) {
     if (type === "partitions_changed") {
       const taken = new Set(data.changes.filter(it => it.reason === "failover" && it.role === "primary").map(it => it.partition));
       if (!taken.size) continue;
-      const took = `${count(taken.size, "partition")} got another primary`;
+      const took = `${count(taken.size, "partition")} failed over`;
       const outage = outages.get(index);
-      if (outage) outage.text += `; ${took}`; else add(`${took} after a failure`);
+      if (outage) outage.text += `; ${took}`; else add(`${took} to a new primary`);
     }
   }
   return lines.reverse();
 }
 
-const KINDS = { join: "joins", leave: "leaves the cluster", drain: "is emptied", handover: "hands its primaries over", restart: "may restart", repair: "is waited for" };
+const KINDS = { join: "is joining", leave: "is leaving the cluster", drain: "is draining", handover: "is handing over its primaries", restart: "may restart", repair: "is awaited before repair" };
 
-/** Returns the operations in few lines: copies are grouped by the node that makes them. */
+/** Returns the operations in few lines: transfers are grouped by the node that runs them. */
 export function underway(operations) {
   const lines = [], groups = new Map();
   for (const { id, kind, node, partition, state, progress, blockers } of operations) {
     const reason = blockers[0];
     if (partition == null) {
-      const title = kind === "plan" ? "Partitions move to their new places" : `${node} ${KINDS[kind] ?? kind}`;
+      const title = kind === "plan" ? "Partitions are moving to their new nodes" : `${node} ${KINDS[kind] ?? kind}`;
       lines.push({ key: id, title, ...progress, text: reason?.text, late: state === "overdue" });
       continue;
     }
-    const does = { migration: "copies", catch_up: "updates its copies of", cleanup: "deletes old copies of" }[kind];
+    const does = { migration: "is copying", catch_up: "is catching up on", cleanup: "is deleting old replicas of" }[kind];
     const title = `${reason?.node ?? "The cluster"} ${does}`;
     const group = groups.get(title) ?? { key: title, partitions: [], done: 0, total: 0 };
     const part = reason?.copied?.total ? reason.copied : progress;

@@ -57,7 +57,7 @@ export function drawNode(canvas, columns, cells) {
   });
 }
 
-/** Draws how complete the partitions are: amber is the part that is missing. */
+/** Draws the replication state of the partitions: amber is the share of missing replicas. */
 export function drawSum(canvas, columns, cluster) {
   bars(canvas, columns, cluster, (pen, partitions, { x, width, height, scale }) => {
     let missing = 0, unserved = false;

@@ -36,13 +36,13 @@ export function replace(element, children) {
 }
 
 export class Refused extends Error {
-  constructor(status, { code = "", message = `The node answered with status ${status}.` }) {
+  constructor(status, { code = "", message = `The node responded with status ${status}.` }) {
     super(message);
     Object.assign(this, { status, code });
   }
 }
 
-// Only this page knows it. A reload forgets it.
+// Kept only in memory: a reload forgets it.
 let token = "";
 export const setToken = text => (token = text.trim());
 
@@ -55,9 +55,9 @@ export async function call(method, path, { body, headers = {}, limit = 40_000 } 
   if (used) headers.authorization = `Bearer ${used}`;
   const signal = AbortSignal.timeout(limit);
   const text = body && JSON.stringify(body);
-  const answer = await fetch(path, { method, body: text, signal, headers: { accept: "application/json", ...headers } });
-  if (answer.status === 304) return null;
-  const document = await answer.json().catch(() => ({}));
-  if (!answer.ok) throw Object.assign(new Refused(answer.status, document), { token: used });
+  const response = await fetch(path, { method, body: text, signal, headers: { accept: "application/json", ...headers } });
+  if (response.status === 304) return null;
+  const document = await response.json().catch(() => ({}));
+  if (!response.ok) throw Object.assign(new Refused(response.status, document), { token: used });
   return document;
 }
