@@ -33,17 +33,17 @@ use crate::server::{Handler, Request};
     reason = "built by the embedding crate; peers check only these ids"
 )]
 pub struct PeerIdentity {
-    /// The cluster of this node; `None` before the node has joined or formed one.
+    /// The cluster of this node; `None` before the node has joined or bootstrapped one.
     pub cluster: Option<ClusterId>,
     /// The Raft id of this node; `None` before the node has joined a cluster.
     pub raft_id: Option<RaftId>,
 }
 
-/// Information about this process, for the documents about health.
+/// Information about this process, for the health documents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
-    reason = "built by the embedding crate for every answer"
+    reason = "built by the embedding crate for every response"
 )]
 pub struct NodeInfo {
     /// The id of the node, which the operator chose.
@@ -52,22 +52,23 @@ pub struct NodeInfo {
     pub name: Arc<str>,
     /// Time since the process started.
     pub uptime: Duration,
-    /// The time of the answer.
+    /// The current time.
     pub now: UnixMillis,
     /// Time at which this node was last in contact with the cluster.
     pub last_sync: UnixMillis,
 }
 
-/// A counter of the embedding crate for `GET /metrics`. It starts at 0 with the process.
+/// A metric of the embedding crate for `GET /metrics`.
 #[derive(Clone, Debug)]
 #[allow(
     clippy::exhaustive_structs,
-    reason = "built by the embedding crate for every answer"
+    reason = "built by the embedding crate for every response"
 )]
+#[doc(alias = "Metric")]
 pub struct Figure {
     /// The name of the metric, without the prefix `clusterkit_` and without `_total` at its end.
     pub name: &'static str,
-    /// The description in the output of `GET /metrics`.
+    /// The help text in the output of `GET /metrics`.
     pub help: &'static str,
     /// The value.
     pub value: FigureValue,
@@ -79,54 +80,57 @@ pub struct Figure {
 pub enum FigureValue {
     /// A counter, which starts at 0 with the process.
     Counter(u64),
-    /// A present value.
+    /// A gauge: the current value.
     Gauge(u64),
 }
 
-/// What a node knows about the sender of a request.
+/// The result of authenticating the sender of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "the endpoints handle every case")]
 pub enum Access {
     /// The cluster is not secured: every caller may do everything.
     Open,
-    /// The cluster is secured, and the request has arrived without encryption.
+    /// The cluster is secured, and the request arrived in plaintext.
     Plain {
-        /// Whether the health and the metrics can be read nevertheless.
+        /// Whether health and metrics may be read anyway.
         may_read: bool,
     },
-    /// The caller shows neither a key nor a token.
+    /// The caller presents neither a key nor a token.
     Anonymous {
-        /// Whether the state of the cluster can be read nevertheless.
+        /// Whether the cluster state may be read anyway.
         may_read: bool,
     },
-    /// The caller has proved nothing that counts, for this reason.
+    /// The caller's credentials were rejected, for this reason.
+    #[doc(alias = "unauthenticated")]
     Unproven(String),
-    /// The token of the caller may be too new for this node.
+    /// The caller's token may be too new for this node to know. The caller should retry.
     Later(String),
-    /// The caller.
+    /// The authenticated principal.
     Known(Standing),
 }
 
-/// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who asks for a
-/// change, for the log and its events.
+/// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who requests a
+/// change; it is recorded in the Raft log and its events.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Returns the handler for all paths that are not the cluster's, if the program has one.
+    /// Returns the application's handler for all paths that are not the cluster's, if there is one.
+    #[doc(alias = "application")]
     fn program(&self) -> Option<Arc<dyn Handler>> {
         None
     }
 
-    /// Returns who sends the request with this head.
+    /// Authenticates the request with this head.
     fn access(&self, _head: &Request) -> Access {
         Access::Open
     }
 
-    /// Returns the certificates of the cluster's authorities in the form of PEM, `None` if it is not secured.
+    /// Returns the cluster's CA certificates as PEM, `None` if it is not secured.
+    #[doc(alias = "CA")]
     fn authorities(&self) -> Option<String> {
         None
     }
 
-    /// Replaces the authority of the cluster. Returns until when the former one counts, too.
+    /// Rotates the cluster's CA. Returns until when the previous CA is still trusted.
     async fn rotate_authority(
         &self,
         _wanted: RotationRequest,
@@ -134,7 +138,7 @@ pub trait Backend: Send + Sync + 'static {
         Err(not_secured())
     }
 
-    /// Makes a token, and returns its text.
+    /// Creates a token, and returns its text.
     async fn create_token(
         &self,
         _wanted: TokenRequest,
@@ -148,8 +152,8 @@ pub trait Backend: Send + Sync + 'static {
         Err(not_secured())
     }
 
-    /// Returns the control plane, `None` while the node has not joined a cluster. The endpoints then answer
-    /// 503 `not_ready`, except for health, readiness and peer requests.
+    /// Returns the control plane, `None` while the node has not joined a cluster. The endpoints then respond with 503
+    /// `not_ready`, except for health, readiness and peer requests.
     fn control(&self) -> Option<Arc<dyn ControlPlane>>;
 
     /// Returns the handler for peer requests. The endpoints also call it before the node has joined, because
@@ -162,24 +166,24 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns information about this process.
     fn info(&self) -> NodeInfo;
 
-    /// Returns the reason why this node is not ready, or `None` if it can serve its own copies. Problems of
-    /// other nodes and their partitions do not count.
+    /// Returns the reason why this node is not ready, or `None` if it can serve its own replicas. Problems of other
+    /// nodes and their partitions are ignored.
     fn unready_because(&self) -> Option<String>;
 
-    /// Returns the reason why this node is not healthy, or `None` if it is ready and a majority of the voters
-    /// supports it.
+    /// Returns the reason why this node is not healthy, or `None` if it is ready and in contact with a quorum.
     fn unhealthy_because(&self) -> Option<String>;
 
     /// Returns the work that the cluster still has to do, or `None` if the cluster is settled.
     fn unsettled_because(&self) -> Option<String>;
 
-    /// Returns whether this node is in contact with a majority of the voters. Without one, it only knows who led before.
+    /// Returns whether this node is in contact with a quorum. Without one, the leader that it knows may be stale.
+    #[doc(alias = "has_quorum")]
     fn has_majority(&self) -> bool;
 
-    /// Returns the verdict on the whole cluster in `view`.
+    /// Returns the status of the whole cluster in `view`.
     fn status(&self, view: &View) -> StatusDocument;
 
-    /// Returns additional counters for `GET /metrics`; none by default.
+    /// Returns additional metrics for `GET /metrics`; none by default.
     fn figures(&self) -> Vec<Figure> {
         Vec::new()
     }
@@ -195,17 +199,17 @@ pub trait Backend: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Returns whether the documents of earlier releases show addresses as `:port`, for old clients
-    /// on this machine. Default false.
+    /// Returns whether the documents of the Go releases show addresses as `:port`, for old clients on this machine.
+    /// Default false.
     fn legacy_addresses(&self) -> bool {
         false
     }
 
     /// Admits a node that sent `POST /join`. Only called on the leader.
     ///
-    /// Before the backend proposes anything, it must call the node at the announced address (`Identify`). If
-    /// no node or another node answers, it must refuse with `address_unverified`. Otherwise a single join
-    /// with a wrong address could break the quorum.
+    /// Before the backend proposes anything, it must call the node at the announced address (`Identify`). If no node or
+    /// another node responds, it must refuse with `address_unverified`. Otherwise a single join with a wrong address
+    /// could break the quorum.
     async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem>;
 
     /// Starts a drain of `node` (`on`), or cancels it. With `leave`, the node leaves when it has no data.
@@ -240,10 +244,10 @@ pub trait Backend: Send + Sync + 'static {
         operator: Option<&str>,
     ) -> Result<RebalanceDocument, Problem>;
 
-    /// Returns the moves that `adjustment` would cause, without carrying it out.
+    /// Returns the moves that `adjustment` would cause, without applying it.
     async fn preview(&self, adjustment: &Adjustment) -> Result<RebalanceDocument, Problem>;
 
-    /// Carries out `adjustment`. The cluster then starts the necessary moves by itself.
+    /// Applies `adjustment`. The cluster then starts the necessary moves by itself.
     async fn adjust(
         &self,
         adjustment: &Adjustment,
@@ -259,8 +263,9 @@ pub trait Backend: Send + Sync + 'static {
         operator: Option<&str>,
     ) -> Result<Applied, Problem>;
 
-    /// Orders that this node goes on without the nodes `lost` when it starts the next time, because the majority of the
-    /// voters is lost for good. Returns the partitions whose last writes are lost then. With `dry_run`, orders nothing.
+    /// Schedules recovery from a permanent loss of quorum: at its next start, this node continues without the nodes
+    /// `lost`. Returns the partitions whose latest writes are lost as a result. With `dry_run`, schedules nothing.
+    #[doc(alias = "recover")]
     async fn give_up(&self, lost: &[NodeId], dry_run: bool) -> Result<Vec<PartitionId>, Problem>;
 
     /// Returns whether `nodes` may be stopped at the same time.
@@ -274,11 +279,11 @@ pub trait Backend: Send + Sync + 'static {
         node: Option<&NodeId>,
     ) -> Result<ExplainDocument, Problem>;
 
-    /// Returns the last plans, each with its proven minimum of copies.
+    /// Returns the most recent plans, each with its proven minimum of transfers.
     async fn plans(&self) -> Result<PlansDocument, Problem>;
 
-    /// Returns the running operations that this node knows, and whether the cluster makes no copies because
-    /// too many nodes are down. Only the leader knows the latter; other nodes return `None`.
+    /// Returns the running operations that this node knows, and whether re-replication is suspended because too many
+    /// nodes are down. Only the leader knows the latter; other nodes return `None`.
     fn operations(&self) -> (Vec<Operation>, Option<bool>);
 
     /// Cancels `operation`, which must be a cancellable one from [`Self::operations`].

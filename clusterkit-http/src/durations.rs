@@ -1,4 +1,4 @@
-//! [`Durations`]: how long something took, counted in buckets for `GET /metrics`.
+//! [`Durations`]: latency histograms for `GET /metrics`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use prometheus_client::metrics::family::{Family, MetricConstructor};
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// How long most endpoints need, in seconds.
+/// The bucket bounds for request latency, in seconds.
 const REQUEST_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0];
 
 /// The labels of one series.
@@ -24,6 +24,7 @@ impl MetricConstructor<Histogram> for Bounds {
 
 /// A histogram of durations for `GET /metrics`. Clones share their counts.
 #[derive(Clone, Debug)]
+#[doc(alias = "Histogram")]
 pub struct Durations {
     name: &'static str,
     help: &'static str,
@@ -41,20 +42,20 @@ impl Durations {
         }
     }
 
-    /// Creates the histogram of the time that requests take.
+    /// Creates the request latency histogram.
     pub(crate) fn of_requests() -> Self {
-        let help = "Time from the end of a request to its answer";
+        let help = "Time from the end of a request to its response";
         Self::new("request_duration", help, REQUEST_BOUNDS)
     }
 
-    /// Shows the series with these labels from the start, so that its first duration counts as a change.
+    /// Creates the series with these labels up front, so that its first observation shows as an increase.
     #[must_use]
     pub fn with(self, labels: &[(&'static str, &str)]) -> Self {
         drop(self.series.get_or_create(&owned(labels)));
         self
     }
 
-    /// Counts one duration in the series with these labels. All series of a histogram have the same names of labels.
+    /// Records one duration in the series with these labels. All series of a histogram have the same label names.
     pub fn record(&self, labels: &[(&'static str, &str)], took: Duration) {
         let series = self.series.get_or_create(&owned(labels));
         series.observe(took.as_secs_f64());

@@ -8,20 +8,20 @@ pub const FROM: &str = "x-clusterkit-from";
 pub const TO: &str = "x-clusterkit-to";
 /// The versions of the peer wire format that the sender reads: `1`, or `1-3`.
 pub const WIRE: &str = "x-clusterkit-wire";
-/// The epoch of the topology that was used to create an answer or to route a request.
+/// The epoch of the topology that was used to create a response or to route a request.
 pub const EPOCH: &str = "x-clusterkit-epoch";
 /// The revision of a value of custom data. `If-Match` compares it.
 pub const REVISION: &str = "x-clusterkit-revision";
-/// The name of the operator who asks for a change, in a cluster without tokens. In a secured one, the name of the
-/// token counts.
+/// The name of the operator who requests a change, in a cluster without tokens. A secured cluster uses the name of the
+/// token instead.
 pub const OPERATOR: &str = "x-clusterkit-operator";
-/// The id of the node that answers.
+/// The id of the responding node.
 pub const NODE: &str = "x-clusterkit-node";
-/// The id of the node that has passed a request of a client on.
+/// The id of the node that forwarded a client's request.
 pub const FORWARDED: &str = "x-clusterkit-forwarded";
-/// The address of the owner of the key, on answers with status 421.
+/// The address of the owner of the key, on responses with status 421.
 pub const OWNER: &str = "x-clusterkit-owner";
-/// Marks the answer to a request that no handler of the program has seen.
+/// Marks the response to a request that no application handler has seen.
 pub const UNSEEN: &str = "x-clusterkit-unseen";
-/// Begins the names of headers that carry the trailers of an answer from one node to another.
+/// The prefix of headers that carry the trailers of a response from one node to another.
 pub const TRAILER_PREFIX: &str = "x-clusterkit-trailer-";

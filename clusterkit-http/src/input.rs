@@ -13,8 +13,8 @@ use clusterkit_core::text::is_blank;
 pub use clusterkit_core::text::{clean, escaped};
 use jiff::{Span, SpanRelativeTo};
 
-/// Returns whether the environment variable `name` counts as set with `value`. It does not if it is blank, or if it is a
-/// `*PORT` that Kubernetes has injected for a Service; the latter logs a warning.
+/// Returns whether the environment variable `name` is treated as set with `value`. It is not if it is blank, or if it
+/// is a `*PORT` that Kubernetes has injected for a Service; the latter logs a warning.
 #[must_use]
 pub fn is_set(name: &OsStr, value: &OsStr) -> bool {
     let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
@@ -122,7 +122,8 @@ pub fn millis(text: &str) -> Result<Duration, &'static str> {
     parsed.map_err(|_| "whole milliseconds, or a duration with a unit, like `1.5s` or `1h30m`")
 }
 
-/// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not changed.
+/// Parses a path. A leading `~` or `$HOME` is the home directory. A path that [`is_in_use`] exactly as typed is not
+/// changed.
 ///
 /// # Errors
 /// The path is blank, or begins with a home directory that is not known.
@@ -157,8 +158,8 @@ pub fn is_in_use(path: &Path) -> bool {
     }
 }
 
-/// Returns the content of a text file or a JSON body without its byte order mark. Converts UTF-16, which Windows PowerShell
-/// writes, to UTF-8.
+/// Returns the content of a text file or a JSON body without its byte order mark. Converts UTF-16, which Windows
+/// PowerShell writes, to UTF-8.
 #[must_use]
 pub fn text_file(content: &[u8]) -> Cow<'_, [u8]> {
     let (rest, unit): (_, fn([u8; 2]) -> u16) = match content {

@@ -6,7 +6,7 @@
 //! feature off, so that they do not link the control plane.
 //!
 //! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the cluster
-//! are in `clusterkit-core`. Public signatures contain no types of hyper, except those of the module `tower`.
+//! are in `clusterkit-core`. Public signatures contain no hyper types, except in the module `tower`.
 
 pub mod api;
 #[cfg(feature = "server")]

@@ -1,8 +1,8 @@
-//! [`Link`]: a connection that repeats one request with other bodies, without the cost of HTTP for each.
+//! [`Link`]: an upgraded connection that repeats one request with different bodies, without per-request HTTP overhead.
 //!
-//! The client sends the request once, without a body and with the header `upgrade: clusterkit-link-1`. After the answer
-//! 101, it sends one body at a time and waits for the answer. Six bytes stand before each body and each answer: the status
-//! (2 bytes, 0 for a request) and the length (4 bytes), both big-endian.
+//! The client sends the request once, without a body and with the header `upgrade: clusterkit-link-1`. After the 101
+//! response, it sends one body at a time and waits for the response. Each frame has a six-byte header: the status (2
+//! bytes, 0 for a request) and the length (4 bytes), both big-endian.
 //!
 //! `server/service/linked.rs` and `transport/linked.rs` are the two ends.
 
@@ -16,7 +16,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 /// The value of the header `upgrade`.
 pub(crate) const PROTOCOL: &str = "clusterkit-link-1";
 
-/// Most memory that is reserved for a body before it arrives.
+/// Maximum memory reserved for a body before it arrives.
 const RESERVE_MAX_BYTES: usize = 16 << 10;
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Link {
         tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
     }
 
-    /// Waits until the other end hangs up, or sends although it is not its turn.
+    /// Waits until the other end closes the connection or sends out of turn.
     pub(crate) async fn broken(&mut self) {
         // An error means the same.
         let _ = self.0.fill_buf().await;

@@ -4,7 +4,7 @@
 //! another network, for example a simulated or an encrypted one, or through a proxy. This module does
 //! not interpret the bytes on the connections.
 //!
-//! Each end of a connection gets a [`Proof`] of the other end's identity. TCP proves nothing.
+//! Each end of a connection gets a [`Proof`] of the other end's identity. TCP authenticates nobody.
 
 mod dns;
 mod merged;
@@ -28,11 +28,11 @@ pub use dns::DnsCache;
 pub(crate) use merged::Merged;
 pub use peeked::Peeked;
 
-/// How many new connections may wait for the server, if the system allows as many. A further one is tried again only after a
-/// second. The default of 128 is too little for clients that open a connection for each request.
+/// The listen backlog, if the system allows it. A client that overflows it retries only after a second. The default of
+/// 128 is too small for clients that open a connection for each request.
 const BACKLOG: u16 = 4_096;
 
-/// How many ports that the system chooses for IPv4 are tried, until one is free for IPv6 too.
+/// How many ephemeral IPv4 ports are tried, until one is free for IPv6 too.
 const PORT_ATTEMPTS: u32 = 8;
 
 /// One connection: bytes in both directions, in order.
@@ -43,7 +43,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + ?Sized> Stream for T {}
 /// A connection of any [`Network`].
 pub type BoxStream = Box<dyn Stream>;
 
-/// The protocols that a server of this build speaks, by their names in TLS (ALPN). The preferred one comes first.
+/// The ALPN names of the protocols that a server of this build speaks. The preferred one comes first.
 pub const PROTOCOLS: &[&str] = match cfg!(feature = "tower") {
     true => &["h2", "http/1.1"],
     false => &["http/1.1"],
@@ -85,11 +85,11 @@ pub enum Expect {
 pub struct Caller {
     /// The remote address of the connection.
     pub address: SocketAddr,
-    /// What the caller has proved about its identity.
+    /// The caller's authenticated identity, if any.
     pub proof: Proof,
 }
 
-/// A connection that a [`Listener`] has accepted, before its greeting.
+/// A connection that a [`Listener`] has accepted, before its handshake.
 #[allow(
     clippy::exhaustive_structs,
     reason = "networks build it, and it needs no other fields"
@@ -97,9 +97,10 @@ pub struct Caller {
 pub struct Arrival {
     /// The remote address of the connection.
     pub address: SocketAddr,
-    /// Exchanges the first messages, for example those of a handshake, and returns the connection with the proof
-    /// of the caller's identity. The caller may never answer, so the server must limit the time. Dropping the
-    /// future closes the connection.
+    /// Performs the handshake, if the network has one, and returns the connection with the proof of the caller's
+    /// identity. The caller may never respond, so the server must apply a timeout. Dropping the future closes the
+    /// connection.
+    #[doc(alias = "handshake")]
     pub greet: BoxFuture<'static, io::Result<(BoxStream, Proof)>>,
 }
 
@@ -111,8 +112,8 @@ impl Debug for Arrival {
     }
 }
 
-/// Returns the address by which limits count a caller. One machine can have all IPv6 addresses with the same first 64
-/// bits, so these count as one.
+/// Returns the address under which per-caller limits are tracked. One machine can own a whole IPv6 /64, so such a
+/// prefix is treated as one caller.
 #[must_use]
 pub fn site(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -123,17 +124,17 @@ pub fn site(address: IpAddr) -> IpAddr {
 
 /// Opens and accepts connections.
 ///
-/// Hosts are names or addresses without brackets. Errors must have the same kinds as errors of sockets,
-/// because the callers distinguish [`io::ErrorKind::AddrInUse`], [`io::ErrorKind::ConnectionRefused`] and
-/// others. Connections must send small writes at once.
+/// Hosts are names or addresses without brackets. Errors must have the same kinds as socket errors, because the callers
+/// distinguish [`io::ErrorKind::AddrInUse`], [`io::ErrorKind::ConnectionRefused`] and others. Connections must not
+/// delay small writes.
 #[async_trait]
 pub trait Network: Debug + Send + Sync + 'static {
     /// Connects to `to`, and returns the connection with the proof of the other end's identity. A network that
-    /// proves identities must fail if the other end does not have the expected one. TCP cannot check it.
+    /// authenticates peers must fail if the other end does not have the expected identity. TCP cannot check it.
     ///
     /// # Errors
-    /// The error of the connection attempt; no request was sent. If the host does not answer, the call may never
-    /// return, so callers must limit the time.
+    /// The error of the connection attempt; no request was sent. If the host does not respond, the call may never
+    /// return, so callers must apply a timeout.
     ///
     /// # Cancel safety
     /// Dropping the future closes what was opened.
@@ -152,7 +153,7 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// implementation cannot resolve names. A node connects to these addresses in place of the name: see [`DnsCache`].
     ///
     /// # Errors
-    /// The name is unknown, or the name service does not answer.
+    /// The name is unknown, or the name service does not respond.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -165,8 +166,8 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Returns whether `host` is the machine on which this process runs.
     fn is_own(&self, host: &str) -> bool;
 
-    /// Returns whether strangers may reach the addresses of this network. A node then refuses to listen there without keys.
-    /// By default, the program that brings a network answers for it.
+    /// Returns whether untrusted callers may reach the addresses of this network. A node then refuses to listen there
+    /// without keys. Default false: an application that supplies its own network is responsible for securing it.
     fn is_public(&self) -> bool {
         false
     }
@@ -174,8 +175,8 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Returns the local address from which this machine reaches `host`, `None` if it cannot reach it.
     fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr>;
 
-    /// Returns how many files and connections the process may have open, `None` without a limit. By default, this is the
-    /// soft `RLIMIT_NOFILE`.
+    /// Returns how many files and connections the process may have open, `None` without a limit. By default, this is
+    /// the soft `RLIMIT_NOFILE`.
     fn open_file_limit(&self) -> Option<usize> {
         #[cfg(unix)]
         {
@@ -225,7 +226,7 @@ impl TcpNetwork {
 impl Network for TcpNetwork {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
         let stream = TcpStream::connect((to.host, to.port)).await?;
-        // Otherwise a small request waits until the previous one is acknowledged.
+        // Disable Nagle's algorithm, or a small request waits until the previous one is acknowledged.
         stream.set_nodelay(true)?;
         Ok((Box::new(stream), Proof::Plain))
     }
@@ -309,8 +310,8 @@ impl Listener for TcpListener {
 
     async fn accept(&self) -> io::Result<Arrival> {
         let (stream, address) = Self::accept(self).await?;
-        // Otherwise a small answer waits until the previous one is acknowledged. The call fails if the
-        // connection was reset already. The first read then reports the error.
+        // Disable Nagle's algorithm, or a small response waits until the previous one is acknowledged. The call fails
+        // if the connection was reset already. The first read then reports the error.
         let _ = stream.set_nodelay(true);
         let stream: BoxStream = Box::new(stream);
         Ok(Arrival {

@@ -12,8 +12,8 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::net::{Listener, site};
 use crate::server::{Service, Slot, Slots};
 
-/// Pause after a connection could not be accepted, for example because no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Backoff after a failed accept, for example because no file descriptor is free.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// `ENFILE` and `EMFILE`, which have no `ErrorKind`.
 const OUT_OF_FILES: [i32; 2] = [23, 24];
@@ -64,32 +64,33 @@ async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
                 {
                     slots.shed();
                 }
-                sleep(ACCEPT_PAUSE).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let Some(Slot {
             usage,
-            stay,
+            lifetime,
             permit,
         }) = slots.acquire(site(arrival.address.ip())).await
         else {
-            Service::turn_away(arrival);
+            Service::reject(arrival);
             continue;
         };
         let service = service.clone();
         connections.spawn(async move {
             let mut served = pin!(service.connection(arrival, usage.clone()));
-            if let Some(stay) = stay
-                && timeout(stay, &mut served).await.is_err()
+            if let Some(lifetime) = lifetime
+                && timeout(lifetime, &mut served).await.is_err()
             {
                 // A request in progress gets some more time.
-                let is_over = usage.has_request() && timeout(2 * stay, &mut served).await.is_ok();
-                if !is_over {
+                let has_finished =
+                    usage.has_request() && timeout(2 * lifetime, &mut served).await.is_ok();
+                if !has_finished {
                     usage.end();
-                    let _ = timeout(stay, served).await;
+                    let _ = timeout(lifetime, served).await;
                 }
-            } else if stay.is_none() {
+            } else if lifetime.is_none() {
                 served.await;
             }
             drop(permit);

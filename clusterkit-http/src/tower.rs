@@ -1,8 +1,8 @@
-//! Connects services of the crate `tower` with the server, the endpoints and the client: [`TowerHandler`], [`Endpoints`]
-//! and [`forward`].
+//! Connects `tower` services with the server, the endpoints and the client: [`TowerHandler`], [`Endpoints`] and
+//! [`forward`].
 //!
-//! The rest of this crate has types of its own for requests and answers. Only here do the types of the crate `http` stand
-//! in public signatures, because all services of `tower` use them.
+//! The rest of this crate has its own request and response types. Only here do the types of the crate `http` appear in
+//! public signatures, because all `tower` services use them.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -43,8 +43,8 @@ use crate::routes::ClusterApi;
 use crate::server::{Closing, Content, Handler, Request, Response, finish};
 use crate::{clock, trace};
 
-/// Headers that belong to one connection. They are not passed on.
-const OF_THE_CONNECTION: &[HeaderName] = &[
+/// Hop-by-hop headers, which are not forwarded.
+const HOP_BY_HOP: &[HeaderName] = &[
     CONNECTION,
     CONTENT_LENGTH,
     HOST,
@@ -60,13 +60,13 @@ const UNSERVED_BYTES: usize = 16 << 20;
 /// How long a forwarded request still waits for its response after it was rerouted.
 const REROUTED_GRACE: Duration = Duration::from_secs(1);
 
-/// What the message of a gRPC status contains only in escaped form.
+/// The characters that must be escaped in a gRPC status message.
 const NOT_IN_STATUS: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Any error of a body.
 pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A body that is in memory: that of an answer of another node, or of a refusal.
+/// An in-memory body: that of another node's response, or of an error response.
 pub type WholeBody = UnsyncBoxBody<Bytes, Infallible>;
 
 /// A [`Handler`] that passes requests to a service.
@@ -107,30 +107,31 @@ where
         if request.method == Method::Other {
             return self.refuse(501, "the method is not supported");
         }
-        let is_passed_call = is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
-        let mut passed = HyperRequest::new(Full::new(request.body));
-        *passed.method_mut() = request.method.to_hyper();
-        *passed.uri_mut() = Uri::from(target);
-        *passed.headers_mut() = request.headers;
-        passed.extensions_mut().insert(request.caller);
+        let is_forwarded_call =
+            is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
+        let mut converted = HyperRequest::new(Full::new(request.body));
+        *converted.method_mut() = request.method.to_hyper();
+        *converted.uri_mut() = Uri::from(target);
+        *converted.headers_mut() = request.headers;
+        converted.extensions_mut().insert(request.caller);
         let mut service = self.service.clone();
-        let answered = match poll_fn(|context| service.poll_ready(context)).await {
-            Ok(()) => service.call(passed).await,
+        let result = match poll_fn(|context| service.poll_ready(context)).await {
+            Ok(()) => service.call(converted).await,
             Err(error) => Err(error),
         };
-        let (mut head, body) = match answered {
-            Ok(answer) => answer.into_parts(),
+        let (mut head, body) = match result {
+            Ok(response) => response.into_parts(),
             Err(error) => {
-                tracing::warn!(%error, "the service of the program failed");
+                tracing::warn!(%error, "the application's service failed");
                 return self.refuse(500, "the service failed");
             }
         };
-        let content = if is_passed_call {
+        let content = if is_forwarded_call {
             match with_trailers_as_headers(body, &mut head.headers, self.body_bytes).await {
                 Ok(body) => Content::Whole(body),
                 Err(error) => {
-                    tracing::warn!(%error, "an answer of the program ended early");
-                    return self.refuse(500, "the answer of the service ended early");
+                    tracing::warn!(%error, "an application response ended early");
+                    return self.refuse(500, "the service's response ended early");
                 }
             }
         } else {
@@ -192,7 +193,7 @@ fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
     Some(trailers).filter(|trailers| !trailers.is_empty())
 }
 
-/// Answers requests while the program has set no service. With 404, a client would take its data for lost.
+/// Responds with 503 while the application has set no service. With 404, a client would conclude that its data is lost.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Unserved;
@@ -204,13 +205,13 @@ impl Handler for Unserved {
     }
 
     async fn handle(&self, _request: Request) -> Response {
-        let answer = self.refuse(503, "the program on this node has set no service yet");
-        answer.header("retry-after", "1").header(UNSEEN, "1")
+        let response = self.refuse(503, "the application on this node has set no service yet");
+        response.header("retry-after", "1").header(UNSEEN, "1")
     }
 }
 
-/// The endpoints of a node as a service, for a server of the program. Nodes do not reach each other through it: they
-/// must use the port of the cluster.
+/// The endpoints of a node as a service, for the application's own server. Nodes do not reach each other through it:
+/// they must use the cluster port.
 #[derive(Clone, Debug)]
 pub struct Endpoints {
     api: Arc<ClusterApi>,
@@ -218,7 +219,7 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// Returns the endpoints of `api`. Requests that wait for news end when `closing` is cancelled.
+    /// Returns the endpoints of `api`. Watches and event streams end when `closing` is cancelled.
     #[must_use]
     pub fn new(api: ClusterApi, closing: CancellationToken) -> Self {
         Self {
@@ -227,7 +228,7 @@ impl Endpoints {
         }
     }
 
-    async fn answer<B>(self, method: Method, request: HyperRequest<B>) -> Response
+    async fn respond<B>(self, method: Method, request: HyperRequest<B>) -> Response
     where
         B: Body,
         B::Error: Into<BodyError>,
@@ -239,7 +240,7 @@ impl Endpoints {
             let problem = Problem::new(ProblemCode::NotFound, message);
             return Response::json(problem.status(), &problem);
         }
-        // The server of the program does not say who calls.
+        // The application's server does not identify the caller.
         let caller = Caller {
             address: SocketAddr::from(([0; 4], 0)),
             proof: Proof::Anonymous,
@@ -280,14 +281,14 @@ where
         let closing = self.closing.0.clone();
         async move {
             let method = Method::from_hyper(request.method());
-            let answer = endpoints.answer(method, request).await;
-            Ok(finish(method, answer, &closing).map(BodyExt::boxed_unsync))
+            let response = endpoints.respond(method, request).await;
+            Ok(finish(method, response, &closing).map(BodyExt::boxed_unsync))
         }
         .boxed()
     }
 }
 
-/// Sends a request that this node has received to `address`, and returns the answer.
+/// Forwards a request that this node has received to `address`, and returns the response.
 ///
 /// # Errors
 /// The errors of [`HttpClient::send`].
@@ -304,8 +305,8 @@ pub async fn forward(
     forward_until(client, address, (head, body), marks, limit, pending()).await
 }
 
-/// Does the same as [`forward`], but gives up when `rerouted` completes, because another node is responsible now. A request that
-/// was sent gets one more second for its response, which is often on its way after a planned change.
+/// Does the same as [`forward`], but gives up when `rerouted` completes, because another node is responsible now. A
+/// request that was sent gets one more second for its response, which is often on its way after a planned change.
 ///
 /// # Errors
 /// The errors of [`HttpClient::send`]. After `rerouted`, [`HttpError::Unreachable`] if nothing was sent, and otherwise
@@ -328,13 +329,13 @@ pub async fn forward_until(
     let mut request = HttpRequest::new(Method::from_hyper(&head.method), target)
         .body(body)
         .within(limit);
-    request.passed = without_connection(head.headers.clone());
+    request.forwarded_headers = without_hop_by_hop(head.headers.clone());
     for (name, value) in marks {
         request = request.header(name, value);
     }
     let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
     let mut sending = pin!(client.send_tracked(address, request, &is_sent));
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
         () = rerouted => {
             if !is_sent.load(Ordering::Relaxed) {
@@ -345,37 +346,37 @@ pub async fn forward_until(
                 after: begun.elapsed(),
             })?
         }
-        answer = &mut sending => answer,
+        response = &mut sending => response,
     }?;
-    let status = StatusCode::from_u16(answer.status())
+    let status = StatusCode::from_u16(response.status())
         .map_err(|error| HttpError::protocol(address, error))?;
-    let body = Full::new(answer.body().clone());
-    let mut headers = without_connection(answer.headers);
-    let mut passed = HyperResponse::new(match take_trailers(&mut headers) {
+    let body = Full::new(response.body().clone());
+    let mut headers = without_hop_by_hop(response.headers);
+    let mut converted = HyperResponse::new(match take_trailers(&mut headers) {
         Some(trailers) => body.with_trailers(ready(Some(Ok(trailers)))).boxed_unsync(),
         None => body.boxed_unsync(),
     });
-    *passed.status_mut() = status;
-    *passed.headers_mut() = headers;
-    Ok(passed)
+    *converted.status_mut() = status;
+    *converted.headers_mut() = headers;
+    Ok(converted)
 }
 
-/// Returns the answer of a service that refuses a request: an error document, or a status of gRPC.
+/// Returns the response for a rejected request: an error document, or a gRPC status.
 #[must_use]
 pub fn refusal(is_grpc: bool, problem: &Problem) -> HyperResponse<WholeBody> {
     if is_grpc {
         return grpc_refusal(problem);
     }
     let document = serde_json::to_vec(problem).unwrap_or_default();
-    let mut answer = HyperResponse::new(Full::from(document).boxed_unsync());
-    *answer.status_mut() =
+    let mut response = HyperResponse::new(Full::from(document).boxed_unsync());
+    *response.status_mut() =
         StatusCode::from_u16(problem.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let headers = answer.headers_mut();
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if matches!(problem.status(), 429 | 503) {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
-    answer
+    response
 }
 
 fn grpc_refusal(problem: &Problem) -> HyperResponse<WholeBody> {
@@ -384,8 +385,8 @@ fn grpc_refusal(problem: &Problem) -> HyperResponse<WholeBody> {
         ProblemCode::StaleRoute | ProblemCode::NotReady => "14", // UNAVAILABLE: nothing was done.
         _ => "2",                         // UNKNOWN
     };
-    let mut answer = HyperResponse::new(Full::default().boxed_unsync());
-    let headers = answer.headers_mut();
+    let mut response = HyperResponse::new(Full::default().boxed_unsync());
+    let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert("grpc-status", HeaderValue::from_static(status));
     headers.insert(EPOCH, HeaderValue::from(problem.epoch.value()));
@@ -393,11 +394,11 @@ fn grpc_refusal(problem: &Problem) -> HyperResponse<WholeBody> {
     if let Ok(message) = HeaderValue::try_from(message) {
         headers.insert("grpc-message", message);
     }
-    answer
+    response
 }
 
-fn without_connection(mut headers: HeaderMap) -> HeaderMap {
-    for name in OF_THE_CONNECTION {
+fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {
+    for name in HOP_BY_HOP {
         headers.remove(name);
     }
     headers

@@ -1,12 +1,12 @@
-//! Carries traces between processes, in the header `traceparent` of the W3C.
+//! Propagates traces between processes in the W3C `traceparent` header.
 //!
-//! The spans are those of `tracing`. With the feature `opentelemetry`, a request carries the context of the span in which it
-//! was sent, and the span of its handler gets the sender's span as its parent. The program chooses the propagator of
-//! OpenTelemetry and its exporter. Without the feature, spans only stand in the logs.
+//! The spans are those of `tracing`. With the feature `opentelemetry`, a request carries the context of the span in
+//! which it was sent, and the span of its handler gets the sender's span as its parent. The application chooses the
+//! OpenTelemetry propagator and exporter. Without the feature, spans only appear in the logs.
 
 use hyper::HeaderMap;
 
-/// Adds the context of the current span to the headers of a request. Replaces the one of a request that is passed on.
+/// Adds the context of the current span to the headers of a request. Replaces that of a forwarded request.
 #[cfg(feature = "opentelemetry")]
 pub(crate) fn inject(headers: &mut HeaderMap) {
     use hyper::header::{HeaderName, HeaderValue};

@@ -23,13 +23,13 @@ use crate::net::{Expect, Network, TcpNetwork};
 use crate::wire;
 use linked::Links;
 
-/// The beginning of the path of all peer requests.
+/// The path prefix of all peer requests.
 pub(crate) const PEER_PATH: &str = "/peer/v1/";
 
-/// Time limit for a request. Raft has shorter limits; this one ends requests that no task waits for.
-const DEADLINE: Duration = Duration::from_secs(30);
-/// Time limit for a snapshot, which may be large.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(300);
+/// Timeout for a request. Raft has shorter timeouts; this one ends requests that no task waits for.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a snapshot, which may be large.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The largest snapshot that can be sent or received (1 GiB).
 pub(crate) const SNAPSHOT_MAX_BYTES: usize = 1 << 30;
@@ -37,14 +37,14 @@ pub(crate) const SNAPSHOT_MAX_BYTES: usize = 1 << 30;
 /// The HTTP implementation of [`Transport`]. Clones share pools and identity.
 #[derive(Clone, Debug)]
 pub struct HttpTransport {
-    /// For requests of Raft, reports and probes. Its connections are separate, so that forwarded proposals
-    /// never delay a heartbeat.
+    /// For Raft requests, heartbeats and probes. Its connections are separate, so that forwarded proposals never delay
+    /// a heartbeat.
     consensus: HttpClient,
     /// For proposals that are forwarded to the leader, joins and identification.
     forwarded: HttpClient,
-    /// For messages of the program, which may be large and many.
-    program: HttpClient,
-    /// Most messages of the program take these.
+    /// For application messages, which may be large and frequent.
+    application: HttpClient,
+    /// The fast path for most application messages.
     links: Arc<Links>,
     identity: Arc<RwLock<PeerIdentity>>,
 }
@@ -62,7 +62,7 @@ impl HttpTransport {
         Self {
             consensus: HttpClient::over(Arc::clone(network), limits.clone()),
             forwarded: HttpClient::over(Arc::clone(network), limits.clone()),
-            program: HttpClient::over(Arc::clone(network), limits.clone()),
+            application: HttpClient::over(Arc::clone(network), limits.clone()),
             links: Arc::default(),
             identity: Arc::default(),
         }
@@ -82,27 +82,27 @@ impl HttpTransport {
         self.links.forget(|_| true);
     }
 
-    /// Closes the unused connections to `address`. Call this when the peer has stopped.
+    /// Closes the idle connections to `address`. Call this when the peer has stopped.
     pub fn forget(&self, address: &str) {
         self.consensus.forget(address);
         self.forwarded.forget(address);
-        self.program.forget(address);
+        self.application.forget(address);
         self.links.forget(|at| at == address);
     }
 
-    /// Opens new connections from now on, because this node shows another certificate on them.
+    /// Opens new connections from now on, because this node presents a new certificate.
     pub fn forget_all(&self) {
         self.consensus.forget_all();
         self.forwarded.forget_all();
-        self.program.forget_all();
+        self.application.forget_all();
         self.links.forget(|_| true);
     }
 
     fn request(&self, to: &PeerAddress, kind: RpcKind, body: Bytes) -> HttpRequest {
         let identity = *self.identity.read().unwrap_or_else(PoisonError::into_inner);
         let deadline = match kind {
-            RpcKind::Snapshot | RpcKind::FollowSnapshot => SNAPSHOT_DEADLINE,
-            _ => DEADLINE,
+            RpcKind::Snapshot | RpcKind::FollowSnapshot => SNAPSHOT_TIMEOUT,
+            _ => REQUEST_TIMEOUT,
         };
         let mut request = HttpRequest::post(format!("{PEER_PATH}{kind}"))
             .header(headers::WIRE, wire::text(&wire::VERSIONS))
@@ -117,7 +117,7 @@ impl HttpTransport {
             request = request.response_limit_bytes(SNAPSHOT_MAX_BYTES);
         }
         if kind == RpcKind::Identify && to.address.parse::<SocketAddr>().is_err() {
-            // The caller wants to know where the name leads now, not where it led when a connection was opened.
+            // The caller wants to know what the name resolves to now, not when a pooled connection was opened.
             request = request.header("connection", "close");
         }
         if let Some(cluster) = identity.cluster {
@@ -135,7 +135,7 @@ impl HttpTransport {
     const fn client(&self, kind: RpcKind) -> &HttpClient {
         match kind {
             RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
-            RpcKind::Program => &self.program,
+            RpcKind::Program => &self.application,
             _ => &self.consensus,
         }
     }
@@ -149,13 +149,13 @@ impl HttpTransport {
         let client = self.client(kind);
         if kind == RpcKind::Program {
             let head = || self.request(to, kind, Bytes::new());
-            let sent = timeout(DEADLINE, self.links.send(client, to, head, &body)).await;
-            let late = |_| HttpError::Timeout {
+            let sent = timeout(REQUEST_TIMEOUT, self.links.send(client, to, head, &body)).await;
+            let timed_out = |_| HttpError::Timeout {
                 address: to.address.clone(),
-                after: DEADLINE,
+                after: REQUEST_TIMEOUT,
             };
-            if let Some(answer) = sent.map_err(late)?? {
-                return Ok(answer);
+            if let Some(response) = sent.map_err(timed_out)?? {
+                return Ok(response);
             }
         }
         Box::pin(client.send(&to.address, self.request(to, kind, body))).await
@@ -171,9 +171,9 @@ impl Transport for HttpTransport {
         body: Bytes,
     ) -> Result<Bytes, TransportError> {
         match self.exchange(to, kind, body).await {
-            Ok(answer) if answer.is_success() => Ok(answer.into_body()),
-            Ok(answer) => {
-                let error = refusal(to.clone(), &answer);
+            Ok(response) if response.is_success() => Ok(response.into_body()),
+            Ok(response) => {
+                let error = refusal(to.clone(), &response);
                 if matches!(error, TransportError::Refused { .. }) {
                     // A stale address may have led to another node. Retries must not keep that connection alive.
                     self.client(kind).forget(&to.address);
@@ -185,10 +185,10 @@ impl Transport for HttpTransport {
     }
 }
 
-fn refusal(peer: PeerAddress, answer: &HttpResponse) -> TransportError {
-    let Some(problem) = answer.problem() else {
-        let detail = format!("status {}", answer.status());
-        return match answer.status() {
+fn refusal(peer: PeerAddress, response: &HttpResponse) -> TransportError {
+    let Some(problem) = response.problem() else {
+        let detail = format!("status {}", response.status());
+        return match response.status() {
             // The server had too many connections and did not read the request.
             503 => TransportError::Unreachable {
                 peer,

@@ -1,7 +1,7 @@
-//! The documents of earlier ClusterKit releases.
+//! The documents of the Go releases.
 //!
-//! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed. The fields
-//! have the same order as in the old releases. `routes/legacy.rs` creates the documents.
+//! Clients, scripts and dashboards read them. Fields may be added, but never renamed or removed. The field order is
+//! that of the Go releases. `routes/legacy.rs` builds the documents.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::status::StatusDocument;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HealthDocument {
-    /// Always true: a process that answers is alive.
+    /// Always true: a process that responds is alive.
     pub success: bool,
     /// `healthy`.
     pub message: String,
@@ -26,7 +26,7 @@ pub struct HealthDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ReadyDocument {
-    /// Whether this node can serve its own copies. Other nodes do not count.
+    /// Whether this node can serve its own replicas, regardless of other nodes.
     pub ready: bool,
     /// The reason why the node is not ready; absent if it is ready.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -44,7 +44,7 @@ pub struct ReadyDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DetailedHealthDocument {
-    /// Whether the node can serve its own copies and a majority of the voters supports it.
+    /// Whether the node can serve its own replicas and is in contact with a quorum.
     pub healthy: bool,
     /// The id of this node.
     pub node_id: String,
@@ -68,13 +68,13 @@ pub struct DetailedHealthDocument {
     /// The unhealthy statuses that nodes reported about themselves; absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub unhealthy_nodes: Vec<UnhealthyDocument>,
-    /// Same as `unhealthy_nodes`, for clients of earlier releases.
+    /// Same as `unhealthy_nodes`; kept for older clients.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub vetoes: Vec<UnhealthyDocument>,
     /// The reason why the node is not healthy; absent if it is healthy.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub message: Option<String>,
-    /// The verdict on the whole cluster, as in `/v1/status`; absent if the node does not belong to one.
+    /// The cluster status, as in `/v1/status`; absent if the node does not belong to a cluster.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub cluster: Option<StatusDocument>,
 }
@@ -87,9 +87,9 @@ pub struct MetricsDocument {
     pub node_count: usize,
     /// Number of partitions in the cluster.
     pub partition_count: usize,
-    /// Number of answered requests since the process started.
+    /// Number of requests served since the process started.
     pub request_count: u64,
-    /// Number of requests that were answered with status 400 or above.
+    /// Number of responses with status 400 or above.
     pub error_count: u64,
     /// Time at which this node last applied an entry or received a message from the leader, RFC 3339.
     pub last_sync: String,
@@ -114,7 +114,7 @@ pub struct LeaderDocument {
     pub leader_ip: String,
     /// The term of the leader.
     pub term: u64,
-    /// Time at which the answering node learned of the leader, RFC 3339.
+    /// Time at which the responding node learned of the leader, RFC 3339.
     pub elected_at: String,
 }
 
@@ -127,15 +127,15 @@ pub struct ConsensusStatsDocument {
     pub state: String,
     /// The current term.
     pub term: u64,
-    /// The index of the last entry in the local log.
+    /// The index of the last entry in the local Raft log.
     pub last_log_index: u64,
-    /// The term of the last entry in the local log.
+    /// The term of the last entry in the local Raft log.
     pub last_log_term: u64,
     /// The index of the last entry that is known to be committed.
     pub commit_index: u64,
     /// The index of the last applied entry.
     pub applied_index: u64,
-    /// Number of other members of the log.
+    /// Number of other Raft members.
     pub num_peers: usize,
     /// The id of the leader; empty if there is none.
     pub leader: String,
@@ -191,11 +191,11 @@ pub struct KeyDocument {
     pub primary: Option<NodeDocument>,
     /// The replicas, best first.
     pub replicas: Vec<NodeDocument>,
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: u64,
 }
 
-/// A node, in the format of the old releases.
+/// A node, in the format of the Go releases.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -238,7 +238,7 @@ pub struct NodesDocument {
     pub nodes: Vec<NodeDocument>,
     /// Number of nodes in the cluster.
     pub total: usize,
-    /// Most nodes on one page.
+    /// Maximum number of nodes on a page.
     pub limit: usize,
     /// Number of nodes before this page.
     pub offset: usize,
@@ -255,7 +255,7 @@ pub struct NodesDocument {
 pub struct ClusterDocument {
     /// The cluster.
     pub cluster: ClusterBody,
-    /// How a key becomes a partition.
+    /// How keys are hashed to partitions.
     pub hash_config: HashConfigDocument,
 }
 
@@ -264,7 +264,7 @@ pub struct ClusterDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterBody {
-    /// The name of the cluster, like in the old releases. The real id is in `/v1/topology`.
+    /// The name of the cluster, as in the Go releases. The real id is in `/v1/topology`.
     pub id: String,
     /// The name of the cluster.
     pub name: String,
@@ -294,11 +294,11 @@ pub struct ClusterConfigDocument {
     pub cluster_name: String,
     /// Number of partitions.
     pub partition_count: u32,
-    /// Number of copies that each partition should have.
+    /// Number of replicas that each partition should have, including the primary.
     pub replication_factor: u32,
 }
 
-/// How a key becomes a partition, in [`ClusterDocument`].
+/// How keys are hashed to partitions, in [`ClusterDocument`].
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -314,7 +314,7 @@ pub struct HashConfigDocument {
     /// The seed; absent for `md5`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub seed: Option<u64>,
-    /// `modulo` or `multiply_shift`: how the number becomes a partition. Absent for `md5`, which uses modulo.
+    /// `modulo` or `multiply_shift`: how the hash is reduced to a partition. Absent for `md5`, which uses modulo.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub reduce: Option<String>,
 }
@@ -326,13 +326,13 @@ pub struct HashConfigDocument {
 pub struct JoinDocument {
     /// The joining node.
     pub node: NodeDocument,
-    /// The address of a separate Raft port, which only old releases have. May be empty.
+    /// The address of a separate Raft port, which only the Go releases have. May be empty.
     #[serde(default)]
     pub raft_addr: String,
 }
 
 impl JoinDocument {
-    /// Creates the request of `node` to join.
+    /// Creates the join request for `node`.
     #[must_use]
     pub fn new(node: NodeDocument) -> Self {
         Self {
@@ -342,7 +342,7 @@ impl JoinDocument {
     }
 }
 
-/// The answer to `POST /join`.
+/// The response to `POST /join`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -356,7 +356,7 @@ pub struct JoinReplyDocument {
 }
 
 impl JoinReplyDocument {
-    /// Creates the answer for the node `node_id`, which has joined `cluster_id` with `node_count` nodes.
+    /// Creates the response for the node `node_id`, which has joined `cluster_id` with `node_count` nodes.
     #[must_use]
     pub fn new(cluster_id: String, node_count: usize, node_id: String) -> Self {
         Self {
@@ -384,7 +384,7 @@ pub struct JoinedDocument {
     pub node_id: String,
 }
 
-/// The answer to `POST /join` on a node that is not the leader, with status 307.
+/// The response to `POST /join` on a node that is not the leader, with status 307.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JoinRedirect {
@@ -394,12 +394,12 @@ pub struct JoinRedirect {
     pub leader_id: String,
     /// The address of the leader.
     pub leader_ip: String,
-    /// The description for people.
+    /// A human-readable description.
     pub message: String,
 }
 
 impl JoinRedirect {
-    /// Creates the answer that redirects to the leader.
+    /// Creates the response that redirects to the leader.
     #[must_use]
     pub fn new(leader_id: &str, leader_ip: &str) -> Self {
         Self {

@@ -1,6 +1,6 @@
-//! `/v1/events`: the events of the cluster, with the ids of the nodes.
+//! `/v1/events`: cluster events, with Raft ids resolved to node ids.
 //!
-//! `clusterkit_core::event` defines the events and how they are written.
+//! `clusterkit_core::event` defines the events and their serialisation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,9 +35,9 @@ pub struct EventsDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EventDocument {
-    /// The number of the event. Numbers have no gaps, except that each element of `lost` takes one.
+    /// The sequence number. There are no gaps, except that each element of `lost` takes one number.
     pub seq: EventSeq,
-    /// The log index of the command that caused the event.
+    /// The Raft log index of the command that caused the event.
     pub index: LogIndex,
     /// The epoch after this command.
     pub epoch: Epoch,
@@ -49,7 +49,7 @@ pub struct EventDocument {
     /// The event as a sentence.
     #[serde(default)]
     pub text: String,
-    /// With `partition_lost`: all partitions that the log entry has lost. `data` repeats the last of them.
+    /// With `partition_lost`: all partitions that this log entry marks as lost. `data` repeats the last of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<Details>"))]
     pub lost: Vec<PartitionLost<String>>,
@@ -60,7 +60,7 @@ pub struct EventDocument {
     pub kind: Option<EventKind<String, String>>,
 }
 
-/// How an [`EventKind`] is written.
+/// The JSON schema of an [`EventKind`].
 #[cfg(feature = "openapi")]
 #[derive(schemars::JsonSchema)]
 #[allow(dead_code, reason = "only its schema is used")]
@@ -81,7 +81,8 @@ impl EventDocument {
         events.chunk_by(move |a, b| a.index == b.index && is_loss(a) && is_loss(b))
     }
 
-    /// Creates the document for one of [`Self::groups`], with the ids of the nodes from `state`. An empty group has none.
+    /// Creates the document for one of [`Self::groups`], with the ids of the nodes from `state`. An empty group has
+    /// none.
     #[must_use]
     pub fn new(group: &[Arc<Event>], state: &ClusterState) -> Option<Self> {
         let event = group.last()?;
@@ -101,7 +102,7 @@ impl EventDocument {
             by: event.by.as_deref().map(String::from),
             text: match group.len() {
                 1 => sentence(event, state),
-                lost => format!("the last complete copies of {lost} partitions are lost"),
+                lost => format!("the last in-sync replicas of {lost} partitions are lost"),
             },
             lost: lost.collect(),
             kind: event.kind.clone().resolve(name, rfc3339),
@@ -140,11 +141,11 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
     let because = |trigger: PlanTrigger, node: Option<RaftId>| {
         let node = node.map_or_else(|| String::from("a node"), name);
         match trigger {
-            PlanTrigger::Bootstrap => String::from("the cluster was formed"),
+            PlanTrigger::Bootstrap => String::from("the cluster was bootstrapped"),
             PlanTrigger::NodeJoin => format!("{node} joined"),
-            PlanTrigger::NodeLeave => format!("{node} gives its data away"),
+            PlanTrigger::NodeLeave => format!("{node} is draining"),
             PlanTrigger::Repair => format!("{node} stayed down"),
-            PlanTrigger::Manual => String::from("an operator asked for it"),
+            PlanTrigger::Manual => String::from("an operator requested it"),
             _ => String::from("the balance had changed"),
         }
     };
@@ -160,7 +161,7 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
                 0 => format!("{} changed", partitions(changed.partitions)),
                 taken => {
                     let taken = counted(taken, "partition");
-                    format!("{taken} got another primary after a failure")
+                    format!("{taken} failed over to a new primary")
                 }
             }
         }
@@ -195,7 +196,7 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
         EventKind::LeaderChanged(it) => format!("{} is the leader", name(it.node)),
         EventKind::PartitionLost(it) => {
             format!(
-                "the last complete copy of partition {} is lost",
+                "the last in-sync replica of partition {} is lost",
                 it.partition
             )
         }
@@ -210,13 +211,13 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
         }
         EventKind::DrainStarted(it) => {
             let leaves = if it.leave {
-                ", to leave the cluster"
+                " and will leave the cluster"
             } else {
                 ""
             };
-            format!("{} gives its data away{leaves}", name(it.node))
+            format!("{} is draining{leaves}", name(it.node))
         }
-        EventKind::DrainCancelled(it) => format!("{} takes data again", name(it.node)),
+        EventKind::DrainCancelled(it) => format!("{} accepts data again", name(it.node)),
         EventKind::ConfigChanged(it) => format!("settings changed: {it}"),
         EventKind::WorkPaused(it) => match &*it.reason {
             "" => format!("{} was paused", it.work),

@@ -31,7 +31,7 @@ pub struct PauseDocument {
     /// The operator, if known.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub by: Option<String>,
-    /// What would move if the work went on. Only `GET /v1/pauses` tells it, because it needs a plan.
+    /// What would move if the work were resumed. Only `GET /v1/pauses` reports it, because it needs a plan.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub held: Option<HeldDocument>,
 }
@@ -41,7 +41,7 @@ pub struct PauseDocument {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HeldDocument {
-    /// Number of copies that are not made.
+    /// Number of replica transfers that are held back.
     pub copies: usize,
     /// Number of partitions whose holders or primary do not change.
     pub partitions: usize,
@@ -112,14 +112,14 @@ pub struct PauseRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OperationsDocument {
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: Epoch,
     /// First the operations of nodes, then the plan, then the partitions in ascending order.
     pub operations: Vec<OperationDocument>,
-    /// Number of operations that are not listed because of the limit.
+    /// Number of operations omitted because of `limit`.
     pub left_off: usize,
-    /// Whether the cluster makes no copies because too many nodes are down. Only the leader knows this; other
-    /// nodes answer `None`.
+    /// Whether re-replication is suspended because too many nodes are down. Only the leader knows this; other nodes
+    /// return `None`.
     pub protected: Option<bool>,
     /// The work that an operator has paused.
     pub paused: Vec<PauseDocument>,
@@ -151,7 +151,7 @@ impl OperationsDocument {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RecoveryRequest {
-    /// The nodes that do not come back.
+    /// The permanently lost nodes.
     pub lost: Vec<NodeId>,
 }
 
@@ -163,16 +163,16 @@ impl RecoveryRequest {
     }
 }
 
-/// The answer to `POST /v1/recovery`: the cluster goes on without the lost nodes when `node` has been started again.
+/// The response to `POST /v1/recovery`: the cluster continues without the lost nodes once `node` has restarted.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecoveryDocument {
-    /// The node that has answered.
+    /// The responding node.
     pub node: NodeId,
-    /// The partitions whose last writes are lost, because only the lost nodes had complete copies.
+    /// The partitions whose latest writes are lost, because only the lost nodes had in-sync replicas.
     pub partitions: Vec<PartitionId>,
-    /// Those of them that are lost altogether, because only the lost nodes had copies.
+    /// Those of them that are lost entirely, because only the lost nodes had replicas.
     #[serde(default)]
     pub without_copy: Vec<PartitionId>,
     /// When the node was last in contact with the cluster, RFC 3339. It does not know what has changed since.
@@ -208,7 +208,7 @@ pub struct SettledDocument {
     /// The work that is left, the most urgent first; absent if the cluster is settled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub message: Option<String>,
-    /// The epoch that the answering node knows.
+    /// The epoch that the responding node knows.
     pub epoch: Epoch,
 }
 
@@ -243,7 +243,7 @@ pub struct OperationDocument {
     pub since: String,
     /// Time at which the operation should have ended, RFC 3339. A new leader extends it.
     pub deadline: String,
-    /// The progress, in copies or partitions.
+    /// The progress, in replica transfers or partitions.
     pub progress: Progress,
     /// The reasons why the operation must wait.
     pub blockers: Vec<BlockerDocument>,
@@ -293,7 +293,7 @@ impl From<Blocker> for BlockerDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MayStopDocument {
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: Epoch,
     /// The requested nodes.
     pub nodes: Vec<NodeId>,
@@ -304,7 +304,7 @@ pub struct MayStopDocument {
 }
 
 impl MayStopDocument {
-    /// Creates the document with the `answer` for `nodes`.
+    /// Creates the document from the result of the check for `nodes`.
     #[must_use]
     pub fn new(nodes: Vec<NodeId>, answer: MayStop) -> Self {
         let may_stop = answer.is_yes();
@@ -369,7 +369,7 @@ pub struct UnhealthyDocument {
     pub node: NodeId,
     /// `unhealthy` or `down`.
     pub health: Health,
-    /// The reason that the program gave.
+    /// The reason that the application gave.
     pub reason: String,
     /// Time at which the cluster learned of the status, RFC 3339.
     pub since: String,

@@ -1,7 +1,7 @@
-//! The documents about placement: rebalance and its preview, explanations, and changes at runtime.
+//! The documents about placement: rebalance and its preview, explanations, and runtime changes.
 //!
-//! Reasons, limits and loads are values of `clusterkit_core::explain`. Reasons and limits are sent together
-//! with their text.
+//! Reasons, limits (placement constraints) and loads are values of `clusterkit_core::explain`. Reasons and limits are
+//! sent together with their text.
 
 use clusterkit_core::config::{ClusterConfig, ConfigChange};
 use clusterkit_core::event::{PlanTrigger, Role};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::text::rfc3339;
 
-/// The answer to `POST /v1/rebalance`: the moves of the plan. With `dry_run`, the moves are not carried out.
+/// The response to `POST /v1/rebalance`: the moves of the plan. With `dry_run`, the moves are not applied.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -23,29 +23,29 @@ pub struct RebalanceDocument {
     pub dry_run: bool,
     /// The epoch on which the placement was computed.
     pub epoch: Epoch,
-    /// The id of the placement. A request with this id in `apply` carries out exactly this placement. `None`
-    /// for the preview of another change.
+    /// The id of the placement. A request with this id in `apply` applies exactly this placement. `None` for the
+    /// preview of another change.
     #[serde(default)]
     pub id: Option<PreviewId>,
     /// The plan; `None` for a dry run, or if nothing has to be moved.
     pub plan: Option<PlanId>,
     /// The partitions whose holders or primary change.
     pub moves: Vec<MoveDocument>,
-    /// Number of copies that must be made.
+    /// Number of replica transfers.
     pub copies: usize,
-    /// The proven minimum of copies for any placement within the same limits; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
     #[serde(default)]
     pub minimum: Option<usize>,
-    /// All copies that are made or deleted.
+    /// All replicas that are added or deleted.
     #[serde(default)]
     pub transfers: Vec<Transfer>,
     /// All changes of a primary.
     #[serde(default)]
     pub primary_changes: Vec<PrimaryChange>,
-    /// For each node, its number of copies and primaries before and after the plan, and the target.
+    /// For each node, its number of replicas and primaries before and after the plan, and the target.
     #[serde(default)]
     pub nodes: Vec<NodeLoad>,
-    /// The limits that restrict the placement.
+    /// The constraints that restrict the placement.
     #[serde(default)]
     pub limits: Vec<LimitDocument>,
 }
@@ -93,7 +93,7 @@ impl MoveDocument {
     }
 }
 
-/// A limit that restricts a placement, with its text.
+/// A constraint that restricts a placement, with its text.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -106,7 +106,7 @@ pub struct LimitDocument {
 }
 
 impl LimitDocument {
-    /// Tells whether fewer nodes take data than the replication factor.
+    /// Returns whether fewer nodes accept data than the replication factor.
     #[must_use]
     pub const fn is_under_replicated(&self) -> bool {
         matches!(self.limit, Limit::UnderReplicated { .. })
@@ -148,12 +148,12 @@ pub struct ExplainDocument {
     pub partition: Option<PartitionId>,
     /// The requested node.
     pub node: Option<NodeId>,
-    /// The reasons for the present placement, from a plan that was computed for this request.
+    /// The reasons for the current placement, from a plan that was computed for this request.
     pub present: ExplanationDocument,
-    /// The reasons for the last move, from the newest plan in the log that affected the partition or node;
-    /// `None` if the answering node remembers no such plan.
+    /// The reasons for the last move, from the newest committed plan that affected the partition or node; `None` if the
+    /// responding node retains no such plan.
     pub recorded: Option<ExplanationDocument>,
-    /// The answering node remembers all plans after this log index; 0 means the whole log.
+    /// The responding node retains all plans after this Raft log index; 0 means the whole log.
     #[serde(default)]
     pub recorded_after: LogIndex,
     /// All reasons, with one sentence per line.
@@ -161,7 +161,7 @@ pub struct ExplainDocument {
 }
 
 impl ExplainDocument {
-    /// Creates the answer about `partition` and `node`. The node remembers all plans after the index `after`.
+    /// Creates the explanation for `partition` and `node`. The node retains all plans after the index `after`.
     #[must_use]
     pub fn new(
         partition: Option<PartitionId>,
@@ -199,7 +199,7 @@ impl ExplainDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ExplanationDocument {
-    /// The id of the plan in the log; `None` if the plan was only computed for this request.
+    /// The id of the committed plan; `None` if the plan was only computed for this request.
     #[serde(default)]
     pub plan: Option<PlanId>,
     /// The epoch on which the plan was computed.
@@ -210,9 +210,9 @@ pub struct ExplanationDocument {
     pub trigger: PlanTrigger,
     /// The node that caused the plan, if there is one.
     pub trigger_node: Option<NodeId>,
-    /// Number of copies that the plan makes.
+    /// Number of replica transfers in the plan.
     pub copies: usize,
-    /// The proven minimum of copies for any placement within the same limits; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
     pub minimum: Option<usize>,
     /// The reasons that apply to the cluster and to the requested node.
     pub reasons: Vec<ReasonDocument>,
@@ -236,12 +236,12 @@ impl From<Explanation> for ExplanationDocument {
     }
 }
 
-/// `GET /v1/plans`: the last plans of the log.
+/// `GET /v1/plans`: the most recent committed plans.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct PlansDocument {
-    /// The answering node remembers all plans after this log index; 0 means the whole log.
+    /// The responding node retains all plans after this Raft log index; 0 means the whole log.
     pub after: LogIndex,
     /// The plans that changed something, newest first.
     pub plans: Vec<PlanDocument>,
@@ -255,7 +255,7 @@ impl PlansDocument {
     }
 }
 
-/// One plan of the log.
+/// One committed plan.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -270,9 +270,9 @@ pub struct PlanDocument {
     pub trigger: PlanTrigger,
     /// The node that caused the plan, if there is one.
     pub trigger_node: Option<NodeId>,
-    /// Number of copies that the plan makes.
+    /// Number of replica transfers in the plan.
     pub copies: usize,
-    /// The proven minimum of copies for any placement within the same limits; `None` without a proof.
+    /// The proven minimum of transfers for any placement under the same constraints; `None` without a proof.
     pub minimum: Option<usize>,
     /// Number of partitions whose primary changes.
     pub primary_changes: usize,
@@ -295,7 +295,7 @@ impl From<&PlanRecord> for PlanDocument {
     }
 }
 
-/// The reasons why one node keeps, gets, loses or does not have a copy of one partition.
+/// The reasons why one node keeps, gains, loses or does not have a replica of one partition.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

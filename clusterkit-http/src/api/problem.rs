@@ -1,4 +1,4 @@
-//! The document of all errors.
+//! The error document of all endpoints.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use clusterkit_core::id::{Epoch, NodeId};
 use clusterkit_core::member::message::Refusal;
 use serde::{Deserialize, Serialize};
 
-/// The kind of an error. On the wire it is a stable text.
+/// The kind of an error. On the wire it is a stable string.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,7 +57,7 @@ pub enum ProblemCode {
     PreconditionFailed,
     /// 413: the body is larger than the limit.
     BodyTooLarge,
-    /// 421: another node owns the partition; the route is in the answer.
+    /// 421: another node owns the partition; the response has the route.
     StaleRoute,
     /// 422: the joining node could not be verified at the address it announced.
     AddressUnverified,
@@ -67,13 +67,13 @@ pub enum ProblemCode {
     Internal,
     /// 503: no leader is known.
     NoLeader,
-    /// 503: this node is not the leader; the leader is in the answer.
+    /// 503: this node is not the leader; the response names the leader.
     NotLeader,
     /// 503: this node has not joined or has not caught up yet.
     NotReady,
-    /// 503: this node is stopping.
+    /// 503: this node is shutting down.
     ShuttingDown,
-    /// 504: no answer in time; the change may or may not have been applied.
+    /// 504: timed out; the change may or may not have been applied.
     OutcomeUnknown,
     /// 409: a peer refused the sender and did nothing.
     PeerRefused,
@@ -87,7 +87,7 @@ pub enum ProblemCode {
 }
 
 impl ProblemCode {
-    /// Returns the HTTP status of answers with this code.
+    /// Returns the HTTP status of responses with this code.
     #[must_use]
     pub const fn status(self) -> u16 {
         match self {
@@ -213,18 +213,18 @@ impl LeaderHint {
 pub struct Problem {
     /// The kind of error.
     pub code: ProblemCode,
-    /// The description for people: lowercase, with the values.
+    /// A human-readable description: lowercase, with the values.
     pub message: String,
-    /// The leader that the answering node knows.
+    /// The leader that the responding node knows.
     #[serde(default)]
     pub leader: Option<LeaderHint>,
-    /// The epoch of the topology that the answering node knows; 0 if it knows none.
+    /// The epoch of the topology that the responding node knows; 0 if it knows none.
     #[serde(default)]
     pub epoch: Epoch,
 }
 
 impl Problem {
-    /// Creates a problem without leader and epoch. The endpoints add them to their answers.
+    /// Creates a problem without leader and epoch. The endpoints add them to their responses.
     #[must_use]
     pub fn new(code: ProblemCode, message: impl fmt::Display) -> Self {
         Self {
@@ -256,7 +256,7 @@ impl Problem {
         self
     }
 
-    /// Returns the HTTP status of the answer.
+    /// Returns the HTTP status of the response.
     #[must_use]
     pub const fn status(&self) -> u16 {
         self.code.status()
@@ -309,7 +309,7 @@ impl From<&Rejected> for ProblemCode {
             | Rejected::MayNotStop { .. } => Self::Unsafe,
             Rejected::StaleEpoch { .. } | Rejected::StaleRoles { .. } => Self::StaleEpoch,
             Rejected::DataMismatch { .. } => Self::PreconditionFailed,
-            // As a node that wants to join is told.
+            // Use the same code that a joining node would get.
             _ => Refusal::of(rejected).map_or(Self::Rejected, Self::from),
         }
     }

@@ -1,4 +1,4 @@
-//! The documents about tokens.
+//! The documents about tokens and CA rotation.
 
 use clusterkit_core::security::{Grant, TokenRecord};
 use clusterkit_core::state::ClusterState;
@@ -14,11 +14,11 @@ use super::text::rfc3339;
 pub struct TokenDocument {
     /// The name.
     pub name: String,
-    /// What it is for: `join`, `read`, `data` or `operate`.
+    /// Its role: `join`, `read`, `data` or `operate`.
     pub grant: String,
-    /// When it was made, RFC 3339.
+    /// Creation time, RFC 3339.
     pub created_at: String,
-    /// When it ends, RFC 3339; null if it does not.
+    /// Expiry time, RFC 3339; null if it never expires.
     pub expires_at: Option<String>,
     /// How many more nodes may join with it; null if there is no limit.
     pub uses_left: Option<u32>,
@@ -70,10 +70,10 @@ impl From<&ClusterState> for TokensDocument {
 pub struct TokenRequest {
     /// The name, unique in the cluster.
     pub name: String,
-    /// What the token is for.
+    /// The token's role.
     #[cfg_attr(feature = "openapi", schemars(with = "String"))]
     pub grant: GrantName,
-    /// After how many seconds it ends. Default: a token to join after one day, others do not end.
+    /// Its lifetime in seconds. Default: one day for a join token; other tokens never expire.
     #[serde(default)]
     pub expires_in_s: Option<u64>,
     /// How many nodes may join with it. Default: no limit.
@@ -105,46 +105,47 @@ impl<'de> Deserialize<'de> for GrantName {
     }
 }
 
-/// The answer to `POST /v1/tokens`. The cluster does not keep the secret.
+/// The response to `POST /v1/tokens`. The cluster does not store the secret.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[doc(alias = "CreatedToken")]
 pub struct TokenMade {
     /// The token.
     pub token: String,
 }
 
 impl TokenMade {
-    /// Creates the answer with `token`.
+    /// Creates the response with `token`.
     #[must_use]
     pub const fn new(token: String) -> Self {
         Self { token }
     }
 }
 
-/// The body of `POST /v1/authority/rotate`. It may be missing.
+/// The body of `POST /v1/authority/rotate`. It is optional.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(clippy::exhaustive_structs, reason = "a request: callers build it")]
 pub struct RotationRequest {
-    /// For how many seconds clients accept the former authority, too. Default: 30 days. 0 if its key was stolen.
+    /// For how many seconds clients still trust the previous CA. Default: 30 days. Use 0 if its key is compromised.
     #[serde(default)]
     pub overlap_s: Option<u64>,
 }
 
-/// The answer to `POST /v1/authority/rotate`.
+/// The response to `POST /v1/authority/rotate`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RotationDocument {
-    /// Until when clients accept the former authority, too, RFC 3339. Null if it does not count any more: then make new
-    /// tokens.
+    /// Until when clients still trust the previous CA, RFC 3339. Null if it is no longer trusted: create new tokens
+    /// then.
     pub former_until: Option<String>,
 }
 
 impl RotationDocument {
-    /// Creates the answer.
+    /// Creates the response.
     #[must_use]
     pub fn new(former_until: Option<UnixMillis>) -> Self {
         Self {

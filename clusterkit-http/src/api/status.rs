@@ -1,4 +1,4 @@
-//! `/v1/status`: the verdict on the whole cluster. `clusterkit_core::status` makes it.
+//! `/v1/status`: the health of the whole cluster. `clusterkit_core::status` computes it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,9 +19,9 @@ use super::text::rfc3339;
 pub struct StatusDocument {
     /// `healthy`, `moving`, `degraded` or `unavailable`.
     pub state: String,
-    /// Since when, RFC 3339. `None` if nothing is wrong or if the time is not known.
+    /// When the state began, RFC 3339. `None` if nothing is wrong or if the time is not known.
     pub since: Option<String>,
-    /// What is going on.
+    /// A human-readable summary.
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
@@ -30,13 +30,13 @@ pub struct StatusDocument {
     /// The nodes.
     #[serde(default)]
     pub nodes: NodeTotals,
-    /// How many nodes may fail before some data cannot be used.
+    /// How many nodes may fail before some data becomes unavailable.
     pub may_fail: SpareDocument,
     /// The voters.
     pub quorum: QuorumDocument,
     /// The id of the leader, if this node knows one.
     pub leader: Option<String>,
-    /// The epoch of the topology that was judged.
+    /// The epoch of the topology that was evaluated.
     pub epoch: Epoch,
 }
 
@@ -47,7 +47,7 @@ pub struct StatusDocument {
 pub struct NodeTotals {
     /// All members.
     pub total: usize,
-    /// Those that are not down, as far as the answering node knows.
+    /// Those that are not down, as far as the responding node knows.
     pub up: usize,
     /// The number of zones that they are in.
     pub zones: usize,
@@ -72,13 +72,13 @@ impl From<&ClusterState> for NodeTotals {
 pub struct PartitionTotals {
     /// All partitions.
     pub total: usize,
-    /// Those with all complete copies.
+    /// Those that are fully replicated.
     #[serde(default)]
     pub full: usize,
-    /// How many complete copies each of them should have.
+    /// How many in-sync replicas each partition should have.
     #[serde(default)]
     pub wanted: usize,
-    /// Those with fewer complete copies than wanted.
+    /// Those that are under-replicated: they have fewer in-sync replicas than `wanted`.
     pub short: usize,
     /// Those that no node serves.
     pub unserved: usize,
@@ -87,10 +87,11 @@ pub struct PartitionTotals {
     pub read_only: usize,
 }
 
-/// How many nodes may fail.
+/// The fault tolerance of the cluster: how many nodes may fail.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[doc(alias = "FaultTolerance")]
 pub struct SpareDocument {
     /// The number of nodes, whichever they are.
     pub nodes: usize,
@@ -98,19 +99,19 @@ pub struct SpareDocument {
     pub limited_by: String,
 }
 
-/// The voters of the log.
+/// The Raft voters.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct QuorumDocument {
-    /// Whether the answering node is in contact with a majority of them.
+    /// Whether the responding node is in contact with a quorum.
     pub ok: bool,
     /// Their ids.
     pub voters: Vec<String>,
-    /// How many of them are up, as far as the answering node knows.
+    /// How many of them are up, as far as the responding node knows.
     #[serde(default)]
     pub up: usize,
-    /// The ids of the nodes that take the place of a lost voter.
+    /// The ids of the standbys, which replace a lost voter.
     #[serde(default)]
     pub standbys: Vec<String>,
 }
@@ -123,7 +124,7 @@ impl StatusDocument {
             true => "voters",
             false => "copies",
         };
-        // A node without a majority only knows who led before.
+        // Without a quorum, the last known leader may be stale.
         let leader = view.leadership.leader.filter(|_| votes.have_majority);
         let names = |nodes: &[RaftId]| nodes.iter().map(|&id| view.state.name_of(id)).collect();
         let up = votes.voters.iter().filter(|&&id| view.state.is_live(id));

@@ -33,9 +33,9 @@ pub struct TopologyDocument {
     /// Raised only by recovery from a lost quorum.
     #[serde(default)]
     pub generation: u64,
-    /// Number of copies that each partition should have.
+    /// Number of replicas that each partition should have, including the primary.
     pub replication_factor: u32,
-    /// How a key becomes a partition. A client that does not know the algorithm must refuse the document.
+    /// How keys are hashed to partitions. A client that does not know the algorithm must reject the document.
     pub hash: HashConfigDocument,
     /// The nodes, in the order of their Raft ids. The other fields contain positions in this table.
     pub nodes: Vec<MemberDocument>,
@@ -45,7 +45,7 @@ pub struct TopologyDocument {
     pub replicas: Vec<Vec<i32>>,
     /// For each partition, the epoch of its last ownership change.
     pub epochs: Vec<Epoch>,
-    /// The holders that lack writes, by partition number. Only partitions with such holders are listed.
+    /// The replicas that lack writes, by partition number. Only partitions with such replicas are listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub behind: BTreeMap<PartitionId, Vec<i32>>,
     /// The nodes that receive writes but are not holders yet, by partition number. Only partitions with such
@@ -70,7 +70,7 @@ pub struct MemberDocument {
     /// The address for requests from other nodes, if it is different.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_address: Option<String>,
-    /// The addresses of the services of the program, by name.
+    /// The addresses of the services of the application, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, String>,
     /// The failure domain.
@@ -140,7 +140,7 @@ impl From<&MemberDocument> for Node {
                 zone: Arc::from(member.zone.as_str()),
                 weight: member.weight,
                 feature_level: member.feature_level,
-                // Only the log uses this field.
+                // Only the replicated state uses this field.
                 store: None,
                 key: None,
                 token: None,
@@ -159,7 +159,7 @@ impl HashConfigDocument {
     #[must_use]
     pub fn describe(hash: HashConfig, partition_count: u32) -> Self {
         let description = hash.describe(partition_count);
-        // Old clients know only MD5. Their document contains only the fields that they know.
+        // Clients of the Go releases know only MD5. Their document contains only the fields that they know.
         let is_legacy = hash.algorithm == HashAlgorithm::Md5;
         Self {
             algorithm: description.algorithm.to_owned(),
@@ -179,7 +179,7 @@ impl HashConfigDocument {
         let described = HashDescription {
             algorithm: &self.algorithm,
             encoding: &self.encoding,
-            // Documents of earlier releases do not have this field. They always use modulo.
+            // Documents of the Go releases do not have this field. They always use modulo.
             reduce: self.reduce.as_deref().unwrap_or(Reduction::Modulo.as_str()),
             seed: self.seed,
             format: &self.format,

@@ -1,5 +1,4 @@
-//! The documents of `/v1`, except for the topology. The documents about events, operations and placement
-//! are defined in `events.rs`, `operations.rs` and `placement.rs`.
+//! The documents of `/v1`, except for the topology. Most are defined in the sibling modules and re-exported here.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +33,7 @@ use super::topology::MemberDocument;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeListDocument {
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: Epoch,
     /// The members, in the order in which they joined.
     pub nodes: Vec<NodeDetailDocument>,
@@ -55,31 +54,31 @@ impl NodeListDocument {
 pub struct NodeDetailDocument {
     /// The node.
     pub node: MemberDocument,
-    /// Whether the answering node knows it as the Raft leader.
+    /// Whether the responding node knows it as the Raft leader.
     pub is_leader: bool,
-    /// Its part in the log: `leader`, `voter`, `standby` or `observer`.
+    /// Its Raft role: `leader`, `voter`, `standby` or `observer`.
     #[serde(default)]
     pub log: String,
     /// Number of partitions of which it is the primary.
     pub primaries: usize,
     /// Number of partitions of which it is a replica.
     pub replicas: usize,
-    /// Number of its copies, primaries included, that lack writes.
+    /// Number of its replicas, primaries included, that lack writes.
     pub behind: usize,
-    /// Number of partitions that it copies in order to become a holder.
+    /// Number of partitions that are being transferred to it.
     pub joining: usize,
-    /// The fewest copies that it should hold; 0 if it takes no data.
+    /// The minimum number of replicas that it should hold; 0 if it accepts no data.
     #[serde(default)]
     pub share_floor: u32,
-    /// The most copies that it should hold.
+    /// The maximum number of replicas that it should hold.
     #[serde(default)]
     pub share_ceil: u32,
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: Epoch,
-    /// The version of its build. Each node tells only its own.
+    /// The version of its build. Each node reports only its own.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub version: Option<String>,
-    /// The last log entry that it has applied. Each node tells only its own.
+    /// Its applied Raft log index. Each node reports only its own.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub applied: Option<LogIndex>,
     /// The unhealthy status that the node reported about itself; absent if it is healthy.
@@ -92,10 +91,10 @@ pub struct NodeDetailDocument {
     /// if it did not.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub primary_halvings: u8,
-    /// Same as `unhealthy`, for clients of earlier releases.
+    /// Same as `unhealthy`; kept for older clients.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub veto: Option<UnhealthyDocument>,
-    /// Same as `primary_halvings`, for clients of earlier releases.
+    /// Same as `primary_halvings`; kept for older clients.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub leads_less: u8,
 }
@@ -115,7 +114,7 @@ const fn is_zero(number: &u8) -> bool {
 pub struct LocateDocument {
     /// The partition of the key.
     pub partition: PartitionId,
-    /// The epoch of the topology that was used for the answer.
+    /// The epoch of the topology that was used for the response.
     pub epoch: Epoch,
     /// The nodes that have the partition, the primary first.
     pub holders: Vec<HolderDocument>,
@@ -128,11 +127,11 @@ pub struct LocateDocument {
 pub struct HolderDocument {
     /// The id of the node.
     pub node: NodeId,
-    /// `primary`, `replica`, `behind` (it lacks writes) or `joining` (it still copies).
+    /// `primary`, `replica`, `behind` (it lacks writes) or `joining` (its transfer is in progress).
     pub role: String,
     /// The address of its HTTP server, `host:port`.
     pub address: String,
-    /// The addresses of the services of the program, by name.
+    /// The addresses of the services of the application, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, String>,
 }
@@ -169,14 +168,14 @@ impl LocateDocument {
     }
 }
 
-/// The answer to a change that was committed.
+/// The response to a change that was committed.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ChangedDocument {
     /// Always true.
     pub success: bool,
-    /// The log index of the change. For custom data it is the version of the new value.
+    /// The Raft log index of the change. For custom data it is the version of the new value.
     pub index: LogIndex,
     /// The epoch after the change.
     pub epoch: Epoch,

@@ -1,4 +1,4 @@
-//! One connection of the client. The future of a request also transfers the bytes of its connection.
+//! One client connection. The future of a request also drives the connection's I/O.
 //!
 //! hyper splits a connection into a sender and a driver future. This module polls the driver together with the
 //! request, instead of spawning a task for it. So there is no task to manage, no wake-up between tasks, and
@@ -19,7 +19,7 @@ use crate::net::{Destination, Expect, Network};
 
 pub(super) type Message = hyper::Request<Full<Bytes>>;
 
-/// Most memory that is reserved for a body before it arrives.
+/// Maximum memory reserved for a body before it arrives.
 const RESERVE_MAX_BYTES: usize = 1 << 20;
 
 pub(super) struct Connection {
@@ -27,7 +27,7 @@ pub(super) struct Connection {
     driver: Driver,
 }
 
-/// The part of a connection that transfers the bytes. `None` after the connection has ended.
+/// The future that drives a connection's I/O. `None` after the connection has closed.
 pub(super) struct Driver(Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>);
 
 pub(super) enum SendFailure {
@@ -45,7 +45,7 @@ impl Driver {
         }
     }
 
-    /// Runs `future` and transfers the bytes that it waits for.
+    /// Runs `future` while driving the connection.
     async fn with<F: Future>(&mut self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|cx| {
@@ -71,7 +71,7 @@ impl Connection {
     ) -> Result<Self, HttpError> {
         let (host, port) = split_address(address)?;
         let to = Destination { host, port, expect };
-        // A network that proves identities has already compared the proof with the expectation.
+        // A network that authenticates peers has already checked the identity against `expect`.
         let (stream, _proof) = network
             .connect(&to)
             .await
@@ -92,7 +92,7 @@ impl Connection {
         self.driver.0.is_some() && self.sender.is_ready()
     }
 
-    /// Sends `message` and returns the head of the answer, with its body still unread.
+    /// Sends `message` and returns the head of the response, with its body still unread.
     pub(super) async fn begin(
         &mut self,
         address: &str,
@@ -115,7 +115,7 @@ impl Connection {
         }
     }
 
-    /// Sends `message` and reads the whole answer, up to `limit` bytes of body.
+    /// Sends `message` and reads the whole response, up to `limit` bytes of body.
     pub(super) async fn exchange(
         &mut self,
         address: &str,
@@ -181,15 +181,15 @@ impl Connection {
         Ok(first.unwrap_or_else(|| all.freeze()))
     }
 
-    /// Sends `message`, which asks for another protocol. Returns the connection if the server agrees.
+    /// Sends the protocol upgrade request `message`. Returns the connection if the server accepts.
     #[cfg(feature = "server")]
     pub(super) async fn upgrade(
         mut self,
         address: &str,
         message: Message,
     ) -> Option<hyper::upgrade::Upgraded> {
-        let answer = self.begin(address, message).await.ok()?;
-        self.driver.with(hyper::upgrade::on(answer)).await.ok()
+        let response = self.begin(address, message).await.ok()?;
+        self.driver.with(hyper::upgrade::on(response)).await.ok()
     }
 
     pub(super) fn into_driver(self) -> Driver {

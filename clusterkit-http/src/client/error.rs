@@ -29,46 +29,46 @@ pub enum HttpError {
         /// The reason.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// No answer came within the deadline. Unknown outcome: the server may have acted.
-    #[error("{address} did not answer within {after:?}, the outcome is unknown")]
+    /// No response arrived before the deadline. Unknown outcome: the server may have acted.
+    #[error("{address} did not respond within {after:?}, the outcome is unknown")]
     Timeout {
         /// The address of the server.
         address: String,
-        /// The time limit.
+        /// The timeout.
         after: Duration,
     },
     /// The connection broke after the request was sent. Unknown outcome: the server may have acted.
-    #[error("the connection to {address} broke before its answer, the outcome is unknown")]
+    #[error("the connection to {address} broke before its response, the outcome is unknown")]
     Interrupted {
         /// The address of the server.
         address: String,
         /// The reason.
         source: Box<dyn Error + Send + Sync>,
     },
-    /// The answer is larger than the limit. The server has acted; a retry cannot help.
-    #[error("the answer of {address} is larger than {limit_bytes} bytes")]
+    /// The response is larger than the limit. The server has acted; a retry cannot help.
+    #[error("the response from {address} is larger than {limit_bytes} bytes")]
     BodyTooLarge {
         /// The address of the server.
         address: String,
         /// The limit.
         limit_bytes: usize,
     },
-    /// The client cannot read the answer. The server has acted; a retry rarely helps.
-    #[error("cannot read the answer of {address}: {message}")]
+    /// The client cannot read the response. The server has acted; a retry rarely helps.
+    #[error("cannot read the response from {address}: {message}")]
     Protocol {
         /// The address of the server.
         address: String,
         /// The error of the decoder.
         message: String,
     },
-    /// The server answered with an error status.
-    #[error("{address} answered {status}{}", Explained(.problem.as_deref()))]
+    /// The server responded with an error status.
+    #[error("{address} responded with {status}{}", Explained(.problem.as_deref()))]
     Status {
         /// The address of the server.
         address: String,
         /// The HTTP status.
         status: u16,
-        /// The error document in the answer.
+        /// The error document in the response.
         problem: Option<Box<Problem>>,
     },
 }
@@ -101,14 +101,14 @@ impl HttpError {
         }
     }
 
-    /// Returns whether the server may have acted although no answer arrived.
+    /// Returns whether the server may have acted although no response arrived.
     #[must_use]
     pub const fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::Timeout { .. } | Self::Interrupted { .. })
     }
 
     /// Returns whether it is safe to send the same request again, later or to another address. This is so if the
-    /// request never reached the server, or if the server refused it only for the moment.
+    /// request never reached the server, or if the server rejected it only temporarily.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(

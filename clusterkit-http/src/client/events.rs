@@ -18,8 +18,8 @@ use super::HttpError;
 use super::connection::{Connection, Driver, Message, SendFailure};
 use crate::clock;
 
-/// Most bytes of an error answer that are read.
-const REFUSAL_MAX_BYTES: usize = 64 << 10;
+/// Maximum number of bytes read from an error response.
+const ERROR_BODY_MAX_BYTES: usize = 64 << 10;
 
 /// One server-sent event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl ServerEvents {
             let event = match self.decoder.next().await {
                 None => return Ok(None),
                 Some(Ok(event)) => event,
-                Some(Err(error)) => return Err(refuse(&self.address, error)),
+                Some(Err(error)) => return Err(decode_error(&self.address, error)),
             };
             self.pending_bytes.store(0, Ordering::Relaxed);
             // A block without data is not an event. It may only set an id or a retry delay.
@@ -79,7 +79,7 @@ impl ServerEvents {
     }
 }
 
-fn refuse(address: &str, error: sse_stream::Error) -> HttpError {
+fn decode_error(address: &str, error: sse_stream::Error) -> HttpError {
     match error {
         sse_stream::Error::Body(source) => match source.downcast::<HttpError>() {
             Ok(ours) => *ours,
@@ -89,26 +89,26 @@ fn refuse(address: &str, error: sse_stream::Error) -> HttpError {
     }
 }
 
-/// The time limits of a stream: for its first answer, and for the time without data.
-pub(super) struct Patience {
+/// The timeouts of a stream: for the response head, and for idleness.
+pub(super) struct Timeouts {
     pub(super) deadline: Instant,
     pub(super) after: Duration,
-    pub(super) silence: Duration,
+    pub(super) idle_timeout: Duration,
 }
 
 pub(super) async fn open(
     address: &str,
     mut connection: Connection,
     message: Message,
-    patience: Patience,
+    timeouts: Timeouts,
     event_bytes: usize,
 ) -> Result<ServerEvents, HttpError> {
-    let begun = timeout_at(patience.deadline, connection.begin(address, message)).await;
+    let begun = timeout_at(timeouts.deadline, connection.begin(address, message)).await;
     let response = match begun {
         Err(_) => {
             return Err(HttpError::Timeout {
                 address: address.to_owned(),
-                after: patience.after,
+                after: timeouts.after,
             });
         }
         Ok(Err(SendFailure::Unsent(_))) => {
@@ -126,23 +126,23 @@ pub(super) async fn open(
         address: address.to_owned(),
         driver: connection.into_driver(),
         body,
-        silence: patience.silence,
-        until_silent: Box::pin(sleep(patience.silence)),
+        idle_timeout: timeouts.idle_timeout,
+        idle_timer: Box::pin(sleep(timeouts.idle_timeout)),
         pending_bytes: Arc::clone(&pending_bytes),
         limit_bytes: event_bytes,
     };
     if head.status != 200 {
-        let mut said = Vec::new();
-        while let Ok(Some(Ok(part))) = timeout_at(patience.deadline, stream.next()).await {
-            said.extend_from_slice(&part);
-            if said.len() > REFUSAL_MAX_BYTES {
+        let mut received = Vec::new();
+        while let Ok(Some(Ok(part))) = timeout_at(timeouts.deadline, stream.next()).await {
+            received.extend_from_slice(&part);
+            if received.len() > ERROR_BODY_MAX_BYTES {
                 break;
             }
         }
         return Err(HttpError::Status {
             address: address.to_owned(),
             status: head.status.as_u16(),
-            problem: serde_json::from_slice(&said).ok().map(Box::new),
+            problem: serde_json::from_slice(&received).ok().map(Box::new),
         });
     }
     let kind = head.headers.get(hyper::header::CONTENT_TYPE);
@@ -156,13 +156,13 @@ pub(super) async fn open(
     })
 }
 
-/// The bytes of a body. Polling it also transfers the bytes of its connection.
+/// The bytes of a body. Polling it also drives its connection.
 struct Driven {
     address: String,
     driver: Driver,
     body: Incoming,
-    silence: Duration,
-    until_silent: Pin<Box<Sleep>>,
+    idle_timeout: Duration,
+    idle_timer: Pin<Box<Sleep>>,
     /// Bytes since the last complete event. They are counted here, because the decoder has no limit.
     pending_bytes: Arc<AtomicUsize>,
     limit_bytes: usize,
@@ -183,10 +183,10 @@ impl Stream for Driven {
                     match Pin::new(&mut this.body).poll_frame(cx) {
                         Poll::Ready(frame) => frame,
                         Poll::Pending => {
-                            ready!(this.until_silent.as_mut().poll(cx));
+                            ready!(this.idle_timer.as_mut().poll(cx));
                             return Poll::Ready(Some(Err(HttpError::Timeout {
                                 address: this.address.clone(),
-                                after: this.silence,
+                                after: this.idle_timeout,
                             })));
                         }
                     }
@@ -203,9 +203,9 @@ impl Stream for Driven {
                     Err(_trailers) => continue,
                 },
             };
-            this.until_silent
+            this.idle_timer
                 .as_mut()
-                .reset(clock::deadline(this.silence));
+                .reset(clock::deadline(this.idle_timeout));
             let pending = this.pending_bytes.load(Ordering::Relaxed) + data.len();
             // A blank line completes an event or a keep-alive comment.
             let kept = if data.ends_with(b"\n\n") { 0 } else { pending };

@@ -1,4 +1,4 @@
-//! Requests and answers of the client, as types of this crate.
+//! Requests and responses of the client, as types of this crate.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::api::Problem;
 use crate::net::Expect;
 use crate::trace;
 
-/// The default deadline of a request.
+/// The default timeout of a request.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// The largest body that is decoded as a [`Problem`].
 const PROBLEM_MAX_BYTES: usize = 64 << 10;
@@ -28,8 +28,8 @@ pub struct HttpRequest {
     method: Method,
     target: String,
     headers: Vec<(&'static str, String)>,
-    /// Headers of a request that is passed on.
-    pub(crate) passed: HeaderMap,
+    /// Headers of a forwarded request.
+    pub(crate) forwarded_headers: HeaderMap,
     body: Bytes,
     deadline: Duration,
     response_limit: Option<usize>,
@@ -43,7 +43,7 @@ impl HttpRequest {
             method,
             target: target.into(),
             headers: Vec::new(),
-            passed: HeaderMap::new(),
+            forwarded_headers: HeaderMap::new(),
             body: Bytes::new(),
             deadline: DEADLINE_DEFAULT,
             response_limit: None,
@@ -80,13 +80,14 @@ impl HttpRequest {
         self.header("content-type", "application/json").body(body)
     }
 
-    /// Sets the time limit for connecting, sending and receiving the whole answer.
+    /// Sets the timeout for connecting, sending and receiving the whole response.
+    #[doc(alias = "timeout")]
     pub fn within(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Sets the largest answer for this request. Replaces the limit of the client.
+    /// Sets the maximum response size for this request. Overrides the client's limit.
     pub fn response_limit_bytes(mut self, limit: usize) -> Self {
         self.response_limit = Some(limit);
         self
@@ -119,7 +120,7 @@ impl HttpRequest {
                 limit: "GET, HEAD, POST, PUT or DELETE",
             });
         }
-        let mut headers = self.passed;
+        let mut headers = self.forwarded_headers;
         headers.reserve(self.headers.len() + 2);
         trace::inject(&mut headers);
         let host = if address.starts_with(':') {
@@ -162,7 +163,7 @@ impl HttpRequest {
     }
 }
 
-/// An answer with its complete body.
+/// A response with its complete body.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
     status: u16,
@@ -226,7 +227,7 @@ impl HttpResponse {
         serde_json::from_slice(&self.body).map_err(|error| HttpError::protocol(address, error))
     }
 
-    /// Returns the answer unchanged if its status is 2xx. The error contains `address`.
+    /// Returns the response unchanged if its status is 2xx. The error contains `address`.
     ///
     /// # Errors
     /// [`HttpError::Status`] for any other status.

@@ -1,9 +1,9 @@
-//! A small HTTP/1.1 keep-alive client, with limited pools and a deadline for each request.
+//! A small HTTP/1.1 keep-alive client, with bounded pools and a deadline for each request.
 //!
 //! Start with [`HttpClient`]. The client has no background tasks: dropping the future of a request ends the
 //! exchange and closes its connection. [`ServerEvents`] reads server-sent events.
 //!
-//! The client does not choose the address. Programs use the crate `clusterkit-client` for this, and nodes use
+//! The client does not choose the address. Applications use the crate `clusterkit-client` for this, and nodes use
 //! the peer transport.
 
 mod connection;
@@ -32,19 +32,19 @@ pub use message::{HttpRequest, HttpResponse};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientLimits {
-    /// Time limit for opening a connection. Default 1 s. If it is too short, distant nodes seem unreachable; if
-    /// it is too long, dead nodes are noticed late. The deadline of the request applies as well.
+    /// Timeout for opening a connection. Default 1 s. If it is too short, distant nodes seem unreachable; if it is too
+    /// long, dead nodes are noticed late. The deadline of the request applies as well.
     pub connect_timeout: Duration,
-    /// Most connections to one address that are in use at once. Further requests wait for a connection
-    /// until their deadline. Requests with different expectations are counted separately, see
-    /// [`HttpRequest::expecting`]. Default 128.
+    /// Maximum number of connections to one address in use at once. Further requests wait for a connection until their
+    /// deadline. Requests that expect different identities are counted separately, see [`HttpRequest::expecting`].
+    /// Default 128.
     pub connections_per_address: usize,
-    /// How long an unused connection is kept. Default 20 s. A ClusterKit server closes it after 30 s, so the
-    /// client rarely sends a request on a connection that the server is closing.
+    /// How long an idle connection is kept. Default 20 s. A ClusterKit server closes it after 30 s, so the client
+    /// rarely sends a request on a connection that the server is closing.
     pub idle_timeout: Duration,
-    /// The largest body of an answer. Default 64 MiB.
+    /// Maximum size of a response body. Default 64 MiB.
     pub response_bytes: usize,
-    /// The largest single server-sent event. Default 64 MiB.
+    /// Maximum size of one server-sent event. Default 64 MiB.
     pub event_bytes: usize,
 }
 
@@ -68,8 +68,8 @@ impl Default for ClientLimits {
 /// use clusterkit_http::client::{HttpClient, HttpRequest};
 ///
 /// let client = HttpClient::default();
-/// let answer = client.send("127.0.0.1:8080", HttpRequest::get("/health")).await?;
-/// assert_eq!(answer.status(), 200);
+/// let response = client.send("127.0.0.1:8080", HttpRequest::get("/health")).await?;
+/// assert_eq!(response.status(), 200);
 /// # Ok(())
 /// # }
 /// ```
@@ -129,16 +129,16 @@ impl HttpClient {
         }
     }
 
-    /// Sends `request` to `address` and returns the whole answer, with any status. `address` is `host:port`; an
+    /// Sends `request` to `address` and returns the whole response, with any status. `address` is `host:port`; an
     /// empty host means this machine.
     ///
-    /// If the server has closed a kept connection before the request was written, the request is sent once more
-    /// on a new connection. There are no other retries.
+    /// If the server has closed a pooled connection before the request was written, the request is sent once more on a
+    /// new connection. There are no other retries.
     ///
     /// # Errors
     /// [`HttpError::Unreachable`] if nothing was sent, [`HttpError::Timeout`] and
     /// [`HttpError::Interrupted`] if the outcome is unknown, [`HttpError::BodyTooLarge`] and
-    /// [`HttpError::Protocol`] if the client cannot read the answer.
+    /// [`HttpError::Protocol`] if the client cannot read the response.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection. The server may have acted on the request.
@@ -169,14 +169,14 @@ impl HttpClient {
             .unwrap_or(self.inner.limits.response_bytes);
         let mut message = request.build(address)?;
         if let Some(mut kept) = self.take_idle(&pool) {
-            let suspicion = Suspicion::new(&pool);
+            let guard = PoolFlushGuard::new(&pool);
             is_sent.store(true, Ordering::Relaxed);
             match self
                 .exchange(address, &mut kept, message, limit, deadline, after)
                 .await
             {
                 Ok(response) => {
-                    suspicion.dispel();
+                    guard.disarm();
                     self.put_back(&pool, kept);
                     return Ok(response);
                 }
@@ -204,7 +204,7 @@ impl HttpClient {
         }
     }
 
-    /// Sends `request` and decodes the body of the answer as JSON.
+    /// Sends `request` and decodes the body of the response as JSON.
     ///
     /// # Errors
     /// The errors of [`HttpClient::send`]; [`HttpError::Status`] for any status except 2xx, with the
@@ -224,10 +224,10 @@ impl HttpClient {
             .json(address)
     }
 
-    /// Sends `request` on a new connection and returns its answer as a stream of server-sent events.
+    /// Sends `request` on a new connection and returns its response as a stream of server-sent events.
     ///
-    /// The deadline of the request limits the time until the head of the answer. The stream counts as broken if
-    /// it receives no byte for `silence`, neither an event nor a keep-alive comment.
+    /// The request's deadline applies until the response head arrives. The stream times out if it receives no byte for
+    /// `silence`, neither an event nor a keep-alive comment.
     ///
     /// # Errors
     /// The errors of [`HttpClient::send`], and [`HttpError::Status`] for any status except 200.
@@ -251,17 +251,17 @@ impl HttpClient {
             address,
             connection,
             message,
-            events::Patience {
+            events::Timeouts {
                 deadline,
                 after,
-                silence,
+                idle_timeout: silence,
             },
             self.inner.limits.event_bytes,
         )
         .await
     }
 
-    /// Opens a connection on which `request` asks for `protocol`. Returns `None` unless the server agrees.
+    /// Opens a connection and upgrades it to `protocol` with `request`. Returns `None` unless the server accepts.
     #[cfg(feature = "server")]
     pub(crate) async fn upgrade(
         &self,
@@ -282,17 +282,17 @@ impl HttpClient {
         &self.inner.limits
     }
 
-    /// Closes the unused connections to `address`. Call this when the server there has stopped.
+    /// Closes the idle connections to `address`. Call this when the server there has stopped.
     pub fn forget(&self, address: &str) {
         lock(&self.inner.pools).retain(|(at, _), _| at != address);
     }
 
-    /// Closes all unused connections, and the others after their request. Call this when this end has another identity.
+    /// Closes all idle connections, and the others after their request. Call this when the local identity changes.
     pub fn forget_all(&self) {
         lock(&self.inner.pools).clear();
     }
 
-    /// Returns the number of unused connections to `address`.
+    /// Returns the number of idle connections to `address`.
     #[must_use]
     pub fn idle_connections(&self, address: &str) -> usize {
         let pools = lock(&self.inner.pools);
@@ -310,7 +310,10 @@ impl HttpClient {
         let opening = Connection::open(&*self.inner.network, address, expect);
         match timeout_at(until, opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(HttpError::unreachable(address, "connecting took too long")),
+            Err(_) => Err(HttpError::unreachable(
+                address,
+                "the connection attempt timed out",
+            )),
         }
     }
 
@@ -341,7 +344,7 @@ impl HttpClient {
         if let Some(pool) = pools.get(&key) {
             return Arc::clone(pool);
         }
-        // Each new address is an occasion to drop the pools that are not used any more.
+        // Drop the unused pools whenever a new one is created.
         let oldest = clock::now().checked_sub(self.inner.limits.idle_timeout);
         pools.retain(|_, pool| {
             let mut idle = lock(&pool.idle);
@@ -389,17 +392,17 @@ enum Exchange {
     Failed(HttpError),
 }
 
-/// Closes all unused connections of a pool if an exchange on a kept connection fails or is dropped. If the host
-/// is unreachable, the other connections are broken too, and each would cost a request its whole deadline.
-struct Suspicion<'a> {
+/// Closes all idle connections of a pool if an exchange on a pooled connection fails or is dropped. If the host is
+/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
+struct PoolFlushGuard<'a> {
     pool: Option<&'a Pool>,
     since: Instant,
 }
 
 /// An exchange that ended sooner than this does not show that the other connections are broken.
-const SUSPICIOUS_AFTER: Duration = Duration::from_millis(50);
+const FLUSH_AFTER: Duration = Duration::from_millis(50);
 
-impl<'a> Suspicion<'a> {
+impl<'a> PoolFlushGuard<'a> {
     fn new(pool: &'a Pool) -> Self {
         Self {
             pool: Some(pool),
@@ -407,15 +410,15 @@ impl<'a> Suspicion<'a> {
         }
     }
 
-    fn dispel(mut self) {
+    fn disarm(mut self) {
         self.pool = None;
     }
 }
 
-impl Drop for Suspicion<'_> {
+impl Drop for PoolFlushGuard<'_> {
     fn drop(&mut self) {
         if let Some(pool) = self.pool
-            && clock::now().saturating_duration_since(self.since) >= SUSPICIOUS_AFTER
+            && clock::now().saturating_duration_since(self.since) >= FLUSH_AFTER
         {
             lock(&pool.idle).clear();
         }

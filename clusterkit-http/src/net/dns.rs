@@ -1,7 +1,7 @@
 //! [`DnsCache`]: keeps connecting to names while DNS is down, by serving stale addresses (RFC 8767).
 //!
-//! It starts no tasks. A lookup belongs to the cache, so it outlives the request that began it, and the next request finds
-//! its result.
+//! It starts no tasks. A lookup belongs to the cache, so it outlives the request that began it, and the next request
+//! finds its result.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,23 +18,23 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{BoxStream, Destination, Listener, Network, Proof};
 use crate::clock;
 
-/// The least time between two lookups of one name.
+/// The minimum interval between two lookups of one name.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a lookup may take before the last good addresses are used.
 const STALE_AFTER: Duration = Duration::from_millis(100);
 
-/// How long a lookup may take before it counts as failed.
+/// The timeout of a lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most names in the cache. The least recently used one makes room.
+/// The capacity of the cache. The least recently used name is evicted.
 const NAMES_MAX: usize = 4_096;
 
 /// A [`Network`] that keeps the last good addresses of each name.
 ///
-/// New connections still cause lookups, at most one at a time for each name, so a name that has moved is followed. If the
-/// lookup fails, or takes more than 100 ms, the connection goes to the last good addresses. Names that the inner network
-/// does not [resolve](Network::resolve) are passed to it unchanged.
+/// New connections still cause lookups, at most one at a time for each name, so a name that has moved is followed. If
+/// the lookup fails, or takes more than 100 ms, the connection goes to the last good addresses. Names that the inner
+/// network does not [resolve](Network::resolve) are passed to it unchanged.
 pub struct DnsCache {
     network: Arc<dyn Network>,
     bind_timeout: Duration,

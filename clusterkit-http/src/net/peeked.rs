@@ -1,4 +1,4 @@
-//! [`Peeked`]: a connection whose first bytes can be looked at before they are read.
+//! [`Peeked`]: a connection whose first bytes can be peeked at before they are read.
 
 use std::fmt::{self, Debug};
 use std::io;

@@ -1,4 +1,4 @@
-//! Checks who sends a request, and whether it may. `need.rs` has the table.
+//! Authentication and authorisation of requests, and the token and CA endpoints. `permissions.rs` has the access rules.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::security::{Permission, Proof, Standing};
 
 use super::endpoint::Endpoint;
-use super::need::{Need, READ};
-use super::{Answer, ClusterApi, params};
+use super::permissions::{READ, Requirement};
+use super::{ClusterApi, RouteResult, params};
 use crate::api::v1::{RotationDocument, RotationRequest, TokenMade, TokenRequest, TokensDocument};
 use crate::api::{Problem, ProblemCode};
 use crate::backend::{Access, Backend};
@@ -17,7 +17,7 @@ use crate::server::{Request, Response};
 use crate::{Method, input};
 
 impl ClusterApi {
-    /// Checks whether the sender of the request may make it. `None` stands for the paths of the program.
+    /// Checks that the sender is authorised to make the request. `None` stands for the application's paths.
     pub(super) fn check_access(
         &self,
         head: &Request,
@@ -27,20 +27,22 @@ impl ClusterApi {
         if access == Access::Open {
             return Ok(());
         }
-        let program = Need::Client(Permission::Data);
-        let need = endpoint.map_or(program, |endpoint| Need::of(endpoint, head.method()));
-        // Without encryption, another machine on the way could put its own certificate in place of the authority's.
-        let is_certain =
+        let application = Requirement::Client(Permission::Data);
+        let required = endpoint.map_or(application, |endpoint| {
+            Requirement::of(endpoint, head.method())
+        });
+        // Over plaintext, a man in the middle could replace the CA certificate.
+        let is_tamper_proof =
             head.caller().proof != Proof::Plain || endpoint != Some(&Endpoint::Authority);
         let (code, message) = match access {
-            _ if need == Need::Nothing && is_certain => return Ok(()),
+            _ if required == Requirement::Public && is_tamper_proof => return Ok(()),
             Access::Open => return Ok(()),
-            Access::Known(standing) if need.allows(standing) => {
-                return check_sender(head, standing);
+            Access::Known(principal) if required.allows(principal) => {
+                return check_sender(head, principal);
             }
-            Access::Anonymous { may_read: true } if need == READ => return Ok(()),
+            Access::Anonymous { may_read: true } if required == READ => return Ok(()),
             Access::Plain { may_read: true }
-                if need == READ && endpoint.is_some_and(Endpoint::is_harmless) =>
+                if required == READ && endpoint.is_some_and(Endpoint::allows_plaintext) =>
             {
                 return Ok(());
             }
@@ -49,20 +51,23 @@ impl ClusterApi {
                     "this request needs a token in the header `authorization: Bearer ck1_...`";
                 (ProblemCode::Unauthorized, String::from(advice))
             }
-            // It asks again, and this node may know it by then.
+            // The member retries, and this node may have applied its admission by then.
             Access::Known(Standing::Newer(member)) => {
                 let message =
                     format!("this node has not received the admission of member {member} yet");
                 (ProblemCode::NotReady, message)
             }
-            Access::Known(standing) => (ProblemCode::Forbidden, refusal(need, standing)),
+            Access::Known(principal) => (
+                ProblemCode::Forbidden,
+                forbidden_message(required, principal),
+            ),
             Access::Unproven(reason) => (ProblemCode::Unauthorized, reason),
             Access::Later(reason) => (ProblemCode::NotReady, reason),
             Access::Plain { .. } => {
                 let host = head.header("host").unwrap_or("this node");
                 let path = head.path();
-                let message = match need {
-                    Need::Node(_) => String::from(
+                let message = match required {
+                    Requirement::Node(_) => String::from(
                         "this cluster is secured: start the node with `.join_with(address, token)`",
                     ),
                     _ => format!("this cluster is secured: use https://{host}{path}"),
@@ -73,14 +78,14 @@ impl ClusterApi {
         Err(Problem::new(code, message))
     }
 
-    /// Returns the name of the operator who sends the request, for the log and its events: the name of the token, or in a
-    /// cluster without tokens what the caller says.
+    /// Returns the name of the operator who sends the request, for the Raft log and its events: the name of the token,
+    /// or in a cluster without tokens the name that the caller claims.
     pub(super) fn operator(&self, request: &Request) -> Result<Option<Arc<str>>, Problem> {
         match self.backend.access(request) {
             Access::Known(Standing::Client(_, token)) => {
                 let view = self.formed()?.view;
                 let token = view.state.security().token(&token);
-                // The log does not have the token that a node has written for its own machine.
+                // The token that a node writes for its own machine is not in the replicated state.
                 let on_machine = || Arc::from(format!("operator on {}", self.backend.info().id));
                 Ok(Some(
                     token.map_or_else(on_machine, |it| Arc::clone(&it.name)),
@@ -98,7 +103,7 @@ impl ClusterApi {
     }
 
     /// `GET /v1/authority`.
-    pub(super) fn authority(&self) -> Answer {
+    pub(super) fn authority(&self) -> RouteResult {
         let found = self.backend.authorities();
         let found = found
             .ok_or_else(|| Problem::new(ProblemCode::NotReady, "this cluster is not secured"))?;
@@ -106,33 +111,33 @@ impl ClusterApi {
     }
 
     /// `POST /v1/authority/rotate`.
-    pub(super) async fn rotate_authority(&self, request: &Request) -> Answer {
+    pub(super) async fn rotate_authority(&self, request: &Request) -> RouteResult {
         self.formed()?;
-        let wanted = match request.body().is_empty() {
+        let body = match request.body().is_empty() {
             true => RotationRequest::default(),
             false => params::json(request)?,
         };
-        let former_until = self.backend.rotate_authority(wanted).await?;
+        let former_until = self.backend.rotate_authority(body).await?;
         Ok(Response::json(200, &RotationDocument::new(former_until)))
     }
 
     /// `GET` and `POST /v1/tokens`.
-    pub(super) async fn tokens(&self, request: &Request) -> Answer {
+    pub(super) async fn tokens(&self, request: &Request) -> RouteResult {
         let formed = self.formed()?;
         if request.method() != Method::Post {
             let document = TokensDocument::from(&*formed.view.state);
             return Ok(Response::json(200, &document));
         }
-        let mut wanted: TokenRequest = params::json(request)?;
-        wanted.name = input::clean(&wanted.name).to_owned();
+        let mut body: TokenRequest = params::json(request)?;
+        body.name = input::clean(&body.name).to_owned();
         let operator = self.operator(request)?;
-        let token = self.backend.create_token(wanted, operator.as_deref());
+        let token = self.backend.create_token(body, operator.as_deref());
         let token = token.await?;
         Ok(Response::json(200, &TokenMade::new(token)))
     }
 
     /// `DELETE /v1/tokens/{name}`.
-    pub(super) async fn revoke(&self, request: &Request, name: &str) -> Answer {
+    pub(super) async fn revoke(&self, request: &Request, name: &str) -> RouteResult {
         // A token may have been created with quotes or white space around its name.
         let known = TokensDocument::from(&*self.formed()?.view.state).tokens;
         let is_exact = known.iter().any(|token| token.name == name);
@@ -143,7 +148,7 @@ impl ClusterApi {
     }
 }
 
-/// The client of an open stream, who may lose the permission to read.
+/// The client of an open stream, whose read permission may be revoked at any time.
 pub(super) struct Reader {
     backend: Arc<dyn Backend>,
     head: Request,
@@ -153,7 +158,7 @@ impl Reader {
     pub(super) fn may_read(&self) -> bool {
         match self.backend.access(&self.head) {
             Access::Open => true,
-            Access::Known(standing) => READ.allows(standing),
+            Access::Known(principal) => READ.allows(principal),
             Access::Anonymous { may_read } => may_read,
             Access::Plain { .. } | Access::Unproven(_) | Access::Later(_) => false,
         }
@@ -174,31 +179,31 @@ fn operator_header(request: &Request) -> Option<String> {
     Some(String::from_utf8(bytes.to_vec()).unwrap_or_else(latin1))
 }
 
-/// Checks that a member does not speak for another one.
-fn check_sender(head: &Request, standing: Standing) -> Result<(), Problem> {
-    let (Standing::Member(known) | Standing::Newer(known) | Standing::Former(known)) = standing
+/// Checks that a member does not impersonate another one.
+fn check_sender(head: &Request, principal: Standing) -> Result<(), Problem> {
+    let (Standing::Member(known) | Standing::Newer(known) | Standing::Former(known)) = principal
     else {
         return Ok(());
     };
     let named = head.header(FROM).map(str::parse);
     match named {
         Some(Ok(named)) if RaftId(named) != known => {
-            let message = format!("member {known} may not speak for member {named}");
+            let message = format!("member {known} may not send requests as member {named}");
             Err(Problem::new(ProblemCode::Forbidden, message))
         }
         _ => Ok(()),
     }
 }
 
-fn refusal(need: Need, standing: Standing) -> String {
-    let given = match standing {
+fn forbidden_message(required: Requirement, principal: Standing) -> String {
+    let given = match principal {
         Standing::Client(permission, _) => format!("this token has `{permission}`"),
         Standing::Joining(_) => String::from("this token is only for joining"),
         Standing::Newer(_) | Standing::Member(_) => String::from("it comes from a member"),
         Standing::Former(member) => format!("member {member} was removed from the cluster"),
     };
-    match need {
-        Need::Client(permission) => format!("the request needs `{permission}`; {given}"),
+    match required {
+        Requirement::Client(permission) => format!("the request needs `{permission}`; {given}"),
         _ => format!("only members may send this request; {given}"),
     }
 }
@@ -218,8 +223,8 @@ mod tests {
             RpcKind::Program,
             RpcKind::Propose,
         ] {
-            assert!(!Need::Node(kind).allows(removed), "{kind}");
-            assert!(Need::Node(kind).allows(Standing::Member(RaftId(7))));
+            assert!(!Requirement::Node(kind).allows(removed), "{kind}");
+            assert!(Requirement::Node(kind).allows(Standing::Member(RaftId(7))));
         }
         assert!(!READ.allows(removed));
     }
@@ -229,9 +234,9 @@ mod tests {
     #[test]
     fn the_document_says_what_each_request_needs() {
         let rows = DOCUMENT.lines().filter_map(|line| {
-            let (request, need) = line.strip_prefix("| `")?.split_once("` | ")?;
+            let (request, required) = line.strip_prefix("| `")?.split_once("` | ")?;
             let (method, path) = request.split_once(" /")?;
-            Some((method, format!("/{path}"), need.trim_end_matches(" |")))
+            Some((method, format!("/{path}"), required.trim_end_matches(" |")))
         });
         let rows: Vec<_> = rows.collect();
         assert!(rows.len() > 15, "{rows:?}");
@@ -242,12 +247,12 @@ mod tests {
                 .unwrap();
             let endpoint = Endpoint::resolve(&path).unwrap().unwrap();
             assert!(endpoint.allowed().contains(&method), "{method} {path}");
-            let need = match Need::of(&endpoint, method) {
-                Need::Nothing => String::from("nothing"),
-                Need::Client(permission) => format!("`{permission}`"),
-                Need::Node(kind) => panic!("{kind}"),
+            let required = match Requirement::of(&endpoint, method) {
+                Requirement::Public => String::from("nothing"),
+                Requirement::Client(permission) => format!("`{permission}`"),
+                Requirement::Node(kind) => panic!("{kind}"),
             };
-            assert_eq!(need, expected, "{method} {path}");
+            assert_eq!(required, expected, "{method} {path}");
         }
     }
 }

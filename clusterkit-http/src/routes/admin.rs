@@ -11,7 +11,7 @@ use clusterkit_core::id::{NodeId, PartitionId, RaftId};
 use clusterkit_core::intent::{Intent, RESTART_TTL_MAX, RESTART_TTL_MIN};
 use clusterkit_core::node::Node;
 
-use super::{Answer, ClusterApi, Formed, Shares, leader_hint, params};
+use super::{ClusterApi, Formed, RouteResult, Shares, leader_hint, params};
 use crate::Method;
 use crate::api::compat::{JoinDocument, JoinRedirect};
 use crate::api::v1::{
@@ -22,9 +22,9 @@ use crate::api::{MemberDocument, Problem, ProblemCode};
 use crate::server::{Request, Response};
 
 impl ClusterApi {
-    /// `POST /join` of old nodes and scripts. Other nodes redirect the caller to the leader, which verifies
-    /// the address of the joining node.
-    pub(super) async fn join(&self, request: &Request) -> Answer {
+    /// `POST /join`, for Go nodes and scripts. Followers redirect the caller to the leader, which verifies the address
+    /// of the joining node.
+    pub(super) async fn join(&self, request: &Request) -> RouteResult {
         let join: JoinDocument = params::json(request)?;
         if let Err(error) = NodeId::new(&join.node.id) {
             return Err(Problem::from(error));
@@ -62,13 +62,13 @@ impl ClusterApi {
     }
 
     /// `GET /v1/nodes`.
-    pub(super) fn members(&self) -> Answer {
+    pub(super) fn members(&self) -> RouteResult {
         let formed = self.formed()?;
         let document = NodeListDocument::new(formed.view.topology.epoch(), self.details(&formed));
         Ok(Response::json(200, &document))
     }
 
-    pub(super) fn node(&self, id: &NodeId) -> Answer {
+    pub(super) fn node(&self, id: &NodeId) -> RouteResult {
         let found = self
             .details(&self.formed()?)
             .into_iter()
@@ -77,7 +77,7 @@ impl ClusterApi {
         Ok(Response::json(200, &document))
     }
 
-    pub(super) async fn drain(&self, request: &Request, id: &NodeId) -> Answer {
+    pub(super) async fn drain(&self, request: &Request, id: &NodeId) -> RouteResult {
         let on = request.method() == Method::Post;
         let leave = params::flag(request, "leave")?;
         self.known(id)?;
@@ -93,12 +93,12 @@ impl ClusterApi {
     }
 
     /// `POST` and `DELETE /v1/nodes/{id}/handover`.
-    pub(super) async fn handover(&self, request: &Request, id: &NodeId) -> Answer {
-        self.intend(request, id, Intent::Handover).await
+    pub(super) async fn handover(&self, request: &Request, id: &NodeId) -> RouteResult {
+        self.set_intent(request, id, Intent::Handover).await
     }
 
     /// `POST /v1/nodes/{id}/restart-intent?ttl_ms=`, and `DELETE`.
-    pub(super) async fn restart_intent(&self, request: &Request, id: &NodeId) -> Answer {
+    pub(super) async fn restart_intent(&self, request: &Request, id: &NodeId) -> RouteResult {
         let mut ttl_ms = 0;
         if request.method() == Method::Post {
             let [least, most] = [RESTART_TTL_MIN, RESTART_TTL_MAX]
@@ -118,11 +118,12 @@ impl ClusterApi {
                 return self.adjust(request, &reservation).await;
             }
         }
-        self.intend(request, id, Intent::Restart { ttl_ms }).await
+        self.set_intent(request, id, Intent::Restart { ttl_ms })
+            .await
     }
 
     /// Announces `intent` for the node (`POST`), or withdraws any announced intent (`DELETE`).
-    async fn intend(&self, request: &Request, id: &NodeId, intent: Intent) -> Answer {
+    async fn set_intent(&self, request: &Request, id: &NodeId, intent: Intent) -> RouteResult {
         let on = request.method() == Method::Post;
         let force = params::flag(request, "force")?;
         self.known(id)?;
@@ -134,7 +135,7 @@ impl ClusterApi {
         self.adjust(request, &adjustment).await
     }
 
-    pub(super) async fn remove(&self, request: &Request, id: &NodeId) -> Answer {
+    pub(super) async fn remove(&self, request: &Request, id: &NodeId) -> RouteResult {
         let force = params::flag(request, "force")?;
         self.known(id)?;
         let operator = self.operator(request)?;
@@ -143,7 +144,7 @@ impl ClusterApi {
     }
 
     /// `POST /v1/recovery`.
-    pub(super) async fn recovery(&self, request: &Request) -> Answer {
+    pub(super) async fn recovery(&self, request: &Request) -> RouteResult {
         let state = Arc::clone(&self.formed()?.view.state);
         let wanted: RecoveryRequest = params::json(request)?;
         let dry_run = params::flag(request, "dry_run")?;
@@ -152,15 +153,15 @@ impl ClusterApi {
             let node = state.node(node);
             node.is_none_or(|node| wanted.lost.contains(&node.id))
         };
-        let has_no_copy = |id: &PartitionId| {
+        let has_no_replica = |id: &PartitionId| {
             let partition = state.partition(*id);
             partition.is_none_or(|partition| partition.members().all(is_lost))
         };
-        let without_copy = partitions.iter().copied().filter(has_no_copy).collect();
+        let without_copy = partitions.iter().copied().filter(has_no_replica).collect();
         let info = self.backend.info();
-        // A process that has never reached a majority knows only what its log says.
-        let silent = info.now.saturating_since(info.last_sync);
-        let known_at = match silent + Duration::from_millis(1) < info.uptime {
+        // A process that has never reached a quorum knows only what its Raft log says.
+        let since_sync = info.now.saturating_since(info.last_sync);
+        let known_at = match since_sync + Duration::from_millis(1) < info.uptime {
             true => info.last_sync,
             false => (state.events().next_back()).map_or(info.last_sync, |event| event.at),
         };
@@ -169,7 +170,7 @@ impl ClusterApi {
     }
 
     fn details(&self, formed: &Formed) -> Vec<NodeDetailDocument> {
-        let known = Known {
+        let known = Context {
             this: self.backend.identity().raft_id,
             leader: self.leadership(&formed.view).leader,
             shares: self.shares(&formed.view),
@@ -183,25 +184,25 @@ impl ClusterApi {
         node.map(|_| ()).ok_or_else(|| unknown(id))
     }
 
-    /// Returns the answer to a committed change, after this node has applied it.
-    pub(super) async fn changed(&self, applied: &Applied) -> Answer {
+    /// Returns the response to a committed change, after this node has applied it.
+    pub(super) async fn changed(&self, applied: &Applied) -> RouteResult {
         if let Some(control) = self.backend.control() {
-            self.settle(&*control, applied.index).await;
+            self.wait_applied(&*control, applied.index).await;
         }
         Ok(Response::json(200, &ChangedDocument::from(applied)))
     }
 }
 
 /// What the details need besides the view.
-struct Known {
-    /// The answering node.
+struct Context {
+    /// The responding node.
     this: Option<RaftId>,
     leader: Option<RaftId>,
     shares: Shares,
 }
 
 /// Returns the details of each member.
-fn details(formed: &Formed, known: &Known) -> Vec<NodeDetailDocument> {
+fn details(formed: &Formed, known: &Context) -> Vec<NodeDetailDocument> {
     let Formed { control, view } = formed;
     let leader = known.leader;
     let (state, topology) = (&view.state, &view.topology);
@@ -250,8 +251,8 @@ fn details(formed: &Formed, known: &Known) -> Vec<NodeDetailDocument> {
             count(joining, |it| it.joining += 1);
         }
         for member in topology.members(partition) {
-            let mut complete = topology.in_sync(partition);
-            if !complete.any(|node| node.raft_id == member.raft_id) {
+            let mut in_sync = topology.in_sync(partition);
+            if !in_sync.any(|node| node.raft_id == member.raft_id) {
                 count(member, |it| it.behind += 1);
             }
         }

@@ -1,8 +1,7 @@
-//! Custom data: small values of the program in the replicated state.
+//! Custom data: small values of the application in the replicated state.
 //!
-//! The `ETag` of a value is the log index of its last write. With `If-Match`, a write succeeds only if the
-//! value still has this `ETag`. With `If-None-Match: *`, it succeeds only if there is no value. All nodes
-//! accept writes.
+//! The `ETag` of a value is the Raft log index of its last write. With `If-Match`, a write succeeds only if the value
+//! still has this `ETag`. With `If-None-Match: *`, it succeeds only if there is no value. All nodes accept writes.
 
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use clusterkit_core::command::Expected;
 use clusterkit_core::config::{DATA_KEY_MAX_BYTES, DATA_KEYS_MAX};
 use clusterkit_core::id::LogIndex;
 
-use super::{Answer, ClusterApi, params};
+use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::v1::{DataKeyDocument, DataListDocument};
 use crate::api::{Problem, ProblemCode};
@@ -22,7 +21,7 @@ use crate::server::{Request, Response};
 const PAGE_DEFAULT: usize = 100;
 
 impl ClusterApi {
-    pub(super) async fn data(&self, request: &Request, key: String) -> Answer {
+    pub(super) async fn data(&self, request: &Request, key: String) -> RouteResult {
         if key.is_empty() || key.len() > DATA_KEY_MAX_BYTES {
             let limit = format!("1 to {DATA_KEY_MAX_BYTES} bytes");
             return Err(Problem::invalid("key", &key, limit));
@@ -53,9 +52,9 @@ impl ClusterApi {
         })
     }
 
-    async fn data_value(&self, request: &Request, key: &str) -> Answer {
+    async fn data_value(&self, request: &Request, key: &str) -> RouteResult {
         let formed = self.formed()?;
-        // With `consistent`, the answer includes all writes that were committed before the request.
+        // With `consistent`, the response includes all writes that were committed before the request.
         let view = if params::flag(request, "consistent")? {
             formed.control.read_barrier().await?;
             formed.control.view()
@@ -72,7 +71,7 @@ impl ClusterApi {
             .header(headers::REVISION, entry.version.to_string()))
     }
 
-    pub(super) fn data_list(&self, request: &Request) -> Answer {
+    pub(super) fn data_list(&self, request: &Request) -> RouteResult {
         let limit = params::number(request, "limit", PAGE_DEFAULT, &(1..=DATA_KEYS_MAX))?;
         let prefix = params::key(request, "prefix")?.unwrap_or_default();
         let after = params::key(request, "after")?;

@@ -97,9 +97,9 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
 const READ: &[Method] = &[Method::Get, Method::Head];
 
 impl Endpoint {
-    /// Returns whether an operator can open the endpoint to callers without encryption: the health, the metrics, and what
-    /// clients of earlier releases read.
-    pub(super) const fn is_harmless(&self) -> bool {
+    /// Returns whether an operator can open the endpoint to plaintext callers: health, metrics, and what clients of the
+    /// Go releases read.
+    pub(super) const fn allows_plaintext(&self) -> bool {
         matches!(
             self,
             Self::HealthDetailed
@@ -114,7 +114,7 @@ impl Endpoint {
         )
     }
 
-    /// Returns the endpoint of `path`, `None` if there is none. Ignores a slash at the end, like old releases.
+    /// Returns the endpoint of `path`, `None` if there is none. Ignores a trailing slash, like the Go releases.
     ///
     /// # Errors
     /// A [`Problem`] if the path contains an invalid value, for example an invalid node id.
@@ -240,8 +240,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the parameters that the endpoint takes with `method`. `None` for an endpoint that ignores others: those
-    /// of earlier releases do, but not under their newer paths below `/v1`.
+    /// Returns the parameters that the endpoint accepts with `method`. `None` if it ignores unknown parameters: the
+    /// endpoints of the Go releases do, except under their aliases below `/v1`.
     pub(super) const fn parameters(&self, method: Method) -> Option<&'static [&'static str]> {
         let deletes = matches!(method, Method::Delete);
         Some(match self {

@@ -1,4 +1,4 @@
-//! The endpoints of earlier releases. `api/compat.rs` defines their documents.
+//! The endpoints of the Go releases. `api/compat.rs` defines their documents.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use clusterkit_core::node::Node;
 use clusterkit_core::topology::Topology;
 
 use super::params::{self, accepts, etag, none_match, not_modified};
-use super::{Answer, ClusterApi};
+use super::{ClusterApi, RouteResult};
 use crate::api::compat::{
     ClusterBody, ClusterConfigDocument, ClusterDocument, ConsensusStatsDocument,
     DetailedHealthDocument, HashConfigDocument, HealthDocument, KeyDocument, LeaderDocument,
@@ -106,7 +106,7 @@ impl ClusterApi {
         )
     }
 
-    pub(super) fn cluster(&self, request: &Request) -> Answer {
+    pub(super) fn cluster(&self, request: &Request) -> RouteResult {
         let view = self.formed()?.view;
         let topology = &view.topology;
         let etag = etag(topology.epoch());
@@ -146,7 +146,7 @@ impl ClusterApi {
         }
     }
 
-    pub(super) fn partitions(&self) -> Answer {
+    pub(super) fn partitions(&self) -> RouteResult {
         let view = self.formed()?.view;
         let partitions: Vec<_> = view
             .topology
@@ -160,7 +160,7 @@ impl ClusterApi {
         Ok(Response::json(200, &document).header("etag", etag(view.topology.epoch())))
     }
 
-    pub(super) fn partition_stats(&self) -> Answer {
+    pub(super) fn partition_stats(&self) -> RouteResult {
         let view = self.formed()?.view;
         let topology = &view.topology;
         let mut document = PartitionStatsDocument {
@@ -184,7 +184,7 @@ impl ClusterApi {
         Ok(Response::json(200, &document))
     }
 
-    pub(super) fn partition_key(&self, request: &Request) -> Answer {
+    pub(super) fn partition_key(&self, request: &Request) -> RouteResult {
         let key = request.query().bytes("key").ok_or_else(|| {
             Problem::invalid("key", "", "given: /partitions/key?key=K (K may be empty)")
         })?;
@@ -201,7 +201,7 @@ impl ClusterApi {
         Ok(Response::json(200, &document).header("etag", etag(topology.epoch())))
     }
 
-    pub(super) fn nodes(&self, request: &Request) -> Answer {
+    pub(super) fn nodes(&self, request: &Request) -> RouteResult {
         let range = 1..=NODES_PAGE_MAX;
         let limit = params::number(request, "limit", NODES_PAGE_DEFAULT, &range)?;
         let offset = params::number(request, "offset", 0, &(0..=u32::MAX as usize))?;
@@ -228,9 +228,9 @@ impl ClusterApi {
             Some((view, leader))
         });
         let Some((view, leader)) = known else {
-            // 404 instead of the usual 503 for this code, because old scripts wait until the 404 ends.
+            // 404 instead of the usual 503 for this code, because old scripts poll until the 404 stops.
             let problem = Problem::new(ProblemCode::NoLeader, "there is no leader at the moment");
-            return Response::json(404, &self.complete(request, problem));
+            return Response::json(404, &self.with_hints(request, problem));
         };
         let document = LeaderDocument {
             leader_id: leader.id.to_string(),
@@ -242,7 +242,7 @@ impl ClusterApi {
         Response::json(200, &document)
     }
 
-    pub(super) fn consensus_stats(&self) -> Answer {
+    pub(super) fn consensus_stats(&self) -> RouteResult {
         let formed = self.formed()?;
         let stats = formed.control.stats();
         let leader = self.leadership(&formed.view).leader;
@@ -259,7 +259,7 @@ impl ClusterApi {
         Ok(Response::json(200, &document))
     }
 
-    /// Returns the document of a node in the format of the old releases.
+    /// Returns the document of a node in the format of the Go releases.
     fn show(&self, node: &Node) -> NodeDocument {
         NodeDocument {
             id: node.id.to_string(),

@@ -43,13 +43,13 @@ impl ClusterApi {
         counter(
             &mut registry,
             "requests",
-            "HTTP requests answered, peers included",
+            "HTTP requests served, including those of peers",
             self.request_count(),
         );
         counter(
             &mut registry,
             "request_errors",
-            "HTTP requests answered with status 400 or above",
+            "HTTP responses with status 400 or above",
             self.error_count(),
         );
         gauge(
@@ -92,21 +92,21 @@ impl ClusterApi {
             metric.register(&mut registry);
         }
         if let Some(control) = self.backend.control() {
-            log_figures(&mut registry, &control.stats());
+            raft_metrics(&mut registry, &control.stats());
             let view = control.view();
-            cluster_figures(&mut registry, &view, self.leadership(&view));
-            status_figures(&mut registry, &self.backend.status(&view));
+            cluster_metrics(&mut registry, &view, self.leadership(&view));
+            status_metrics(&mut registry, &self.backend.status(&view));
             let this = self.backend.identity().raft_id;
             if let Some(share) = this.and_then(|this| self.shares(&view).get(&this).copied()) {
                 let bounds = [("floor", share.floor), ("ceiling", share.ceil)];
                 gauges(
                     &mut registry,
                     "share_copies",
-                    "Copies that this node should hold",
+                    "Replicas that this node should hold",
                     bounds.map(|(bound, value)| ([("bound", bound)], value)),
                 );
             }
-            operation_figures(&mut registry, &self.backend.operations().0, info.now);
+            operation_metrics(&mut registry, &self.backend.operations().0, info.now);
         }
         let mut text = String::new();
         if encode(&mut text, &registry).is_err() {
@@ -116,8 +116,8 @@ impl ClusterApi {
     }
 }
 
-/// The verdict on the cluster, as `/v1/status` tells it.
-fn status_figures(registry: &mut Registry, status: &StatusDocument) {
+/// The cluster status, as `/v1/status` reports it.
+fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
     let verdicts = Verdict::ALL.map(|verdict| {
         let is_it = status.state == verdict.as_str();
         ([("state", verdict.as_str())], u64::from(is_it))
@@ -131,13 +131,13 @@ fn status_figures(registry: &mut Registry, status: &StatusDocument) {
     gauge(
         registry,
         "quorum_ok",
-        "1 while this node is in contact with a majority of the voters",
+        "1 while this node is in contact with a quorum",
         u64::from(status.quorum.ok),
     );
     gauge(
         registry,
         "nodes_may_fail",
-        "Nodes that may fail before some data cannot be used",
+        "Nodes that may fail before some data becomes unavailable",
         status.may_fail.nodes,
     );
     gauge(
@@ -155,12 +155,12 @@ fn status_figures(registry: &mut Registry, status: &StatusDocument) {
     gauge(
         registry,
         "partitions_short",
-        "Partitions with fewer complete copies than the nodes of the cluster can hold",
+        "Partitions with fewer in-sync replicas than the nodes of the cluster can hold",
         status.partitions.short,
     );
 }
 
-fn operation_figures(registry: &mut Registry, operations: &[Operation], now: UnixMillis) {
+fn operation_metrics(registry: &mut Registry, operations: &[Operation], now: UnixMillis) {
     let (mut counts, mut oldest) = (BTreeMap::new(), BTreeMap::new());
     for operation in operations {
         let (kind, state) = (operation.kind.as_str(), operation.state.as_str());
@@ -171,63 +171,53 @@ fn operation_figures(registry: &mut Registry, operations: &[Operation], now: Uni
         let oldest = oldest.entry([("kind", kind)]).or_insert(age);
         *oldest = age.max(*oldest);
     }
-    gauges(
-        registry,
-        "operations",
-        "Operations of the cluster that have not ended",
-        counts,
-    );
+    gauges(registry, "operations", "Running cluster operations", counts);
     gauges(
         registry,
         "operation_oldest_seconds",
-        "Time since the oldest operation of this kind began",
+        "Age of the oldest running operation of this kind",
         oldest,
     );
 }
 
-fn log_figures(registry: &mut Registry, stats: &ControlStats) {
-    gauge(registry, "raft_term", "The current term", stats.term);
+fn raft_metrics(registry: &mut Registry, stats: &ControlStats) {
+    gauge(registry, "raft_term", "The current Raft term", stats.term);
     gauge(
         registry,
         "raft_last_log_index",
-        "The last entry of the local log",
+        "The index of the last entry in the local Raft log",
         stats.last_log_index,
     );
     gauge(
         registry,
         "raft_commit_index",
-        "The last entry known to be committed",
+        "The index of the last entry known to be committed",
         stats.commit_index,
     );
     gauge(
         registry,
         "raft_applied_index",
-        "The last entry applied",
+        "The index of the last applied entry",
         stats.applied_index,
     );
-    gauge(
-        registry,
-        "raft_voters",
-        "Members of the log with a vote",
-        stats.voters.len(),
-    );
+    gauge(registry, "raft_voters", "Raft voters", stats.voters.len());
     if let Some(answering) = stats.answering {
         gauge(
             registry,
             "voters_answering",
-            "Members of the log with a vote that answer this leader",
+            "Raft voters that respond to this leader",
             answering,
         );
     }
     gauge(
         registry,
         "raft_learners",
-        "Members of the log without a vote",
+        "Raft learners: members without a vote",
         stats.learners.len(),
     );
 }
 
-fn cluster_figures(registry: &mut Registry, view: &View, leadership: Leadership) {
+fn cluster_metrics(registry: &mut Registry, view: &View, leadership: Leadership) {
     let state = &view.state;
     let topology = &view.topology;
     let nodes = STATUSES.map(|status| {
@@ -266,12 +256,12 @@ fn cluster_figures(registry: &mut Registry, view: &View, leadership: Leadership)
         partitions.len(),
     );
     let wanted = state.config().replication_factor as usize;
-    let copies = partitions.iter().map(|it| it.in_sync().count());
+    let in_sync = partitions.iter().map(|it| it.in_sync().count());
     gauge(
         registry,
         "partitions_under_replicated",
-        "Partitions with fewer in-sync copies than the replication factor",
-        copies.filter(|&copies| copies < wanted).count(),
+        "Partitions with fewer in-sync replicas than the replication factor",
+        in_sync.filter(|&count| count < wanted).count(),
     );
     gauge(
         registry,

@@ -1,7 +1,7 @@
-//! The endpoints of a node: [`ClusterApi`] answers requests with the help of a [`Backend`].
+//! The endpoints of a node: [`ClusterApi`] handles requests on top of a [`Backend`].
 //!
 //! The paths and methods are in `endpoint.rs`, the documents in [`crate::api`]. [`ClusterApi`] reads the view of
-//! the node once per request, so each answer shows a single epoch. It makes no decisions about the cluster:
+//! the node once per request, so each response shows a single epoch. It makes no decisions about the cluster:
 //! it passes changes to the backend.
 
 mod access;
@@ -10,13 +10,13 @@ mod data;
 mod endpoint;
 mod legacy;
 mod metrics;
-mod need;
 #[cfg(feature = "openapi")]
 mod openapi;
 mod operations;
 mod origin;
 mod params;
 mod peer;
+mod permissions;
 mod placement;
 mod ui;
 mod watch;
@@ -45,19 +45,19 @@ use tracing::{Instrument as _, Span};
 use crate::api::{LeaderHint, Problem, ProblemCode, TopologyDocument};
 use crate::backend::Backend;
 use crate::clock;
-use crate::server::{FREE_BYTES, Handler, Request, Response};
+use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES};
 use crate::{Durations, Method, headers, input, trace};
 use endpoint::Endpoint;
-use need::Need;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
+use permissions::Requirement;
 
-/// How long requests in progress may continue after the server has begun to stop.
+/// How long in-flight requests may continue after shutdown has begun.
 const CLOSING_GRACE: Duration = Duration::from_millis(200);
 
-/// How long the answer to a committed change waits until this node has applied the change.
-const SETTLE: Duration = Duration::from_secs(2);
+/// How long the response to a committed change waits for this node to apply the change.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The largest JSON body.
 const JSON_BYTES: usize = (1 << 20) + (64 << 10);
@@ -69,8 +69,7 @@ const PEER_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ApiLimits {
-    /// Most open watches, which are streams and long polls. Further requests get the answer 429.
-    /// Default 4,096.
+    /// Maximum number of open watches, which are streams and long polls. Further requests get 429. Default 4,096.
     pub watchers: usize,
     /// Time between two comments on an idle stream. They let both ends notice a dead connection.
     /// Default 5 s.
@@ -86,13 +85,13 @@ impl Default for ApiLimits {
     }
 }
 
-/// The name of all paths of the program in metrics.
-const PROGRAM: &str = "program";
+/// The `endpoint` label of all application paths in metrics.
+const APPLICATION_LABEL: &str = "program";
 
 /// Paths below these belong to the cluster, also those that do not exist yet.
 const RESERVED: &[&str] = &["/v1/", PEER_PATH];
 
-/// Answers all endpoints of a node. It is a [`Handler`] for [`crate::server::Server::serve`].
+/// Serves all endpoints of a node. It is a [`Handler`] for [`crate::server::Server::serve`].
 pub struct ClusterApi {
     backend: Arc<dyn Backend>,
     limits: ApiLimits,
@@ -102,7 +101,7 @@ pub struct ClusterApi {
     durations: Durations,
     topology: Arc<Rendered>,
     cluster: Rendered,
-    /// How many copies each node should hold in the topology with this epoch.
+    /// How many replicas each node should hold in the topology with this epoch.
     shares: Mutex<(Epoch, Shares)>,
 }
 
@@ -146,7 +145,7 @@ struct Formed {
     view: Arc<View>,
 }
 
-type Answer = Result<Response, Problem>;
+type RouteResult = Result<Response, Problem>;
 
 impl ClusterApi {
     /// Creates the endpoints over `backend`.
@@ -165,13 +164,13 @@ impl ClusterApi {
         }
     }
 
-    /// Returns the number of answered requests.
+    /// Returns the number of requests served.
     #[must_use]
     pub fn request_count(&self) -> u64 {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of requests that were answered with status 400 or above.
+    /// Returns the number of responses with status 400 or above.
     #[must_use]
     pub fn error_count(&self) -> u64 {
         self.errors.load(Ordering::Relaxed)
@@ -191,8 +190,8 @@ impl ClusterApi {
             || matches!(endpoint, Ok(Some(Endpoint::Join | Endpoint::Peer(_))))
     }
 
-    /// Returns the handler of the program if `path` is not the cluster's.
-    fn program(&self, path: &str) -> Option<Arc<dyn Handler>> {
+    /// Returns the application's handler if `path` is not the cluster's.
+    fn application(&self, path: &str) -> Option<Arc<dyn Handler>> {
         // Checked first, because most requests are messages between nodes.
         if RESERVED.iter().any(|prefix| path.starts_with(prefix)) {
             return None;
@@ -203,15 +202,17 @@ impl ClusterApi {
         }
     }
 
-    /// Checks who sends a request, and returns the largest allowed body.
+    /// Authorises a request, and returns its maximum body size.
     fn admit(&self, head: &Request) -> Result<usize, Problem> {
         self.check_origin(head)?;
         let endpoint = Endpoint::resolve(head.path())?;
-        // A path that does not exist tells a stranger nothing.
+        // An unauthenticated caller must not learn whether a path exists.
         self.check_access(head, endpoint.as_ref())?;
         Ok(match endpoint {
-            // Strangers must not fill the memory for bodies, which does not count small ones.
-            Some(endpoint) if Need::of(&endpoint, head.method()) == Need::Nothing => FREE_BYTES,
+            // Unauthenticated callers must not exhaust the body budget, from which small bodies are exempt.
+            Some(endpoint) if Requirement::of(&endpoint, head.method()) == Requirement::Public => {
+                EXEMPT_BODY_BYTES
+            }
             Some(Endpoint::Peer(kind)) if head.method() == Method::Post => {
                 self.check_sender(head, kind)?;
                 match kind {
@@ -224,13 +225,13 @@ impl ClusterApi {
         })
     }
 
-    async fn route(&self, request: &Request) -> Answer {
-        if let Some(program) = self.program(request.path()) {
-            return Ok(program.handle(request.clone()).await);
+    async fn route(&self, request: &Request) -> RouteResult {
+        if let Some(application) = self.application(request.path()) {
+            return Ok(application.handle(request.clone()).await);
         }
         let Some(endpoint) = Endpoint::resolve(request.path())? else {
-            if let Some(answer) = ui::begin(request.path()) {
-                return Ok(answer);
+            if let Some(redirect) = ui::redirect_root(request.path()) {
+                return Ok(redirect);
             }
             let message = format!("there is no path {}", request.path());
             return Err(Problem::new(ProblemCode::NotFound, message));
@@ -258,7 +259,7 @@ impl ClusterApi {
             Endpoint::Join => self.join(request).await,
             Endpoint::Topology => self.topology(request),
             Endpoint::Status => self.status(),
-            Endpoint::Ui(file) => Ok(file.answer()),
+            Endpoint::Ui(file) => Ok(file.response()),
             Endpoint::Watch => self.watch(request).await,
             Endpoint::Events => self.events(request),
             Endpoint::Members => self.members(),
@@ -319,7 +320,7 @@ impl ClusterApi {
         Ok(Formed { control, view })
     }
 
-    /// Returns how many copies each node should hold. Computed once for each topology, because it needs the input of a whole
+    /// Returns how many replicas each node should hold. Cached per topology, because it needs the input of a whole
     /// plan.
     fn shares(&self, view: &View) -> Shares {
         let epoch = view.topology.epoch();
@@ -330,7 +331,7 @@ impl ClusterApi {
         Arc::clone(&known.1)
     }
 
-    /// Returns the leader in `view`, as `/v1/status` tells it: no leader while this node has no majority.
+    /// Returns the leader in `view`, as `/v1/status` reports it: no leader while this node has no quorum.
     fn leadership(&self, view: &View) -> Leadership {
         let known = view.leadership;
         match self.backend.has_majority() {
@@ -344,9 +345,9 @@ impl ClusterApi {
     }
 
     /// Waits until this node has applied the committed entry `index`, so that a client can read its own write.
-    /// Returns after [`SETTLE`] at the latest.
-    async fn settle(&self, control: &dyn ControlPlane, index: LogIndex) -> Arc<View> {
-        let deadline = clock::deadline(SETTLE);
+    /// Returns after [`APPLY_TIMEOUT`] at the latest.
+    async fn wait_applied(&self, control: &dyn ControlPlane, index: LogIndex) -> Arc<View> {
+        let deadline = clock::deadline(APPLY_TIMEOUT);
         let mut view = control.view();
         while view.applied < index {
             match timeout_at(deadline, control.changed(view.version)).await {
@@ -358,10 +359,10 @@ impl ClusterApi {
     }
 
     /// Adds the leader and the epoch that this node knows, if `problem` does not have them and the caller may read.
-    fn complete(&self, head: &Request, problem: Problem) -> Problem {
+    fn with_hints(&self, head: &Request, problem: Problem) -> Problem {
         let refuses = [ProblemCode::Unauthorized, ProblemCode::Forbidden].contains(&problem.code);
         if refuses || !self.reader(head).may_read() {
-            // A stranger learns nothing about the cluster.
+            // An unauthorised caller learns nothing about the cluster.
             return problem;
         }
         let Some(control) = self.backend.control() else {
@@ -378,8 +379,8 @@ impl ClusterApi {
         problem.with_leader(leader).with_epoch(epoch)
     }
 
-    fn answer_problem(&self, head: &Request, problem: Problem) -> Response {
-        written(&self.complete(head, problem))
+    fn problem_response(&self, head: &Request, problem: Problem) -> Response {
+        to_response(&self.with_hints(head, problem))
     }
 
     fn method_not_allowed(&self, request: &Request, endpoint: &Endpoint) -> Response {
@@ -391,7 +392,7 @@ impl ClusterApi {
             request.method()
         );
         let problem = Problem::new(ProblemCode::MethodNotAllowed, message);
-        self.answer_problem(request, problem)
+        self.problem_response(request, problem)
             .header("allow", allowed)
     }
 
@@ -403,7 +404,7 @@ impl ClusterApi {
     }
 }
 
-fn written(problem: &Problem) -> Response {
+fn to_response(problem: &Problem) -> Response {
     let response = Response::json(problem.status(), problem);
     match problem.status() {
         429 | 503 => response.header("retry-after", "1"),
@@ -417,23 +418,23 @@ fn leader_hint(view: &View) -> Option<LeaderHint> {
     Some(LeaderHint::new(leader.id.clone(), &*leader.address))
 }
 
-/// Waits until the server has been stopping for [`CLOSING_GRACE`], and returns the answer to `request`. The
-/// log does not reach this node any more, so a request that waits for an entry would only delay the stop.
+/// Waits until [`CLOSING_GRACE`] after shutdown has begun, and returns the error for `request`. This node no longer
+/// receives Raft entries, so a request that waits for one would only delay the shutdown.
 ///
-/// Nodes and the program wait for no entry. The server gives them until its own limit.
-async fn cut_off(request: &Request, is_program: bool) -> Problem {
-    if is_program || request.path().starts_with(PEER_PATH) {
+/// Peer and application requests wait for no entry. They get until the server's own shutdown timeout.
+async fn abort_on_shutdown(request: &Request, is_application: bool) -> Problem {
+    if is_application || request.path().starts_with(PEER_PATH) {
         return pending().await;
     }
     request.closing().closed().await;
     tokio::time::sleep(CLOSING_GRACE).await;
     match request.method() {
         Method::Get | Method::Head => {
-            Problem::new(ProblemCode::ShuttingDown, "this node is stopping")
+            Problem::new(ProblemCode::ShuttingDown, "this node is shutting down")
         }
         _ => Problem::new(
             ProblemCode::OutcomeUnknown,
-            "this node is stopping: the change may or may not have been applied",
+            "this node is shutting down: the change may or may not have been applied",
         ),
     }
 }
@@ -441,47 +442,47 @@ async fn cut_off(request: &Request, is_program: bool) -> Problem {
 #[async_trait]
 impl Handler for ClusterApi {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
-        let program = self.program(head.path());
-        let admitted = match &program {
+        let application = self.application(head.path());
+        let admitted = match &application {
             Some(_) => self.check_access(head, None).map(|()| 0),
             None => self.admit(head),
         };
         let limit = admitted.map_err(|problem| {
-            let refusal = self.answer_problem(head, problem);
+            let refusal = self.problem_response(head, problem);
             self.count(&refusal);
             Box::new(refusal)
         })?;
-        program.map_or(Ok(limit), |program| program.accept(head))
+        application.map_or(Ok(limit), |application| application.accept(head))
     }
 
     async fn handle(&self, request: Request) -> Response {
         let begun_at = clock::now();
         let found = Endpoint::resolve(request.path());
-        // Nodes know each other, and strangers need not know the names of nodes.
+        // Peers know each other already, and unauthenticated callers need not learn node ids.
         let is_named = matches!(&found, Ok(Some(endpoint))
-            if matches!(Need::of(endpoint, request.method()), Need::Client(_)));
+            if matches!(Requirement::of(endpoint, request.method()), Requirement::Client(_)));
         let endpoint = match found {
             Ok(Some(endpoint)) => endpoint.name(),
-            Ok(None) if self.program(request.path()).is_some() => PROGRAM,
+            Ok(None) if self.application(request.path()).is_some() => APPLICATION_LABEL,
             _ => "none",
         };
-        // Messages between nodes are too many, and no client waits for them.
+        // Peer messages are too frequent to trace, and no client waits for them.
         let span = match request.path().starts_with(PEER_PATH) {
             true => Span::none(),
             false => tracing::info_span!("request", endpoint),
         };
         trace::adopt(&span, &request.headers);
-        let answer = async {
+        let result = async {
             tokio::select! {
                 biased;
-                answer = self.route(&request) => answer,
-                problem = cut_off(&request, endpoint == PROGRAM) => Err(problem),
+                result = self.route(&request) => result,
+                problem = abort_on_shutdown(&request, endpoint == APPLICATION_LABEL) => Err(problem),
             }
         };
-        let answer = answer.instrument(span).await;
-        let response = match answer {
+        let result = result.instrument(span).await;
+        let response = match result {
             Ok(response) => response,
-            Err(problem) => self.answer_problem(&request, problem),
+            Err(problem) => self.problem_response(&request, problem),
         };
         self.count(&response);
         let class = match response.status() {
@@ -511,7 +512,7 @@ impl Handler for ClusterApi {
             429 => ProblemCode::TooMany,
             _ => ProblemCode::Internal,
         };
-        let response = written(&Problem::new(code, message));
+        let response = to_response(&Problem::new(code, message));
         self.count(&response);
         response
     }

@@ -1,4 +1,4 @@
-//! The OpenAPI document of all endpoints for clients, made from the table of endpoints and the types of the documents.
+//! The OpenAPI document of all client endpoints, generated from the endpoint table and the document types.
 
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::security::Grant;
@@ -7,7 +7,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use super::endpoint::{Endpoint, FIXED};
-use super::need::Need;
+use super::permissions::Requirement;
 use crate::Method;
 use crate::api::compat::{
     ClusterDocument, ConsensusStatsDocument, DetailedHealthDocument, HealthDocument, JoinDocument,
@@ -60,17 +60,17 @@ pub fn openapi() -> Value {
         "components": {
             "schemas": schemas.take_definitions(true),
             "responses": { "Problem": {
-                "description": "It failed. `code` says why.",
+                "description": "The request failed. `code` gives the reason.",
                 "content": { "application/json": { "schema": problem } },
             } },
             "securitySchemes": { "token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "Only in a secured cluster: `clusterkit token create` makes a token.",
+                "description": "Only in a secured cluster: `clusterkit token create` creates a token.",
             } },
         },
     });
-    // Links between items of the source say nothing here.
+    // Rustdoc links mean nothing here.
     let text = document.to_string().replace("[`", "`").replace("`]", "`");
     serde_json::from_str(&text).expect("invariant: only words have changed")
 }
@@ -78,7 +78,7 @@ pub fn openapi() -> Value {
 fn generator(contract: Contract) -> SchemaGenerator {
     let is_body = matches!(contract, Contract::Deserialize);
     let settings = SchemaSettings::draft2020_12().with(|it| {
-        // The definitions of the document are those of answers.
+        // The definitions of the document are those of responses.
         it.inline_subschemas = is_body;
         it.definitions_path = "/components/schemas".into();
         it.meta_schema = None;
@@ -110,10 +110,10 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
     let Described {
         summary,
         body,
-        answers,
+        outcomes,
     } = describe(endpoint, method, schemas);
     let known = endpoint.parameters(method).unwrap_or(match endpoint {
-        // Those of earlier releases ignore others.
+        // The endpoints of the Go releases ignore other parameters.
         Endpoint::PartitionKey => &["key"],
         Endpoint::Nodes => &["limit", "offset"],
         _ => &[],
@@ -129,11 +129,11 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
         }));
     }
     let mut responses = Map::new();
-    for (status, content) in answers {
+    for (status, content) in outcomes {
         let description = match status {
-            200 => "Done.",
-            304 => "Nothing has changed.",
-            _ => "The answer is no.",
+            200 => "Success.",
+            304 => "Not modified.",
+            _ => "The check failed.",
         };
         let mut response = json!({ "description": description });
         if let Some((kind, schema)) = content {
@@ -153,44 +153,50 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
     if let Some((kind, schema)) = body {
         operation["requestBody"] = json!({ "content": { kind: { "schema": schema } } });
     }
-    match Need::of(endpoint, method) {
-        Need::Client(permission) => {
+    match Requirement::of(endpoint, method) {
+        Requirement::Client(permission) => {
             let grant = Grant::Use(permission);
             operation["security"] = json!([{ "token": [] }]);
             operation["description"] = json!(format!(
                 "In a secured cluster, this needs a token for `{grant}`."
             ));
         }
-        Need::Nothing | Need::Node(_) => operation["security"] = json!([]),
+        Requirement::Public | Requirement::Node(_) => operation["security"] = json!([]),
     }
     operation
 }
 
 fn parameter(name: &str) -> Value {
     let (kind, description) = match name {
-        "after" => ("string", "Only what came after this value."),
-        "apply" => ("string", "The `id` of a dry run: carry out exactly this."),
-        "consistent" => ("boolean", "Include all writes that were committed before."),
-        "dry_run" => ("boolean", "Change nothing, and answer what would move."),
-        "force" => ("boolean", "Do it although data or redundancy is lost."),
-        "interval_ms" => ("integer", "The least time between two documents."),
-        "key" => ("string", "A key of the program."),
-        "last" => ("integer", "Only this many events, the newest."),
+        "after" => ("string", "A cursor: return only what follows this value."),
+        "apply" => (
+            "string",
+            "The `id` of a dry run: apply exactly that placement.",
+        ),
+        "consistent" => (
+            "boolean",
+            "Include all writes that were committed before the request.",
+        ),
+        "dry_run" => ("boolean", "Change nothing, and return what would move."),
+        "force" => ("boolean", "Proceed even if data or redundancy is lost."),
+        "interval_ms" => ("integer", "The minimum interval between two documents."),
+        "key" => ("string", "An application key."),
+        "last" => ("integer", "Only this many of the newest events."),
         "leave" => (
             "boolean",
             "The node leaves the cluster when it has no data.",
         ),
-        "limit" => ("integer", "The longest list."),
+        "limit" => ("integer", "The maximum number of entries."),
         "node" => ("string", "The id of a node."),
         "nodes" => ("string", "The ids of nodes, separated by commas."),
-        "offset" => ("integer", "The number of entries to leave out."),
+        "offset" => ("integer", "The number of entries to skip."),
         "partition" => ("integer", "The number of a partition."),
-        "prefix" => ("string", "Only keys that begin with this."),
+        "prefix" => ("string", "Only keys with this prefix."),
         "reserve" => (
             "boolean",
-            "Refuse unless the cluster can spare the node, also for its quorum.",
+            "Refuse unless the cluster can spare the node and keep its quorum.",
         ),
-        "ttl_ms" => ("integer", "How long the announcement counts."),
+        "ttl_ms" => ("integer", "How long the restart intent is valid."),
         "type" => ("string", "Only events of these kinds, separated by commas."),
         "wait_ms" => ("integer", "How long to wait for a change."),
         _ => ("string", ""),
@@ -207,11 +213,11 @@ fn parameter(name: &str) -> Value {
 
 type Content = (&'static str, Value);
 
-/// What people and programs have to know of a request.
+/// The documentation of one request.
 struct Described {
     summary: &'static str,
     body: Option<Content>,
-    answers: Vec<(u16, Option<Content>)>,
+    outcomes: Vec<(u16, Option<Content>)>,
 }
 
 const JSON: &str = "application/json";
@@ -221,7 +227,7 @@ fn schema<T: JsonSchema>(schemas: &mut SchemaGenerator) -> Value {
     schemas.subschema_for::<T>().to_value()
 }
 
-/// Returns the schema of a body. Unlike an answer, it may lack fields.
+/// Returns the schema of a body. Unlike a response, it may lack fields.
 fn body<T: JsonSchema>() -> Value {
     generator(Contract::Deserialize)
         .into_root_schema_for::<T>()
@@ -235,38 +241,41 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
     let s = schemas;
     let parameters = endpoint.parameters(method).unwrap_or_default();
     let done = changed(s, parameters.contains(&"dry_run"));
-    let (summary, answer) = match endpoint {
-        Endpoint::Health => ("Whether the process runs", schema::<HealthDocument>(s)),
-        Endpoint::Ready => ("Whether this node can serve", schema::<ReadyDocument>(s)),
+    let (summary, response) = match endpoint {
+        Endpoint::Health => (
+            "Liveness: whether the process runs",
+            schema::<HealthDocument>(s),
+        ),
+        Endpoint::Ready => (
+            "Readiness: whether this node can serve",
+            schema::<ReadyDocument>(s),
+        ),
         Endpoint::Settled => (
-            "Whether nothing is left to do",
+            "Whether the cluster is settled",
             schema::<SettledDocument>(s),
         ),
-        Endpoint::Status => ("The verdict on the cluster", schema::<StatusDocument>(s)),
+        Endpoint::Status => ("Cluster status", schema::<StatusDocument>(s)),
         Endpoint::Topology => (
-            "Which node has which partition",
+            "The topology: nodes and partition assignment",
             schema::<TopologyDocument>(s),
         ),
-        Endpoint::Watch => (
-            "The topology after each change",
-            schema::<TopologyDocument>(s),
-        ),
-        Endpoint::Events => ("What has happened", schema::<EventsDocument>(s)),
+        Endpoint::Watch => ("Watch the topology", schema::<TopologyDocument>(s)),
+        Endpoint::Events => ("Cluster events", schema::<EventsDocument>(s)),
         Endpoint::Members => ("All nodes", schema::<NodeListDocument>(s)),
-        Endpoint::Locate => ("Which nodes have a key", schema::<LocateDocument>(s)),
+        Endpoint::Locate => ("Locate a key", schema::<LocateDocument>(s)),
         Endpoint::Node(_) if posts => ("Change the weight or the zone of a node", done),
         Endpoint::Node(_) => ("One node", schema::<NodeDetailDocument>(s)),
-        Endpoint::Drain(_) if deletes => ("End a drain", done),
-        Endpoint::Drain(_) => ("Move all data away from a node", done),
-        Endpoint::Remove(_) => ("End the membership of a node", done),
-        Endpoint::Handover(_) if deletes => ("Let a node be primary again", done),
-        Endpoint::Handover(_) => ("Let other nodes take over the primaries", done),
-        Endpoint::RestartIntent(_) if deletes => ("Withdraw the announcement", done),
+        Endpoint::Drain(_) if deletes => ("Cancel a drain", done),
+        Endpoint::Drain(_) => ("Drain a node", done),
+        Endpoint::Remove(_) => ("Remove a node", done),
+        Endpoint::Handover(_) if deletes => ("Cancel a handover", done),
+        Endpoint::Handover(_) => ("Hand over a node's primaries", done),
+        Endpoint::RestartIntent(_) if deletes => ("Withdraw a restart intent", done),
         Endpoint::RestartIntent(_) => ("Announce that a node will restart", done),
-        Endpoint::Recovery => ("Go on without a majority", schema::<RecoveryDocument>(s)),
-        Endpoint::Rebalance => ("Balance now, or show it", schema::<RebalanceDocument>(s)),
-        Endpoint::Explain => ("Why data is where it is", schema::<ExplainDocument>(s)),
-        Endpoint::Plans => ("The last plans", schema::<PlansDocument>(s)),
+        Endpoint::Recovery => ("Recover from quorum loss", schema::<RecoveryDocument>(s)),
+        Endpoint::Rebalance => ("Run or preview a rebalance", schema::<RebalanceDocument>(s)),
+        Endpoint::Explain => ("Explain the placement", schema::<ExplainDocument>(s)),
+        Endpoint::Plans => ("Recent plans", schema::<PlansDocument>(s)),
         Endpoint::Config if posts => ("Change the settings of the cluster", done),
         Endpoint::Config => ("The settings of the cluster", schema::<ConfigDocument>(s)),
         Endpoint::Pauses => ("The paused work", schema::<PausesDocument>(s)),
@@ -280,30 +289,27 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Data(_) if deletes => ("Delete a value", done),
         Endpoint::Data(_) if sends => ("Write a value", done),
         Endpoint::Data(_) => ("Read a value", Value::Null),
-        Endpoint::Authority => ("The certificate of the cluster", Value::Null),
-        Endpoint::RotateAuthority => (
-            "Replace the authority of the cluster",
-            schema::<RotationDocument>(s),
-        ),
-        Endpoint::Tokens if posts => ("Make a token", schema::<TokenMade>(s)),
+        Endpoint::Authority => ("The cluster's CA certificates", Value::Null),
+        Endpoint::RotateAuthority => ("Rotate the cluster's CA", schema::<RotationDocument>(s)),
+        Endpoint::Tokens if posts => ("Create a token", schema::<TokenMade>(s)),
         Endpoint::Tokens => (
             "All tokens, without their secrets",
             schema::<TokensDocument>(s),
         ),
         Endpoint::Token(_) => ("Revoke a token", done),
         Endpoint::Metrics => ("Metrics for Prometheus", Value::Null),
-        // Those of earlier releases.
+        // The endpoints of the Go releases.
         Endpoint::HealthDetailed => (
-            "How this node and the cluster are doing",
+            "Health of this node and the cluster",
             schema::<DetailedHealthDocument>(s),
         ),
         Endpoint::Cluster => ("The cluster", schema::<ClusterDocument>(s)),
         Endpoint::Partitions => ("All partitions", schema::<PartitionsDocument>(s)),
-        Endpoint::PartitionStats => ("Numbers of partitions", schema::<PartitionStatsDocument>(s)),
+        Endpoint::PartitionStats => ("Partition counts", schema::<PartitionStatsDocument>(s)),
         Endpoint::PartitionKey => ("The partition of a key", schema::<KeyDocument>(s)),
         Endpoint::Nodes => ("The nodes", schema::<NodesDocument>(s)),
-        Endpoint::Leader => ("The leader of the log", schema::<LeaderDocument>(s)),
-        Endpoint::ConsensusStats => ("The log", schema::<ConsensusStatsDocument>(s)),
+        Endpoint::Leader => ("The Raft leader", schema::<LeaderDocument>(s)),
+        Endpoint::ConsensusStats => ("Raft statistics", schema::<ConsensusStatsDocument>(s)),
         Endpoint::Join => ("Add a node", schema::<JoinReplyDocument>(s)),
         // Only nodes and browsers use these.
         Endpoint::Peer(_) | Endpoint::Ui(_) => ("", Value::Null),
@@ -319,27 +325,27 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Data(_) if sends => Some((BYTES, json!({ "maxLength": DATA_VALUE_MAX_BYTES }))),
         _ => None,
     };
-    let answer = match endpoint {
-        Endpoint::Watch => Some(("text/event-stream", answer)),
+    let response = match endpoint {
+        Endpoint::Watch => Some(("text/event-stream", response)),
         Endpoint::Authority => Some(("application/x-pem-file", json!({ "type": "string" }))),
         Endpoint::Metrics => Some(("text/plain", json!({ "type": "string" }))),
         Endpoint::Data(_) if method == Method::Get => Some((BYTES, json!({}))),
-        _ => Some((JSON, answer)),
+        _ => Some((JSON, response)),
     };
-    let mut answers = vec![(200, answer.clone())];
+    let mut outcomes = vec![(200, response.clone())];
     match endpoint {
-        Endpoint::Ready | Endpoint::Settled => answers.push((503, answer)),
-        Endpoint::Topology | Endpoint::Watch => answers.push((304, None)),
+        Endpoint::Ready | Endpoint::Settled => outcomes.push((503, response)),
+        Endpoint::Topology | Endpoint::Watch => outcomes.push((304, None)),
         _ => {}
     }
     Described {
         summary,
         body,
-        answers,
+        outcomes,
     }
 }
 
-/// The answer to a change, or with `dry_run` what it would move.
+/// The response to a change, or with `dry_run` what it would move.
 fn changed(schemas: &mut SchemaGenerator, has_preview: bool) -> Value {
     let done = schema::<ChangedDocument>(schemas);
     match has_preview {

@@ -7,7 +7,7 @@ use clusterkit_core::id::NodeId;
 use clusterkit_core::pause::Work;
 
 use super::legacy::NO_EPOCH;
-use super::{Answer, ClusterApi, params};
+use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::v1::{
     HeldDocument, MayStopDocument, OperationDocument, OperationsDocument, PauseRequest,
@@ -17,13 +17,13 @@ use crate::api::{Problem, ProblemCode};
 use crate::input;
 use crate::server::{Request, Response};
 
-/// Largest and default number of operations in one answer.
+/// Largest and default number of operations in one response.
 const OPERATIONS_MAX: usize = 10_000;
 const OPERATIONS_DEFAULT: usize = 200;
 
 impl ClusterApi {
     /// `GET /v1/operations`.
-    pub(super) fn operations(&self, request: &Request) -> Answer {
+    pub(super) fn operations(&self, request: &Request) -> RouteResult {
         let range = 1..=OPERATIONS_MAX;
         let limit = params::number(request, "limit", OPERATIONS_DEFAULT, &range)?;
         let view = self.formed()?.view;
@@ -33,11 +33,11 @@ impl ClusterApi {
     }
 
     /// `GET` and `DELETE /v1/operations/{id}`.
-    pub(super) async fn operation(&self, request: &Request, id: &str) -> Answer {
+    pub(super) async fn operation(&self, request: &Request, id: &str) -> RouteResult {
         self.formed()?;
         let (operations, _) = self.backend.operations();
         let Some(operation) = operations.iter().find(|operation| operation.id == id) else {
-            return Err(over(id));
+            return Err(not_running(id));
         };
         if request.method() != Method::Delete {
             return Ok(Response::json(200, &OperationDocument::from(operation)));
@@ -50,12 +50,12 @@ impl ClusterApi {
         let applied = self.backend.cancel(operation, operator.as_deref()).await?;
         match applied.refused.is_empty() {
             true => self.changed(&applied).await,
-            false => Err(over(id)),
+            false => Err(not_running(id)),
         }
     }
 
     /// `GET /v1/may-stop?nodes=a,b`.
-    pub(super) async fn may_stop(&self, request: &Request) -> Answer {
+    pub(super) async fn may_stop(&self, request: &Request) -> RouteResult {
         let given = request.query().text("nodes").unwrap_or_default();
         let nodes: Result<Vec<NodeId>, _> = input::list(&given).map(NodeId::new).collect();
         let nodes: Vec<NodeId> = nodes?.into_iter().map(|id| self.member_id(id)).collect();
@@ -63,12 +63,12 @@ impl ClusterApi {
             return Err(Problem::invalid(
                 "nodes",
                 "",
-                "one or more ids, with commas",
+                "one or more ids, separated by commas",
             ));
         }
         self.formed()?;
-        let answer = self.backend.may_stop(&nodes).await?;
-        Ok(Response::json(200, &MayStopDocument::new(nodes, answer)))
+        let result = self.backend.may_stop(&nodes).await?;
+        Ok(Response::json(200, &MayStopDocument::new(nodes, result)))
     }
 
     /// `GET /v1/settled`.
@@ -80,17 +80,17 @@ impl ClusterApi {
     }
 
     /// `GET /v1/status`.
-    pub(super) fn status(&self) -> Answer {
+    pub(super) fn status(&self) -> RouteResult {
         let view = self.formed()?.view;
         Ok(Response::json(200, &self.backend.status(&view)))
     }
 
     /// `GET /v1/pauses`.
-    pub(super) async fn pauses(&self) -> Answer {
+    pub(super) async fn pauses(&self) -> RouteResult {
         let mut document = PausesDocument::from(&*self.formed()?.view.state);
         for pause in &mut document.paused {
             let resumed = Adjustment::Resume { work: pause.work };
-            // Without a node that takes data, there is no plan.
+            // If no node accepts data, there is no plan.
             let plan = self.backend.preview(&resumed).await.ok();
             pause.held = plan.as_ref().map(HeldDocument::from);
         }
@@ -98,7 +98,7 @@ impl ClusterApi {
     }
 
     /// `PUT`, `POST` and `DELETE /v1/pauses/{work}`.
-    pub(super) async fn pause(&self, request: &Request, work: Work) -> Answer {
+    pub(super) async fn pause(&self, request: &Request, work: Work) -> RouteResult {
         self.formed()?;
         if request.method() == Method::Delete {
             return self.adjust(request, &Adjustment::Resume { work }).await;
@@ -113,7 +113,7 @@ impl ClusterApi {
     }
 }
 
-fn over(id: &str) -> Problem {
+fn not_running(id: &str) -> Problem {
     let message = format!("no operation `{id}` is running");
     Problem::new(ProblemCode::UnknownOperation, message)
 }

@@ -1,7 +1,7 @@
-//! Refuses changes that a web page of another site sends.
+//! CSRF protection: rejects changes sent by a web page of another origin.
 //!
-//! A browser lets every page send requests to `localhost` and to addresses in the local network. It names the site of
-//! the page in the header `Origin`. Other programs do not set this header.
+//! A browser lets every page send requests to `localhost` and to addresses in the local network. It names the page's
+//! site in the `Origin` header. Other clients do not set this header.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ impl ClusterApi {
             head.header("host")
                 .is_some_and(|host| host.eq_ignore_ascii_case(site))
         });
-        // The owner of a foreign name can let it lead to this node after the page was loaded.
+        // DNS rebinding: the owner of a foreign name can point it at this node after the page has loaded.
         if is_same && site.is_some_and(|site| self.is_own_name(host(site))) {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use crate::input;
 use crate::query::escape_bytes;
 use crate::server::{Request, Response};
 
-/// Refuses parameters that the endpoint does not take. Otherwise a misspelt `dry_run` would carry out the change.
+/// Rejects unknown parameters. Otherwise a misspelt `dry_run` would apply the change.
 pub(super) fn check(request: &Request, known: &[&str]) -> Result<(), Problem> {
     let mut names = request.query().names();
     let Some(name) = names.find(|name| !known.contains(&&**name)) else {
@@ -46,8 +46,8 @@ pub(super) fn key(request: &Request, name: &str) -> Result<Option<String>, Probl
     })
 }
 
-/// Returns the number in the parameter `name`, or `default` if the parameter is missing. A number of milliseconds (`*_ms`)
-/// may be a duration with a unit.
+/// Returns the number in the parameter `name`, or `default` if the parameter is missing. A number of milliseconds
+/// (`*_ms`) may be a duration with a unit.
 pub(super) fn number<T>(
     request: &Request,
     name: &str,
@@ -114,14 +114,14 @@ pub(super) fn none_match(request: &Request, etag: &str) -> bool {
         .is_some_and(|known| known.split(',').any(|one| matches(one, etag)))
 }
 
-/// Compares one entry of a conditional header. Accepts the mark for weak tags and missing quotes.
+/// Compares one entry of a conditional header. Accepts the weak prefix `W/` and missing quotes.
 fn matches(given: &str, etag: &str) -> bool {
     let given = given.trim();
     let bare = given.strip_prefix("W/").unwrap_or(given).trim_matches('"');
     bare == "*" || bare == etag.trim_matches('"')
 }
 
-/// Returns the answer 304 for a client that already has `etag`.
+/// Returns the 304 response for a client that already has `etag`.
 pub(super) fn not_modified(etag: &str) -> Response {
     Response::empty(304).header("etag", etag)
 }

@@ -1,26 +1,26 @@
-//! `POST /peer/v1/<kind>`: answers the requests that [`crate::transport`] sends.
+//! `POST /peer/v1/<kind>`: handles the requests that [`crate::transport`] sends.
 //!
-//! The headers contain the sender, the cluster and the expected receiver. If the cluster or the receiver is
-//! wrong, for example because another process uses the port, the request is refused before its body is
-//! decoded. The headers are not proof of identity: peers are not authenticated.
+//! The headers contain the sender, the cluster and the expected receiver. If the cluster or the receiver is wrong, for
+//! example because another process uses the port, the request is rejected before its body is decoded. The headers are
+//! not proof of identity: in a secured cluster, `access.rs` authenticates the peer.
 
 use clusterkit_core::id::ClusterId;
 use clusterkit_raft::transport::{PeerError, RpcKind};
 
-use super::{Answer, ClusterApi};
+use super::{ClusterApi, RouteResult};
 use crate::api::{Problem, ProblemCode};
 use crate::headers::{CLUSTER, FROM, TO, WIRE};
 use crate::server::{Request, Response};
 use crate::wire;
 
 impl ClusterApi {
-    pub(super) async fn peer(&self, request: &Request, kind: RpcKind) -> Answer {
-        let answered = self
+    pub(super) async fn peer(&self, request: &Request, kind: RpcKind) -> RouteResult {
+        let result = self
             .backend
             .peer()
             .handle(&request.caller().proof, kind, request.body().clone())
             .await;
-        answered
+        result
             .map(|body| Response::binary(200, body))
             .map_err(|error| {
                 let code = match &error {
@@ -47,10 +47,10 @@ impl ClusterApi {
             }
         }
         let own = self.backend.identity();
-        // A node that asks to join has no cluster and no member id yet.
+        // A joining node has no cluster and no member id yet.
         let may_omit_ids = matches!(kind, RpcKind::Join | RpcKind::Certificate);
         if kind == RpcKind::Identify {
-            // The answer only identifies this node. Nodes that formed two clusters must find each other.
+            // The response only identifies this node. Nodes that bootstrapped two clusters must find each other.
             return Ok(());
         }
         match (request.header(CLUSTER), own.cluster) {

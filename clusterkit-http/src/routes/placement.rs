@@ -1,7 +1,7 @@
 //! The endpoints about placement: rebalance and its preview, explanations, and changes of weight, zone and
 //! configuration.
 //!
-//! `clusterkit_core::explain` finds the reasons. This module only reads requests and writes answers.
+//! `clusterkit_core::explain` finds the reasons. This module only reads requests and writes responses.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use clusterkit_core::explain::PreviewId;
 use clusterkit_core::id::{LogIndex, NodeId, PartitionId};
 use clusterkit_core::topology::Topology;
 
-use super::{Answer, ClusterApi, params};
+use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::Problem;
 use crate::api::v1::{ConfigChangeDocument, ConfigDocument, LocateDocument, NodeChangeDocument};
@@ -18,7 +18,7 @@ use crate::input;
 use crate::server::{Request, Response};
 
 impl ClusterApi {
-    pub(super) async fn rebalance(&self, request: &Request) -> Answer {
+    pub(super) async fn rebalance(&self, request: &Request) -> RouteResult {
         let dry_run = params::flag(request, "dry_run")?;
         let control = self.formed()?.control;
         let operator = self.operator(request)?;
@@ -37,14 +37,14 @@ impl ClusterApi {
             None => self.backend.rebalance(dry_run, operator).await?,
         };
         if let Some(plan) = document.plan {
-            self.settle(&*control, LogIndex(plan.0)).await;
+            self.wait_applied(&*control, LogIndex(plan.0)).await;
         }
         Ok(Response::json(200, &document))
     }
 
-    pub(super) async fn explain(&self, request: &Request) -> Answer {
+    pub(super) async fn explain(&self, request: &Request) -> RouteResult {
         let view = self.formed()?.view;
-        let partition = asked_partition(request, &view.topology)?;
+        let partition = requested_partition(request, &view.topology)?;
         let node = match params::text(request, "node") {
             None => None,
             Some(text) => {
@@ -61,22 +61,22 @@ impl ClusterApi {
     }
 
     /// `GET /v1/locate?key=`.
-    pub(super) fn locate(&self, request: &Request) -> Answer {
+    pub(super) fn locate(&self, request: &Request) -> RouteResult {
         let view = self.formed()?.view;
-        let partition = asked_partition(request, &view.topology)?;
+        let partition = requested_partition(request, &view.topology)?;
         let partition = partition.ok_or_else(|| Problem::invalid("key", "", "given"))?;
         let document = LocateDocument::new(&view.topology, partition);
         Ok(Response::json(200, &document))
     }
 
-    pub(super) async fn plans(&self) -> Answer {
+    pub(super) async fn plans(&self) -> RouteResult {
         self.formed()?;
         let document = self.backend.plans().await?;
         Ok(Response::json(200, &document))
     }
 
     /// `POST /v1/nodes/{id}` with `{"weight","zone"}`.
-    pub(super) async fn change_node(&self, request: &Request, id: &NodeId) -> Answer {
+    pub(super) async fn change_node(&self, request: &Request, id: &NodeId) -> RouteResult {
         let change: NodeChangeDocument = params::json(request)?;
         if change == NodeChangeDocument::default() {
             return Err(Problem::invalid("body", "{}", "weight, zone or both"));
@@ -95,7 +95,7 @@ impl ClusterApi {
     }
 
     /// `GET` and `POST /v1/config`.
-    pub(super) async fn config(&self, request: &Request) -> Answer {
+    pub(super) async fn config(&self, request: &Request) -> RouteResult {
         if request.method() != Method::Post {
             let document = ConfigDocument::from(self.formed()?.view.state.config());
             return Ok(Response::json(200, &document));
@@ -110,8 +110,8 @@ impl ClusterApi {
             .await
     }
 
-    /// Carries out `adjustment`. With `dry_run`, only returns the moves that it would cause.
-    pub(super) async fn adjust(&self, request: &Request, adjustment: &Adjustment) -> Answer {
+    /// Applies `adjustment`. With `dry_run`, only returns the moves that it would cause.
+    pub(super) async fn adjust(&self, request: &Request, adjustment: &Adjustment) -> RouteResult {
         if params::flag(request, "dry_run")? {
             let document = self.backend.preview(adjustment).await?;
             return Ok(Response::json(200, &document));
@@ -123,7 +123,10 @@ impl ClusterApi {
 }
 
 /// Reads `partition` (`12` or `partition-12`) or `key`.
-fn asked_partition(request: &Request, topology: &Topology) -> Result<Option<PartitionId>, Problem> {
+fn requested_partition(
+    request: &Request,
+    topology: &Topology,
+) -> Result<Option<PartitionId>, Problem> {
     let query = request.query();
     let Some(text) = params::text(request, "partition") else {
         return Ok(query.bytes("key").map(|key| topology.partition(&key)));

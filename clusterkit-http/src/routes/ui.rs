@@ -10,13 +10,13 @@ pub(super) struct File {
     text: &'static str,
 }
 
-/// Nothing from other sites runs in the page, and no other site can show it in a frame.
+/// The content security policy: nothing from other sites runs in the page, and no other site can frame it.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Leads a browser that opens the plain address of the node to the dashboard.
-pub(super) fn begin(path: &str) -> Option<Response> {
-    let leads = path == "/" && !FILES.is_empty();
-    leads.then(|| Response::text(307, "the dashboard is at /ui/\n").header("location", "/ui/"))
+/// Redirects a browser from `/` to the dashboard.
+pub(super) fn redirect_root(path: &str) -> Option<Response> {
+    let is_root = path == "/" && !FILES.is_empty();
+    is_root.then(|| Response::text(307, "the dashboard is at /ui/\n").header("location", "/ui/"))
 }
 
 #[cfg(feature = "dashboard")]
@@ -46,7 +46,7 @@ impl File {
         FILES.iter().find(|file| file.path == path).copied()
     }
 
-    pub(super) fn answer(self) -> Response {
+    pub(super) fn response(self) -> Response {
         Response::text(200, self.text)
             .header("content-type", self.kind)
             .header("content-security-policy", POLICY)

@@ -18,7 +18,7 @@ use super::access::Reader;
 use super::endpoint::Endpoint;
 use super::legacy::NO_EPOCH;
 use super::params::{self, accepts, etag, none_match, not_modified};
-use super::{Answer, ClusterApi, Rendered};
+use super::{ClusterApi, Rendered, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode};
 use crate::clock;
@@ -29,14 +29,14 @@ const KEEP_ALIVE: Bytes = Bytes::from_static(b": keep-alive\n\n");
 /// Default and longest time that a long poll waits.
 const POLL_WAIT_DEFAULT_MS: u64 = 30_000;
 const POLL_WAIT_MAX_MS: u64 = 300_000;
-/// Longest time that a stream may ask for between two documents.
+/// The largest interval between two documents that a stream may request.
 const INTERVAL_MAX_MS: u64 = 5_000;
 /// Largest and default number of events on a page.
 const EVENTS_PAGE_MAX: usize = 1_000;
 const EVENTS_PAGE_DEFAULT: usize = 100;
 
 impl ClusterApi {
-    pub(super) fn topology(&self, request: &Request) -> Answer {
+    pub(super) fn topology(&self, request: &Request) -> RouteResult {
         let view = self.formed()?.view;
         Ok(self.topology_or_unchanged(request, &view))
     }
@@ -51,7 +51,7 @@ impl ClusterApi {
             .header("cache-control", "no-cache")
     }
 
-    pub(super) async fn watch(&self, request: &Request) -> Answer {
+    pub(super) async fn watch(&self, request: &Request) -> RouteResult {
         let after = Epoch(after(request, "after")?.unwrap_or(NO_EPOCH.0));
         if accepts(request, "application/json") {
             return self.long_poll(request, after).await;
@@ -59,7 +59,7 @@ impl ClusterApi {
         let interval_ms = params::number(request, "interval_ms", 0, &(0..=INTERVAL_MAX_MS))?;
         let control = self.formed()?.control;
         let permit = self.watcher()?;
-        let documents = Documents {
+        let watch = TopologyWatch {
             interval: Duration::from_millis(interval_ms),
             next_at: clock::now(),
             reader: self.reader(request),
@@ -69,11 +69,11 @@ impl ClusterApi {
             keep_alive: self.limits.keep_alive_interval,
             _permit: permit,
         };
-        Ok(Response::stream(200, EVENT_STREAM, topologies(documents))
+        Ok(Response::stream(200, EVENT_STREAM, topologies(watch))
             .header("cache-control", "no-store"))
     }
 
-    async fn long_poll(&self, request: &Request, after: Epoch) -> Answer {
+    async fn long_poll(&self, request: &Request, after: Epoch) -> RouteResult {
         let range = 0..=POLL_WAIT_MAX_MS;
         let wait_ms = params::number(request, "wait_ms", POLL_WAIT_DEFAULT_MS, &range)?;
         let formed = self.formed()?;
@@ -99,7 +99,7 @@ impl ClusterApi {
         Ok(Response::json_bytes(200, document).header("etag", etag(view.topology.epoch())))
     }
 
-    pub(super) fn events(&self, request: &Request) -> Answer {
+    pub(super) fn events(&self, request: &Request) -> RouteResult {
         let range = 1..=EVENTS_PAGE_MAX;
         let limit = params::number(request, "limit", EVENTS_PAGE_DEFAULT, &range)?;
         let last = params::number(request, "last", 0, &(0..=EVENTS_PAGE_MAX))?;
@@ -139,7 +139,7 @@ impl ClusterApi {
                 ended: false,
                 _permit: self.watcher()?,
             };
-            return Ok(Response::stream(200, EVENT_STREAM, happenings(feed))
+            return Ok(Response::stream(200, EVENT_STREAM, event_stream(feed))
                 .header("cache-control", "no-store"));
         }
         let mut groups = EventDocument::groups(&events);
@@ -200,38 +200,38 @@ impl Kinds {
 }
 
 /// A watch of the topology.
-struct Documents {
+struct TopologyWatch {
     reader: Reader,
     control: Arc<dyn ControlPlane>,
     rendered: Arc<Rendered>,
     known: Epoch,
-    /// The least time between two documents, and when the next one may be sent.
+    /// The minimum interval between two documents, and when the next one may be sent.
     interval: Duration,
     next_at: Instant,
     keep_alive: Duration,
     _permit: OwnedSemaphorePermit,
 }
 
-fn topologies(documents: Documents) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold(documents, |mut documents| async move {
-        sleep_until(documents.next_at).await;
-        let mut view = documents.control.view();
-        while view.topology.epoch() <= documents.known {
-            let newer = documents.control.changed(view.version);
-            match timeout(documents.keep_alive, newer).await {
+fn topologies(watch: TopologyWatch) -> impl Stream<Item = Bytes> + Send {
+    stream::unfold(watch, |mut watch| async move {
+        sleep_until(watch.next_at).await;
+        let mut view = watch.control.view();
+        while view.topology.epoch() <= watch.known {
+            let newer = watch.control.changed(view.version);
+            match timeout(watch.keep_alive, newer).await {
                 Ok(newer) => view = newer,
-                Err(_) if documents.reader.may_read() => return Some((KEEP_ALIVE, documents)),
+                Err(_) if watch.reader.may_read() => return Some((KEEP_ALIVE, watch)),
                 Err(_) => return None,
             }
         }
-        if !documents.reader.may_read() {
+        if !watch.reader.may_read() {
             return None;
         }
-        documents.known = view.topology.epoch();
-        documents.next_at = clock::now() + documents.interval;
-        let written = documents.rendered.topology(&view.topology);
-        let part = event("topology", documents.known.value(), &written);
-        Some((part, documents))
+        watch.known = view.topology.epoch();
+        watch.next_at = clock::now() + watch.interval;
+        let written = watch.rendered.topology(&view.topology);
+        let part = event("topology", watch.known.value(), &written);
+        Some((part, watch))
     })
 }
 
@@ -246,11 +246,11 @@ struct Feed {
     _permit: OwnedSemaphorePermit,
 }
 
-fn happenings(feed: Feed) -> impl Stream<Item = Bytes> + Send {
-    stream::unfold(feed, next_happenings)
+fn event_stream(feed: Feed) -> impl Stream<Item = Bytes> + Send {
+    stream::unfold(feed, next_events)
 }
 
-async fn next_happenings(mut feed: Feed) -> Option<(Bytes, Feed)> {
+async fn next_events(mut feed: Feed) -> Option<(Bytes, Feed)> {
     if feed.ended {
         return None;
     }
@@ -269,23 +269,27 @@ async fn next_happenings(mut feed: Feed) -> Option<(Bytes, Feed)> {
     if missed {
         // The watcher was too slow and must start again from the topology.
         feed.ended = true;
-        let told = Problem::new(
+        let problem = Problem::new(
             ProblemCode::CursorExpired,
             format!("events after {} were deleted", feed.cursor),
         );
-        let told = serde_json::to_vec(&told).ok()?;
-        return Some((event("expired", feed.cursor.value(), &told), feed));
+        let problem = serde_json::to_vec(&problem).ok()?;
+        return Some((event("expired", feed.cursor.value(), &problem), feed));
     }
     let mut part = BytesMut::new();
     for group in EventDocument::groups(&events).take(EVENTS_PAGE_MAX) {
-        let happened = group.last()?;
-        feed.cursor = happened.seq;
-        if !feed.kinds.include(happened) {
+        let last_event = group.last()?;
+        feed.cursor = last_event.seq;
+        if !feed.kinds.include(last_event) {
             continue;
         }
         let document = EventDocument::new(group, &view.state)?;
         let written = serde_json::to_vec(&document).ok()?;
-        part.extend_from_slice(&event(happened.kind.name(), happened.seq.value(), &written));
+        part.extend_from_slice(&event(
+            last_event.kind.name(),
+            last_event.seq.value(),
+            &written,
+        ));
     }
     if part.is_empty() {
         return Some((KEEP_ALIVE, feed));

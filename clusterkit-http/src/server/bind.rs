@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use crate::net::{Listener, Network};
 
-/// Why the server cannot listen on an address. Nothing was bound.
+/// The reason why the server cannot listen on an address. Nothing was bound.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {

@@ -1,4 +1,4 @@
-//! Passes the bodies of answers to hyper, and reads the bodies of requests.
+//! Passes the bodies of responses to hyper, and reads the bodies of requests.
 
 use std::io;
 use std::pin::Pin;
@@ -17,71 +17,71 @@ use tokio_util::sync::CancellationToken;
 
 use super::budget::Share;
 
-/// Most bytes that are read and dropped if a body is too large. Then the sender can read the error answer,
-/// instead of seeing a reset connection. For larger bodies the connection is closed.
+/// Maximum number of bytes that are read and discarded from an oversized body, so that the sender gets the error
+/// response instead of a connection reset. For larger bodies the connection is closed.
 const DRAIN_MAX_BYTES: usize = 16 << 20;
-/// Time limit for reading these bytes.
-const DRAIN_MAX: Duration = Duration::from_secs(2);
-/// How long a stopping server waits for an answer that has nothing to send, and for a client that does not confirm the end
-/// of its connection.
-pub(super) const QUIET_MAX: Duration = Duration::from_millis(500);
-/// Most memory that is reserved for a body before it arrives.
+/// Timeout for discarding these bytes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// During shutdown, how long the server waits for an idle response body, and for a client that does not acknowledge the
+/// close of its connection.
+pub(super) const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum memory reserved for a body before it arrives.
 const RESERVE_MAX_BYTES: usize = 1 << 20;
 
-/// The body of an answer.
-pub(crate) enum AnswerBody {
+/// The body of a response.
+pub(crate) enum ResponseBody {
     Whole(Option<Bytes>),
-    News(BoxStream<'static, Bytes>),
-    Program(ProgramBody),
+    Stream(BoxStream<'static, Bytes>),
+    Application(ApplicationBody),
 }
 
-/// The body of an answer of the program. After the server has begun to stop, an error ends it as soon as it has nothing to
-/// send for [`QUIET_MAX`]: it may be a stream without an end.
-pub(crate) struct ProgramBody {
+/// The body of an application's response. It may be an endless stream, so during shutdown it fails once it has been
+/// idle for [`SHUTDOWN_IDLE_TIMEOUT`].
+pub(crate) struct ApplicationBody {
     body: UnsyncBoxBody<Bytes, io::Error>,
     closing: CancellationToken,
     /// Set while the body has nothing to send.
-    quiet: Option<BoxFuture<'static, ()>>,
+    idle_timer: Option<BoxFuture<'static, ()>>,
 }
 
-impl ProgramBody {
+impl ApplicationBody {
     pub(crate) const fn new(
         body: UnsyncBoxBody<Bytes, io::Error>,
         closing: CancellationToken,
     ) -> Self {
-        let quiet = None;
+        let idle_timer = None;
         Self {
             body,
             closing,
-            quiet,
+            idle_timer,
         }
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
-            self.quiet = None;
+            self.idle_timer = None;
             return Poll::Ready(frame);
         }
         let closing = &self.closing;
-        let quiet = self.quiet.get_or_insert_with(|| {
+        let idle_timer = self.idle_timer.get_or_insert_with(|| {
             let closing = closing.clone();
             Box::pin(async move {
                 closing.cancelled().await;
-                sleep(QUIET_MAX).await;
+                sleep(SHUTDOWN_IDLE_TIMEOUT).await;
             })
         });
-        ready!(quiet.as_mut().poll(cx));
-        Poll::Ready(Some(Err(io::Error::other("the server is stopping"))))
+        ready!(idle_timer.as_mut().poll(cx));
+        Poll::Ready(Some(Err(io::Error::other("the server is shutting down"))))
     }
 }
 
-impl AnswerBody {
+impl ResponseBody {
     pub(crate) fn whole(body: Bytes) -> Self {
         Self::Whole(Some(body).filter(|body| !body.is_empty()))
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -91,26 +91,26 @@ impl Body for AnswerBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         match &mut *self {
             Self::Whole(body) => Poll::Ready(body.take().map(|body| Ok(Frame::data(body)))),
-            Self::News(parts) => parts
+            Self::Stream(parts) => parts
                 .poll_next_unpin(cx)
                 .map(|part| part.map(|part| Ok(Frame::data(part)))),
-            Self::Program(answer) => answer.poll_frame(cx),
+            Self::Application(inner) => inner.poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Whole(body) => body.is_none(),
-            Self::News(_) => false,
-            Self::Program(answer) => answer.body.is_end_stream(),
+            Self::Stream(_) => false,
+            Self::Application(inner) => inner.body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Whole(body) => SizeHint::with_exact(body.as_ref().map_or(0, Bytes::len) as u64),
-            Self::News(_) => SizeHint::default(),
-            Self::Program(answer) => answer.body.size_hint(),
+            Self::Stream(_) => SizeHint::default(),
+            Self::Application(inner) => inner.body.size_hint(),
         }
     }
 }
@@ -118,8 +118,8 @@ impl Body for AnswerBody {
 pub(super) enum ReadError {
     TooLarge,
     Broken,
-    /// The bodies of other requests take the memory.
-    NoRoom,
+    /// The body budget is exhausted.
+    OverBudget,
 }
 
 /// Reads the body of a request, up to `limit` bytes and within `share`.
@@ -150,7 +150,7 @@ pub(super) async fn read(
         }
         if !share.grow(length) {
             drain(&mut body).await;
-            return Err(ReadError::NoRoom);
+            return Err(ReadError::OverBudget);
         }
         // Most bodies arrive in one piece. Then they are not copied.
         if so_far == 0 {
@@ -178,6 +178,6 @@ async fn drain(body: &mut Incoming) {
             }
         }
     };
-    // After the time-out the error answer is sent too, but a sender that still sends may not read it.
-    let _ = timeout(DRAIN_MAX, draining).await;
+    // After the timeout the error response is sent anyway, but a sender that is still writing may not read it.
+    let _ = timeout(DRAIN_TIMEOUT, draining).await;
 }

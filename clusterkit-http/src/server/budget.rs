@@ -1,7 +1,7 @@
-//! Limits the memory that the bodies of all requests take together.
+//! The body budget: limits the total memory of all request bodies.
 //!
-//! A body counts from its first large part until its request has been answered. One address gets at most half of the
-//! memory, so that it cannot keep the others out.
+//! A body is charged from its first large chunk until its request has been handled. One address gets at most half of
+//! the budget, so that it cannot starve the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::net::site;
 
-/// Smaller bodies do not count: reports and probes pass when the budget is used up.
-pub(crate) const FREE_BYTES: usize = 16 << 10;
+/// Smaller bodies are not charged, so heartbeats and probes still pass when the budget is exhausted.
+pub(crate) const EXEMPT_BODY_BYTES: usize = 16 << 10;
 
 /// The memory for the bodies of all requests.
 #[derive(Debug)]
@@ -54,9 +54,9 @@ impl Budget {
 }
 
 impl Share<'_> {
-    /// Makes room for a body of `bytes`. Returns whether the budget allows that. A body that is alone always fits.
+    /// Grows the share to `bytes`. Returns whether the budget allows that. The only body in the budget always fits.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
-        if bytes <= FREE_BYTES.max(self.bytes) {
+        if bytes <= EXEMPT_BODY_BYTES.max(self.bytes) {
             return true;
         }
         let more = bytes - self.bytes;
@@ -104,16 +104,16 @@ mod tests {
     #[test]
     fn one_address_cannot_use_up_the_budget() {
         let budget = Budget::new(1 << 20);
-        let [stranger, member] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
-        let mut large = budget.share(stranger);
+        let [client, member] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
+        let mut large = budget.share(client);
         assert!(large.grow(4 << 20), "a body that is alone");
         drop(large);
-        let mut held: Vec<_> = (0..8).map(|_| budget.share(stranger)).collect();
+        let mut held: Vec<_> = (0..8).map(|_| budget.share(client)).collect();
         let grown = held
             .iter_mut()
             .filter_map(|share| share.grow(100 << 10).then_some(()));
         assert_eq!(grown.count(), 5);
-        assert!(budget.share(stranger).grow(FREE_BYTES));
+        assert!(budget.share(client).grow(EXEMPT_BODY_BYTES));
         assert!(budget.share(member).grow(500 << 10));
         assert!(!budget.share(member).grow(600 << 10));
         drop(held);

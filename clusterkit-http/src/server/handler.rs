@@ -1,4 +1,4 @@
-//! What a program gives to a server: the [`Handler`] that answers the requests, and the limits.
+//! What an application supplies to a server: the [`Handler`] for requests, and the limits.
 
 use std::time::Duration;
 
@@ -17,25 +17,26 @@ pub(super) const HEAD_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ServerLimits {
-    /// Most open connections, including those of watchers and peers. A further one takes the place of the connection
-    /// that has been unused for longest. If all are used, it gets the answer 503 and is closed. One address gets about
-    /// half of them. Default 8,192. The server lowers it to a quarter of the
-    /// [open-file limit](crate::net::Network::open_file_limit), because other servers, outgoing connections and files need the rest.
+    /// Maximum number of open connections, including those of watchers and peers. A further one evicts the connection
+    /// that has been idle for longest. If none is idle, it gets 503 and is closed. One address gets about half of the
+    /// slots. Default 8,192. The server lowers it to a quarter of the [open-file
+    /// limit](crate::net::Network::open_file_limit), because other servers, outgoing connections and files need the
+    /// rest.
     pub connections: usize,
-    /// Further slots for connections that get none of the others. They serve only requests whose [`RequestClass`] is not
+    /// Extra slots for connections that get no ordinary one. They serve only requests whose [`RequestClass`] is not
     /// `Client`; other requests get 503. At most a quarter of `connections`. Default 0.
     pub reserved_connections: usize,
-    /// How long a connection may take that has got one of the last places: one of 16 is kept for callers who need it only for
-    /// a moment, like members and health probes. A request in progress may take three times as long. Default 5 s.
+    /// The lifetime of a connection that gets one of the last slots: one slot in 16 is kept for short-lived callers,
+    /// like members and health probes. An in-flight request may take three times as long. Default 5 s.
     pub brief_timeout: Duration,
-    /// Time limit for the greeting of a new connection, for example for a handshake that proves the identity of
-    /// the caller. TCP has no greeting. Default 5 s.
+    /// Timeout for the handshake of a new connection, such as one that authenticates the caller. Plain TCP has none.
+    /// Default 5 s.
+    #[doc(alias = "handshake_timeout")]
     pub greeting_timeout: Duration,
-    /// Time limit for the arrival of the head of a request. An unused connection is also closed after this
-    /// time. Default 30 s.
+    /// Timeout for receiving the head of a request. An idle connection is also closed after this time. Default 30 s.
     pub header_read_timeout: Duration,
-    /// How long a connection may accept no data before it is closed. This happens, for example, if the remote
-    /// machine has lost power. Default 30 s.
+    /// How long writes to a connection may stall before it is closed. This happens, for example, if the remote machine
+    /// has lost power. Default 30 s.
     pub write_stall_timeout: Duration,
 }
 
@@ -74,16 +75,16 @@ pub enum RequestClass {
     Peer,
 }
 
-/// Answers requests.
+/// Handles requests.
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// Decides about a request before its body is read: `head` has none yet. Returns the largest allowed body in bytes.
-    /// Default: every request is accepted, with a body of up to 1 MiB.
+    /// Accepts or rejects a request before its body is read: `head` has none yet. Returns the maximum body size in
+    /// bytes. Default: every request is accepted, with a body of up to 1 MiB.
     ///
     /// # Errors
-    /// The answer to a request that is refused. Its body is not read.
+    /// The response to a rejected request. Its body is not read.
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
-        #[allow(deprecated, reason = "handlers of release f3c2f78 implement only that")]
+        #[allow(deprecated, reason = "older handlers implement only that")]
         Ok(self.body_limit_bytes(head.method(), head.path()))
     }
 
@@ -101,17 +102,18 @@ pub trait Handler: Send + Sync + 'static {
         RequestClass::Client
     }
 
-    /// Answers `request`. For `HEAD`, the server does not send the body of the answer.
+    /// Handles `request`. For `HEAD`, the server does not send the response body.
     async fn handle(&self, request: Request) -> Response;
 
-    /// Returns whether the caller may repeat the request `head` with other bodies, without sending its head again. Nodes do
-    /// that with the messages of their program. Each repetition passes [`Self::accept`]; its answer loses its headers.
+    /// Returns whether the caller may repeat the request `head` with other bodies, without sending its head again.
+    /// Nodes do that for application messages. Each repetition goes through [`Self::accept`]; its response loses its
+    /// headers.
     fn takes_link(&self, head: &Request) -> bool {
         let _ = head;
         false
     }
 
-    /// Creates the answer for a request that the server itself refuses, for example with status 413 or 408.
+    /// Creates the response for a request that the server itself refuses, for example with status 413 or 408.
     fn refuse(&self, status: u16, message: &str) -> Response {
         Response::text(status, format!("{message}\n"))
     }

@@ -1,4 +1,4 @@
-//! Requests and answers of the server, as types of this crate.
+//! Requests and responses of the server, as types of this crate.
 
 use std::fmt;
 use std::io;
@@ -42,7 +42,7 @@ impl fmt::Debug for Request {
 impl Request {
     /// Returns the request with this head, before its body has arrived.
     pub(crate) fn begin(method: Method, mut head: Parts, caller: Caller, closing: Closing) -> Self {
-        // HTTP/2 names the host in the address instead.
+        // HTTP/2 has the host in the `:authority` pseudo-header instead.
         if let Some(authority) = head.uri.authority()
             && !head.headers.contains_key(HOST)
             && let Ok(host) = HeaderValue::from_str(authority.as_str())
@@ -102,12 +102,12 @@ impl Request {
     }
 }
 
-/// A signal that the server begins to stop.
+/// A signal that the server has begun its graceful shutdown.
 #[derive(Clone, Debug)]
 pub struct Closing(pub(crate) CancellationToken);
 
 impl Closing {
-    /// Resolves when the server begins to stop.
+    /// Resolves when shutdown begins.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -115,7 +115,7 @@ impl Closing {
         self.0.cancelled().await;
     }
 
-    /// Returns whether the server has begun to stop.
+    /// Returns whether shutdown has begun.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.0.is_cancelled()
@@ -124,18 +124,18 @@ impl Closing {
 
 pub(crate) enum Content {
     Whole(Bytes),
-    /// News without an end. The stream ends when the server stops.
-    News(BoxStream<'static, Bytes>),
-    /// An answer that is sent to its end, also while the server stops. An error breaks the connection, so that the client
-    /// does not take the answer for complete.
+    /// An endless stream. It ends when the server shuts down.
+    Stream(BoxStream<'static, Bytes>),
+    /// A body that is sent to its end, even during shutdown. An error aborts the connection, so that the client does
+    /// not mistake the response for complete.
     #[cfg_attr(
         not(feature = "tower"),
-        allow(dead_code, reason = "only services of the program have such answers")
+        allow(dead_code, reason = "only application services have such responses")
     )]
     Body(UnsyncBoxBody<Bytes, io::Error>),
 }
 
-/// An answer.
+/// A response.
 pub struct Response {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
@@ -151,7 +151,7 @@ impl fmt::Debug for Response {
 }
 
 impl Response {
-    /// Creates an answer without a body.
+    /// Creates a response without a body.
     #[must_use]
     pub fn empty(status: u16) -> Self {
         Self {
@@ -161,13 +161,13 @@ impl Response {
         }
     }
 
-    /// Creates an answer with raw bytes.
+    /// Creates a response with raw bytes.
     #[must_use]
     pub fn binary(status: u16, body: impl Into<Bytes>) -> Self {
         Self::typed(status, "application/octet-stream", body.into())
     }
 
-    /// Creates an answer with plain text.
+    /// Creates a response with plain text.
     #[must_use]
     pub fn text(status: u16, body: impl Into<String>) -> Self {
         Self::typed(
@@ -177,7 +177,7 @@ impl Response {
         )
     }
 
-    /// Creates an answer with `document` as JSON. Creates an empty answer with status 500 if `document` cannot
+    /// Creates a response with `document` as JSON. Creates an empty response with status 500 if `document` cannot
     /// be serialized; the documents of this crate always can.
     #[must_use]
     pub fn json<T: Serialize>(status: u16, document: &T) -> Self {
@@ -187,13 +187,13 @@ impl Response {
         }
     }
 
-    /// Creates an answer with JSON that is already serialized.
+    /// Creates a response with JSON that is already serialized.
     #[must_use]
     pub fn json_bytes(status: u16, body: impl Into<Bytes>) -> Self {
         Self::typed(status, "application/json", body.into())
     }
 
-    /// Creates an answer that sends each of `parts` as soon as it is available. It ends when the server stops.
+    /// Creates a response that sends each of `parts` as soon as it is available. It ends when the server stops.
     #[must_use]
     pub fn stream(
         status: u16,
@@ -201,11 +201,11 @@ impl Response {
         parts: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Self {
         let mut response = Self::empty(status).header("content-type", content_type);
-        response.content = Content::News(parts.boxed());
+        response.content = Content::Stream(parts.boxed());
         response
     }
 
-    /// Creates an answer with a body of type `content_type`.
+    /// Creates a response with a body of type `content_type`.
     #[must_use]
     pub fn typed(status: u16, content_type: &'static str, body: Bytes) -> Self {
         let mut headers = HeaderMap::with_capacity(2);

@@ -1,9 +1,9 @@
-//! The HTTP server: passes requests to a [`Handler`], within limits, and completes running requests when it stops.
+//! The HTTP server: passes requests to a [`Handler`], enforces limits, and shuts down gracefully.
 //!
 //! It speaks HTTP/1.1, and with the feature `tower` also HTTP/2, which gRPC needs.
 //!
 //! Call [`Server::bind`], then [`Server::serve`]. The server itself does not depend on clusters. The handler
-//! in [`crate::routes`] has the endpoints of a node, and a program may serve its own handler.
+//! in [`crate::routes`] has the endpoints of a node, and an application may serve its own handler.
 
 mod bind;
 mod body;
@@ -12,10 +12,10 @@ mod handler;
 #[cfg(feature = "tower")]
 mod http2;
 mod message;
-mod places;
 mod service;
 mod slots;
 mod stall;
+mod usage;
 
 #[cfg(feature = "tower")]
 pub(crate) use message::Content;
@@ -34,11 +34,11 @@ use tokio_util::sync::CancellationToken;
 use crate::net::{Listener, Merged, Network, TcpNetwork};
 use crate::tasks::{self, OwnedTask};
 pub use bind::BindError;
-pub(crate) use budget::FREE_BYTES;
+pub(crate) use budget::EXEMPT_BODY_BYTES;
 pub use handler::{Handler, RequestClass, ServerLimits};
 pub use message::{Closing, Request, Response};
 
-/// A server that is bound to its address but does not answer yet.
+/// A server that is bound to its address but does not serve yet.
 ///
 /// # Examples
 /// ```no_run
@@ -91,7 +91,8 @@ impl Server {
         })
     }
 
-    /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of `self`.
+    /// Returns a server that also accepts the connections of `other`, within the same limits. Its address stays that of
+    /// `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         let listener = Box::new(Merged(self.listener, other.listener));
@@ -104,8 +105,8 @@ impl Server {
         self.local
     }
 
-    /// Starts to answer requests with `handler`. The server runs until the returned [`RunningServer`] is shut
-    /// down or dropped. Must be called within a tokio runtime.
+    /// Starts serving requests with `handler`. The server runs until the returned [`RunningServer`] is shut down or
+    /// dropped. Must be called within a tokio runtime.
     #[must_use]
     pub fn serve(self, handler: Arc<dyn Handler>, limits: ServerLimits) -> RunningServer {
         let closing = CancellationToken::new();
@@ -142,9 +143,9 @@ impl RunningServer {
         self.local
     }
 
-    /// Stops the server. It accepts no new connections, ends the streams of news and waits for running requests. An answer
-    /// of the program that has nothing to send for half a second is broken off. After `limit` the server closes the remaining
-    /// connections. Returns whether all requests finished in time.
+    /// Shuts the server down gracefully. It accepts no new connections, ends the endless streams and waits for
+    /// in-flight requests. An application response that has nothing to send for half a second is aborted. After `limit`
+    /// the server closes the remaining connections. Returns whether all requests finished in time.
     ///
     /// # Cancel safety
     /// Dropping the future closes all connections at once.

@@ -1,4 +1,4 @@
-//! Serves the connections: converts the requests and answers of hyper, and enforces the limits.
+//! Serves connections: converts hyper's requests and responses, and enforces the limits.
 
 mod linked;
 
@@ -23,32 +23,32 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::body::{self, AnswerBody, ProgramBody, ReadError};
+use super::body::{self, ApplicationBody, ReadError, ResponseBody};
 use super::budget::Budget;
 use super::handler::{HEAD_BYTES, Handler, ServerLimits};
 #[cfg(feature = "tower")]
 use super::http2;
 use super::message::{Closing, Content, Request, Response};
-use super::places::{Running, Served, Usage};
 use super::stall::StallGuard;
+use super::usage::{InFlight, TrackedBody, Usage};
 use crate::Method;
 use crate::headers::UNSEEN;
 use crate::link;
 use crate::net::{Arrival, Caller};
-use linked::Agreed;
+use linked::PendingLink;
 
-/// The answer to a connection above the limit.
+/// The response to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
 
-/// The memory for the bodies of all requests. One address gets at most half of it, and bodies below 16 KiB do not count.
-/// When it is used up, further bodies get the answer 429.
-const BODIES_BYTES: usize = 512 << 20;
+/// The body budget. One address gets at most half of it, and bodies up to 16 KiB are exempt. When it is exhausted,
+/// further bodies get 429.
+const BODY_BUDGET_BYTES: usize = 512 << 20;
 
-/// Time limit for the arrival of the body of a request.
-const BODY_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a request that is refused may go on sending its body.
-const REFUSED_LIMIT: Duration = Duration::from_secs(2);
+/// How long a rejected request may continue to send its body.
+const REJECTED_BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves connections. Clones share the handler and the limits.
 #[derive(Clone)]
@@ -62,18 +62,18 @@ struct Shared {
     closing: CancellationToken,
     http: http1::Builder,
     budget: Budget,
-    /// Counts the requests, to find the connection that has been unused for longest.
+    /// A logical clock that counts requests, to find the longest-idle connection.
     clock: Arc<AtomicU64>,
 }
 
 /// What the requests of one connection share.
-struct Visit {
+struct ConnectionState {
     caller: Caller,
-    link: Mutex<Option<Agreed>>,
+    link: Mutex<Option<PendingLink>>,
 }
 
-impl Visit {
-    fn link(&self) -> MutexGuard<'_, Option<Agreed>> {
+impl ConnectionState {
+    fn link(&self) -> MutexGuard<'_, Option<PendingLink>> {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -92,7 +92,7 @@ impl Service {
         Self {
             shared: Arc::new(Shared {
                 handler,
-                budget: Budget::new(BODIES_BYTES),
+                budget: Budget::new(BODY_BUDGET_BYTES),
                 limits,
                 closing,
                 http,
@@ -119,9 +119,9 @@ impl Service {
         )
     }
 
-    /// Answers 503 on a connection above the limit and closes it, without waiting. If the greeting needs time,
-    /// there is no answer.
-    pub(crate) fn turn_away(arrival: Arrival) {
+    /// Responds with 503 on a connection above the limit and closes it, without waiting. If the handshake is not ready
+    /// at once, there is no response.
+    pub(crate) fn reject(arrival: Arrival) {
         let Some(Ok((mut stream, _))) = arrival.greet.now_or_never() else {
             return;
         };
@@ -130,33 +130,33 @@ impl Service {
         let _ = Pin::new(&mut *stream).poll_write(&mut context, OVERLOADED);
     }
 
-    /// Greets the caller and serves its connection until it ends.
+    /// Performs the handshake and serves the connection until it closes.
     pub(crate) async fn connection(self, arrival: Arrival, usage: Usage) {
         let ending = usage.ending().clone();
         let address = arrival.address;
-        let greeted = tokio::select! {
+        let handshake = tokio::select! {
             biased;
-            greeted = timeout(self.shared.limits.greeting_timeout, arrival.greet) => greeted,
+            handshake = timeout(self.shared.limits.greeting_timeout, arrival.greet) => handshake,
             () = ending.cancelled() => return,
         };
-        let (stream, proof) = match greeted {
-            Ok(Ok(greeted)) => greeted,
+        let (stream, proof) = match handshake {
+            Ok(Ok(handshake)) => handshake,
             Ok(Err(error)) => {
-                tracing::trace!(%address, %error, "the greeting failed");
+                tracing::trace!(%address, %error, "handshake failed");
                 return;
             }
             Err(_) => {
-                tracing::trace!(%address, "the greeting took too long");
+                tracing::trace!(%address, "handshake timed out");
                 return;
             }
         };
-        let visit = Arc::new(Visit {
+        let state = Arc::new(ConnectionState {
             caller: Caller { address, proof },
             link: Mutex::default(),
         });
         #[cfg_attr(
             not(feature = "tower"),
-            allow(unused_mut, reason = "only services of the program need HTTP/2")
+            allow(unused_mut, reason = "only application services need HTTP/2")
         )]
         let mut guarded = StallGuard::new(
             stream,
@@ -164,13 +164,13 @@ impl Service {
             usage.clone(),
         );
         let shared = Arc::clone(&self.shared);
-        let (known, same) = (usage.clone(), Arc::clone(&visit));
+        let (known, same) = (usage.clone(), Arc::clone(&state));
         let service = service_fn(move |request| {
-            let (shared, visit) = (Arc::clone(&shared), Arc::clone(&same));
-            let mut running = known.request(&shared.clock);
+            let (shared, state) = (Arc::clone(&shared), Arc::clone(&same));
+            let mut in_flight = known.request(&shared.clock);
             async move {
-                let answer = shared.answer(request, &visit, &mut running).await;
-                Ok::<_, Infallible>(answer.map(|body| Served::new(body, running)))
+                let response = shared.respond(request, &state, &mut in_flight).await;
+                Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight)))
             }
         });
         #[cfg(feature = "tower")]
@@ -193,8 +193,8 @@ impl Service {
         let ended = tokio::select! {
             ended = served.as_mut() => ended,
             () = ending.cancelled() => {
-                if !self.shared.closing.is_cancelled() && usage.is_unused() {
-                    // A request may still arrive, but so slowly that others need the place more.
+                if !self.shared.closing.is_cancelled() && usage.is_idle() {
+                    // A request may still be arriving, but so slowly that others need the slot more.
                     return;
                 }
                 served.as_mut().graceful_shutdown();
@@ -202,13 +202,13 @@ impl Service {
             }
         };
         if let Err(error) = ended {
-            // Happens for clients that do not read their answer, for invalid requests and for slow ones.
+            // Happens for clients that do not read their response, for invalid requests and for slow ones.
             tracing::trace!(%address, %error, "connection ended early");
             return;
         }
-        let agreed = visit.link().take();
-        if let Some(agreed) = agreed
-            && let Err(error) = Box::pin(self.shared.serve_link(agreed, &usage)).await
+        let pending = state.link().take();
+        if let Some(pending) = pending
+            && let Err(error) = Box::pin(self.shared.serve_link(pending, &usage)).await
         {
             tracing::trace!(%address, %error, "a link ended");
         }
@@ -231,18 +231,18 @@ impl Shared {
         }
     }
 
-    async fn answer(
+    async fn respond(
         &self,
         request: hyper::Request<Incoming>,
-        visit: &Visit,
-        running: &mut Running,
-    ) -> hyper::Response<AnswerBody> {
+        state: &ConnectionState,
+        in_flight: &mut InFlight,
+    ) -> hyper::Response<ResponseBody> {
         let method = Method::from_hyper(request.method());
-        // After a panic, this request still gets an answer, and other requests continue.
-        let answered = AssertUnwindSafe(self.dispatch(method, request, visit, running))
+        // After a panic, this request still gets a response, and other requests continue.
+        let result = AssertUnwindSafe(self.dispatch(method, request, state, in_flight))
             .catch_unwind()
             .await;
-        let response = answered.unwrap_or_else(|_| self.panicked(visit.caller.address, method));
+        let response = result.unwrap_or_else(|_| self.panicked(state.caller.address, method));
         finish(method, response, &self.closing)
     }
 
@@ -261,25 +261,25 @@ impl Shared {
         &self,
         method: Method,
         request: hyper::Request<Incoming>,
-        visit: &Visit,
-        running: &mut Running,
+        state: &ConnectionState,
+        in_flight: &mut InFlight,
     ) -> Response {
         let (mut head, incoming) = request.into_parts();
         let upgrade = head.extensions.remove::<OnUpgrade>();
-        let address = visit.caller.address.ip();
+        let address = state.caller.address.ip();
         let closing = Closing(self.closing.clone());
-        let mut request = Request::begin(method, head, visit.caller.clone(), closing);
+        let mut request = Request::begin(method, head, state.caller.clone(), closing);
         let mut share = self.budget.share(address);
         let accepted = self.handler.accept(&request).and_then(|limit| {
-            let is_admitted = running.admit(self.handler.classify(&request));
+            let is_admitted = in_flight.admit(self.handler.classify(&request));
             is_admitted.then_some(limit).ok_or_else(overloaded)
         });
         let limit = match accepted {
             Ok(limit) => limit,
             Err(refusal) if incoming.is_end_stream() => return *refusal,
             Err(refusal) => {
-                // Most senders read the answer only after they have sent their request.
-                let _ = timeout(REFUSED_LIMIT, body::read(incoming, 0, &mut share)).await;
+                // Most senders read the response only after they have sent their request.
+                let _ = timeout(REJECTED_BODY_TIMEOUT, body::read(incoming, 0, &mut share)).await;
                 return refusal.closing();
             }
         };
@@ -289,14 +289,14 @@ impl Shared {
             && self.handler.takes_link(&request)
         {
             let head = request;
-            *visit.link() = Some(Agreed { head, upgrade });
-            let agreed = Response::empty(101).header("connection", "upgrade");
-            return agreed.header("upgrade", link::PROTOCOL);
+            *state.link() = Some(PendingLink { head, upgrade });
+            let response = Response::empty(101).header("connection", "upgrade");
+            return response.header("upgrade", link::PROTOCOL);
         }
         let read = body::read(incoming, limit, &mut share);
-        let (status, message) = match timeout(BODY_LIMIT, read).await {
+        let (status, message) = match timeout(BODY_TIMEOUT, read).await {
             Ok(Ok(body)) => {
-                running.begin();
+                in_flight.begin();
                 request.body = body;
                 return self.handler.handle(request).await;
             }
@@ -305,13 +305,13 @@ impl Shared {
                 let message = "the body ended early or is not valid HTTP/1.1";
                 (400, String::from(message))
             }
-            Ok(Err(ReadError::NoRoom)) => {
-                let message = "the bodies of other requests take all memory: try again later";
+            Ok(Err(ReadError::OverBudget)) => {
+                let message = "the memory budget for request bodies is exhausted: try again later";
                 (429, String::from(message))
             }
             Err(_) => (
                 408,
-                format!("the body did not arrive within {BODY_LIMIT:?}"),
+                format!("the body did not arrive within {BODY_TIMEOUT:?}"),
             ),
         };
         self.handler.refuse(status, &message).closing()
@@ -329,12 +329,12 @@ fn overloaded() -> Box<Response> {
     )
 }
 
-/// Returns `response` in the form of hyper. News end when the server begins to stop.
+/// Converts `response` to hyper's type. Endless streams end when shutdown begins.
 pub(crate) fn finish(
     method: Method,
     response: Response,
     closing: &CancellationToken,
-) -> hyper::Response<AnswerBody> {
+) -> hyper::Response<ResponseBody> {
     let Response {
         status,
         mut headers,
@@ -343,25 +343,27 @@ pub(crate) fn finish(
     let body = match content {
         Content::Whole(body) if method == Method::Head => {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
-            AnswerBody::whole(Bytes::new())
+            ResponseBody::whole(Bytes::new())
         }
-        _ if method == Method::Head => AnswerBody::whole(Bytes::new()),
-        Content::Whole(body) => AnswerBody::whole(body),
-        Content::Body(body) => AnswerBody::Program(ProgramBody::new(body, closing.clone())),
-        Content::News(parts) => {
+        _ if method == Method::Head => ResponseBody::whole(Bytes::new()),
+        Content::Whole(body) => ResponseBody::whole(body),
+        Content::Body(body) => {
+            ResponseBody::Application(ApplicationBody::new(body, closing.clone()))
+        }
+        Content::Stream(parts) => {
             let closed = closing.clone().cancelled_owned();
-            AnswerBody::News(parts.take_until(closed).boxed())
+            ResponseBody::Stream(parts.take_until(closed).boxed())
         }
     };
-    let mut answer = hyper::Response::new(body);
-    *answer.status_mut() =
+    let mut converted = hyper::Response::new(body);
+    *converted.status_mut() =
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    *answer.headers_mut() = headers;
-    answer
+    *converted.headers_mut() = headers;
+    converted
 }
 
 impl Response {
-    /// Closes the connection after this answer, because the rest of the request was not read.
+    /// Closes the connection after this response, because the rest of the request was not read.
     fn closing(mut self) -> Self {
         self.headers
             .insert(CONNECTION, HeaderValue::from_static("close"));

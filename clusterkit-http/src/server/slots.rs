@@ -1,7 +1,7 @@
 //! Connection slots: which new connection gets one, and which idle connection is evicted for it.
 //!
-//! Idle connections cannot keep other callers out, and busy ones cannot keep peers and probes out: a connection that gets no
-//! ordinary slot gets a reserved one, on which `service.rs` refuses clients at once.
+//! Idle connections cannot keep other callers out, and busy ones cannot keep peers and probes out: a connection that
+//! gets no ordinary slot gets a reserved one, on which `service.rs` refuses clients at once.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::places::Usage;
 use super::service::Service;
+use super::usage::Usage;
 
 /// How long a new connection waits for another one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// One of so many ordinary slots is given only for a short time.
+/// One in this many ordinary slots is granted only for a short time.
 const BRIEF_SHARE: usize = 16;
 
 /// How many idle connections are evicted when the process is out of file descriptors.
@@ -33,8 +33,8 @@ pub(crate) struct Slots {
 /// The slot of one connection.
 pub(crate) struct Slot {
     pub(crate) usage: Usage,
-    /// How long the connection may keep it. `None`: without a limit.
-    pub(crate) stay: Option<Duration>,
+    /// How long the connection may keep the slot; `None` for no limit.
+    pub(crate) lifetime: Option<Duration>,
     /// Dropping it frees the slot.
     pub(crate) permit: OwnedSemaphorePermit,
 }
@@ -60,10 +60,11 @@ impl Slots {
         let (size, free) = (self.ordinary.size, self.ordinary.free.available_permits());
         if let Some(permit) = self.ordinary.acquire_fairly(site).await {
             let usage = self.ordinary.track(self.service.usage(site, false));
-            let stay = (free <= size / BRIEF_SHARE).then_some(self.service.limits().brief_timeout);
+            let lifetime =
+                (free <= size / BRIEF_SHARE).then_some(self.service.limits().brief_timeout);
             return Some(Slot {
                 usage,
-                stay,
+                lifetime,
                 permit,
             });
         }
@@ -78,7 +79,7 @@ impl Slots {
         let usage = self.reserved.track(self.service.usage(site, true));
         Some(Slot {
             usage,
-            stay: None,
+            lifetime: None,
             permit,
         })
     }
@@ -86,7 +87,7 @@ impl Slots {
     /// Evicts some idle connections, to free their file descriptors.
     pub(crate) fn shed(&self) {
         for _ in 0..SHED {
-            Usage::close_one(self.ordinary.usages.iter());
+            Usage::evict_one(self.ordinary.usages.iter());
         }
     }
 }
@@ -105,11 +106,11 @@ impl Pool {
         let (free, half) = (self.free.available_permits(), self.size / 2);
         let here = || self.usages.iter().filter(|usage| usage.is_from(site));
         let has_room = if free < half && here().count() >= half {
-            Usage::close_one(here())
+            Usage::evict_one(here())
         } else {
-            free > 0 || Usage::close_one(self.usages.iter())
+            free > 0 || Usage::evict_one(self.usages.iter())
         };
-        // Waiting in vain would delay all connections in the backlog.
+        // A futile wait would delay all connections in the backlog.
         if has_room { self.wait().await } else { None }
     }
 
@@ -125,12 +126,12 @@ impl Pool {
         for usage in self
             .usages
             .iter()
-            .filter(|it| it.is_open() && it.is_unused() && !it.is_peer())
+            .filter(|it| it.is_open() && it.is_idle() && !it.is_peer())
         {
             usage.end();
             has_evicted = true;
         }
-        if has_evicted || Usage::close_one(self.usages.iter()) {
+        if has_evicted || Usage::evict_one(self.usages.iter()) {
             self.wait().await
         } else {
             None

@@ -1,11 +1,11 @@
-//! Closes connections that accept no data for too long, and answers requests whose sender has hung up.
+//! Closes connections whose writes stall, and keeps handling requests whose sender has disconnected.
 //!
-//! hyper limits the time for the arrival of a request, but not the time for sending the answer. If the machine
-//! of a watcher loses power, the connection would stay open until the kernel closes it, after about 15 minutes.
+//! hyper has a timeout for receiving a request, but none for sending the response. If a watcher's machine loses power,
+//! the connection would stay open until the kernel closes it, after about 15 minutes.
 //!
-//! hyper also drops a request when its sender closes the connection, even if the request arrived completely.
-//! A busy node reads its requests late. It would then drop every heartbeat, because the senders have already
-//! stopped waiting. So while a request is open, this module reports the end of the connection to hyper with a short delay.
+//! hyper also drops a request when its sender closes the connection, even if the request arrived completely. A busy
+//! node reads its requests late. It would then drop every heartbeat, because the senders have already timed out. So
+//! while a request is open, this module delays reporting EOF to hyper.
 
 use std::future::Future;
 use std::io;
@@ -16,33 +16,33 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use super::places::Usage;
+use super::usage::Usage;
 use crate::net::{BoxStream, Peeked};
 
-/// Delay before hyper learns that the sender has hung up. It is long enough for a handler that does not wait,
-/// and short enough not to block a place for another connection.
-const HUNG_UP_GRACE: Duration = Duration::from_millis(50);
+/// Delay before hyper sees EOF. It is long enough for a handler that does not wait, and short enough not to hold a slot
+/// that another connection needs.
+const EOF_GRACE: Duration = Duration::from_millis(50);
 
-/// A connection whose writes fail after it has accepted no data for `limit`.
+/// A connection whose writes fail after they have stalled for `write_timeout`.
 pub(super) struct StallGuard {
     stream: Peeked,
-    limit: Duration,
-    /// Tells whether a request is open. `None`: one may have arrived that the server does not know yet.
+    write_timeout: Duration,
+    /// Shows whether a request is open. `None`: one may have arrived that the server has not seen yet.
     usage: Option<Usage>,
     /// Set while a write waits.
     stalled: Option<Pin<Box<Sleep>>>,
-    /// Set once the sender has hung up.
-    hung_up: Option<Pin<Box<Sleep>>>,
+    /// Set once the sender has disconnected.
+    eof_delay: Option<Pin<Box<Sleep>>>,
 }
 
 impl StallGuard {
-    pub(super) fn new(stream: BoxStream, limit: Duration, usage: Usage) -> Self {
+    pub(super) fn new(stream: BoxStream, write_timeout: Duration, usage: Usage) -> Self {
         Self {
             stream: Peeked::new(stream),
-            limit,
+            write_timeout,
             usage: Some(usage),
             stalled: None,
-            hung_up: None,
+            eof_delay: None,
         }
     }
 
@@ -52,7 +52,7 @@ impl StallGuard {
         self.stream.begins_with(text).await
     }
 
-    /// Delays the end in any case: HTTP/2 reads everything that has arrived before it passes on a request.
+    /// Always delays EOF: HTTP/2 reads everything that has arrived before it dispatches a request.
     #[cfg(feature = "tower")]
     pub(super) fn for_http2(mut self) -> Self {
         self.usage = None;
@@ -68,8 +68,10 @@ impl StallGuard {
             self.stalled = None;
             return written;
         }
-        let limit = self.limit;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(limit)));
+        let write_timeout = self.write_timeout;
+        let stalled = self
+            .stalled
+            .get_or_insert_with(|| Box::pin(sleep(write_timeout)));
         ready!(stalled.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -83,10 +85,10 @@ impl AsyncRead for StallGuard {
     ) -> Poll<io::Result<()>> {
         let (room, before) = (buffer.remaining(), buffer.filled().len());
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        let has_ended = room > 0 && buffer.filled().len() == before;
-        if has_ended && self.usage.as_ref().is_none_or(Usage::has_request) {
-            let grace = || Box::pin(sleep(HUNG_UP_GRACE));
-            ready!(self.hung_up.get_or_insert_with(grace).as_mut().poll(cx));
+        let is_eof = room > 0 && buffer.filled().len() == before;
+        if is_eof && self.usage.as_ref().is_none_or(Usage::has_request) {
+            let grace = || Box::pin(sleep(EOF_GRACE));
+            ready!(self.eof_delay.get_or_insert_with(grace).as_mut().poll(cx));
         }
         Poll::Ready(Ok(()))
     }

@@ -1,7 +1,7 @@
-//! [`Links`]: at most one [`Link`] to each member, for the messages of the program.
+//! [`Links`]: at most one [`Link`] to each member, for application messages.
 //!
-//! A link is only a faster way. A message goes as an ordinary request if the link is in use, or if the member takes
-//! none: it may run an earlier build, or stand behind a proxy.
+//! A link is only a fast path. A message is sent as an ordinary request if the link is busy, or if the member accepts
+//! none: it may run an older build, or be behind a proxy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,56 +18,57 @@ use crate::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::clock;
 use crate::link::{Link, PROTOCOL};
 
-/// How long a member that has refused a link is not asked for one.
-const REFUSED_PAUSE: Duration = Duration::from_secs(10);
+/// Backoff before a member that has refused a link is asked again.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The largest message on a link, in bytes. HTTP costs little beside a larger one, and tells why it refuses it.
+/// The largest message on a link, in bytes. For larger ones the HTTP overhead is negligible, and HTTP reports why it
+/// rejects them.
 const MESSAGE_MAX_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct Links(Mutex<BTreeMap<RaftId, Arc<Place>>>);
+pub(super) struct Links(Mutex<BTreeMap<RaftId, Arc<LinkSlot>>>);
 
-/// The place for the link to one address. A message holds the lock until it has its answer.
+/// The slot for the link to one address. A message holds the lock until its response arrives.
 #[derive(Debug)]
-struct Place {
+struct LinkSlot {
     address: String,
-    kept: tokio::sync::Mutex<Option<Kept>>,
+    cached: tokio::sync::Mutex<Option<Cached>>,
 }
 
-/// What the last message has left for the next one.
+/// The link state between two messages.
 #[derive(Debug)]
-struct Kept {
+struct Cached {
     /// `None`: the member has refused a link.
     link: Option<Link>,
     until: Instant,
 }
 
 impl Links {
-    fn places(&self) -> MutexGuard<'_, BTreeMap<RaftId, Arc<Place>>> {
+    fn slots(&self) -> MutexGuard<'_, BTreeMap<RaftId, Arc<LinkSlot>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes the links whose address `is_meant`. One that is in use closes after its answer.
-    pub(super) fn forget(&self, is_meant: impl Fn(&str) -> bool) {
-        self.places().retain(|_, place| !is_meant(&place.address));
+    /// Closes the links whose address `matches`. One that is in use closes after its response.
+    pub(super) fn forget(&self, matches: impl Fn(&str) -> bool) {
+        self.slots().retain(|_, slot| !matches(&slot.address));
     }
 
-    fn place(&self, member: RaftId, address: &str, now: Instant) -> Arc<Place> {
-        let mut places = self.places();
-        if let Some(place) = places.get(&member).filter(|it| it.address == address) {
-            return Arc::clone(place);
+    fn slot(&self, member: RaftId, address: &str, now: Instant) -> Arc<LinkSlot> {
+        let mut slots = self.slots();
+        if let Some(slot) = slots.get(&member).filter(|it| it.address == address) {
+            return Arc::clone(slot);
         }
-        // Each new address is an occasion to close the links that are not used any more.
-        places.retain(|_, place| match place.kept.try_lock() {
-            Ok(kept) => kept.as_ref().is_some_and(|kept| now < kept.until),
+        // Close the expired links whenever a new slot is created.
+        slots.retain(|_, slot| match slot.cached.try_lock() {
+            Ok(cached) => cached.as_ref().is_some_and(|cached| now < cached.until),
             Err(_) => true,
         });
-        let place = Arc::new(Place {
+        let slot = Arc::new(LinkSlot {
             address: address.to_owned(),
-            kept: tokio::sync::Mutex::default(),
+            cached: tokio::sync::Mutex::default(),
         });
-        places.insert(member, Arc::clone(&place));
-        place
+        slots.insert(member, Arc::clone(&slot));
+        slot
     }
 
     /// Sends `message` on the link to a member, which `client` opens with the request `head`. Returns `None` if nothing
@@ -86,34 +87,34 @@ impl Links {
             return Ok(None);
         };
         let (address, now) = (&to.address, clock::now());
-        let place = self.place(member, address, now);
-        let Ok(mut kept) = place.kept.try_lock() else {
+        let slot = self.slot(member, address, now);
+        let Ok(mut cached) = slot.cached.try_lock() else {
             return Ok(None);
         };
-        kept.take_if(|kept| kept.until <= now);
-        if kept.as_ref().is_some_and(|kept| kept.link.is_none()) {
+        cached.take_if(|cached| cached.until <= now);
+        if cached.as_ref().is_some_and(|cached| cached.link.is_none()) {
             return Ok(None);
         }
-        let mut link = kept.take().and_then(|kept| kept.link);
+        let mut link = cached.take().and_then(|cached| cached.link);
         link.take_if(|link| link.broken().now_or_never().is_some());
         if link.is_none() {
-            // This stays unless the first message is answered: a proxy may let a link hang.
-            let until = clock::deadline(REFUSED_PAUSE);
-            *kept = Some(Kept { link: None, until });
+            // The backoff stays in force unless the first message gets a response: a proxy may let a link hang.
+            let until = clock::deadline(REFUSED_BACKOFF);
+            *cached = Some(Cached { link: None, until });
             let upgraded = Box::pin(client.upgrade(address, head(), PROTOCOL)).await;
             // A member that cannot be reached has refused nothing.
-            link = upgraded.inspect_err(|_| *kept = None)?.map(Link::new);
+            link = upgraded.inspect_err(|_| *cached = None)?.map(Link::new);
         }
         let Some(open) = &mut link else {
             return Ok(None);
         };
         let limits = client.limits();
-        let answer = exchange(open, message, limits.response_bytes).await;
-        let answer = answer.map_err(|error| HttpError::interrupted(address, error))?;
+        let response = exchange(open, message, limits.response_bytes).await;
+        let response = response.map_err(|error| HttpError::interrupted(address, error))?;
         // The server may close the link after a refusal.
         let until = clock::deadline(limits.idle_timeout);
-        *kept = answer.is_success().then_some(Kept { link, until });
-        Ok(Some(answer))
+        *cached = response.is_success().then_some(Cached { link, until });
+        Ok(Some(response))
     }
 }
 
@@ -122,7 +123,7 @@ async fn exchange(link: &mut Link, message: &[u8], limit: usize) -> io::Result<H
     let (status, length) = link.read_head().await?;
     if length > limit {
         return Err(io::Error::other(format!(
-            "the answer has {length} bytes, must be at most {limit}"
+            "the response has {length} bytes, must be at most {limit}"
         )));
     }
     let body = link.read_body(length, |_| true).await?;

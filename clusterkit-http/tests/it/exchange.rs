@@ -24,7 +24,7 @@ use crate::raw::talk;
 
 const BODY_LIMIT: usize = 1_000;
 
-/// Answers depending on the path, and counts the requests.
+/// Responds depending on the path, and counts the requests.
 #[derive(Default)]
 struct Echo {
     asked: AtomicUsize,
@@ -67,7 +67,7 @@ impl Handler for Echo {
 
 async fn start(limits: ServerLimits) -> (RunningServer, Arc<Echo>, String) {
     let echo = Arc::new(Echo::default());
-    // The port stays bound after the server has stopped, so that no other test answers there.
+    // The port stays bound after the server has stopped, so that no other test listens there.
     static BOUND: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -117,7 +117,7 @@ async fn head_returns_the_length_without_the_body() {
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_the_server_closed_is_replaced_without_an_error() {
+async fn a_pooled_connection_that_the_server_closed_is_replaced_without_an_error() {
     let (server, _echo, address) = start(ServerLimits::default()).await;
     let client = HttpClient::default();
     let hello = || HttpRequest::post("/echo").body("hello");
@@ -146,7 +146,7 @@ async fn each_failure_has_its_own_error_variant() {
     let error = client.send(&address, short).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!("the answer of {address} is larger than 1000 bytes")
+        format!("the response from {address} is larger than 1000 bytes")
     );
 
     let error = client
@@ -208,7 +208,7 @@ async fn connections_to_one_address_are_limited() {
     assert_eq!(after.unwrap().status(), 200);
 }
 
-/// Answers only the first request of each connection, like a host that loses power after it.
+/// Responds only to the first request of each connection, like a host that loses power after it.
 async fn vanishing() -> (String, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -246,7 +246,7 @@ async fn after_one_failure_other_connections_to_a_dead_host_are_not_tried() {
     assert!(send(5_000).await.is_ok());
 }
 
-/// Regression: a busy leader read heartbeats after their senders had stopped waiting, and dropped them.
+/// A busy leader reads heartbeats after their senders have timed out, and must not drop them.
 #[tokio::test]
 async fn a_complete_request_is_handled_although_its_sender_has_hung_up() {
     let (_server, echo, address) = start(ServerLimits::default()).await;
@@ -275,7 +275,7 @@ async fn a_burst_of_connections_waits_for_the_server() {
 }
 
 #[tokio::test]
-async fn unused_connections_are_closed_but_streams_stay_open() {
+async fn idle_connections_are_closed_but_streams_stay_open() {
     let mut limits = ServerLimits::default();
     limits.header_read_timeout = Duration::from_millis(100);
     let (server, _echo, address) = start(limits).await;
@@ -297,7 +297,7 @@ async fn unused_connections_are_closed_but_streams_stay_open() {
         matches!(unused.try_read(&mut byte), Ok(0))
     };
     assert_eq!(timeout(silence, closed).await, Ok(true));
-    // The stream has been open much longer than the limit for unused connections.
+    // The stream has been open much longer than the idle timeout.
     assert!(
         timeout(Duration::from_millis(200), events.next())
             .await
@@ -331,7 +331,7 @@ async fn rule_15_bodies_above_the_limit_are_refused_with_and_without_a_length_he
 }
 
 #[tokio::test]
-async fn an_invalid_request_is_answered_with_400_and_a_panic_with_500() {
+async fn an_invalid_request_gets_400_and_a_panic_500() {
     let (_server, _echo, address) = start(ServerLimits::default()).await;
     let socket = address.parse().unwrap();
     for garbage in [
@@ -355,7 +355,7 @@ async fn an_invalid_request_is_answered_with_400_and_a_panic_with_500() {
 }
 
 #[tokio::test]
-async fn clients_that_do_not_read_their_answer_do_no_harm() {
+async fn clients_that_do_not_read_their_response_do_no_harm() {
     let (server, echo, address) = start(ServerLimits::default()).await;
     for _ in 0..50 {
         let mut stream = TcpStream::connect(&address).await.unwrap();
@@ -373,7 +373,7 @@ async fn clients_that_do_not_read_their_answer_do_no_harm() {
 }
 
 #[tokio::test]
-async fn a_new_connection_takes_the_place_of_an_unused_one_and_of_no_other() {
+async fn a_new_connection_evicts_only_an_idle_one() {
     let mut limits = ServerLimits::default();
     limits.connections = 2;
     let (_server, echo, address) = start(limits).await;
@@ -387,7 +387,7 @@ async fn a_new_connection_takes_the_place_of_an_unused_one_and_of_no_other() {
             .await;
         assert_eq!(answer.unwrap().status(), 404);
         assert_eq!(unused.read(&mut [0]).await.unwrap(), 0, "it is closed");
-        // Now both places are used.
+        // Now both slots are busy.
         let second = HttpClient::default();
         let second = second.send(&address, HttpRequest::get("/wait"));
         let third = async {
@@ -404,7 +404,7 @@ async fn a_new_connection_takes_the_place_of_an_unused_one_and_of_no_other() {
 }
 
 #[tokio::test]
-async fn requests_that_take_long_leave_places_for_short_ones_and_one_address_gets_half_of_all() {
+async fn slow_requests_leave_slots_for_short_ones_and_one_address_gets_half_of_all() {
     let mut limits = ServerLimits::default();
     (limits.connections, limits.brief_timeout) = (32, Duration::from_millis(200));
     let (_server, echo, address) = start(limits).await;
@@ -415,7 +415,7 @@ async fn requests_that_take_long_leave_places_for_short_ones_and_one_address_get
             let asked = echo.asked.load(Ordering::SeqCst);
             let waits =
                 answers.spawn(async move { (host, ask_from(host, address, "/wait").await) });
-            // An unused connection would lose its place to the next one.
+            // An idle connection would be evicted by the next one.
             while echo.asked.load(Ordering::SeqCst) == asked && !waits.is_finished() {
                 tokio::task::yield_now().await;
             }
@@ -424,7 +424,7 @@ async fn requests_that_take_long_leave_places_for_short_ones_and_one_address_get
     }
     let is_free = async {
         while !ask_from(9, address, "/").await.contains("404") {}
-        // 8 requests got no place, and 2 had the last places.
+        // 8 requests got no slot, and 2 had the last slots.
         while waiting.iter().filter(|it| it.is_finished()).count() < 10 {
             tokio::task::yield_now().await;
         }
@@ -438,14 +438,14 @@ async fn requests_that_take_long_leave_places_for_short_ones_and_one_address_get
     assert_eq!(answered, BTreeMap::from([(2, 17), (3, 13)]));
 }
 
-/// Asks for `path` from the address 127.0.0.`host`. Returns the first line of the answer.
+/// Requests `path` from the address 127.0.0.`host`. Returns the status line.
 async fn ask_from(host: u8, address: SocketAddr, path: &str) -> String {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, host], 0).into()).unwrap();
     let mut stream = socket.connect(address).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     let mut answer = String::new();
-    // A server without a place may close the connection before it has read the request.
+    // A server without a free slot may close the connection before it has read the request.
     if stream.write_all(request.as_bytes()).await.is_ok() {
         let _ = stream.read_to_string(&mut answer).await;
     }
@@ -502,7 +502,7 @@ async fn events_arrive_complete_and_end_with_the_server() {
 }
 
 #[tokio::test]
-async fn shutdown_waits_for_running_requests_within_its_limit() {
+async fn shutdown_waits_for_in_flight_requests_until_its_timeout() {
     let (server, echo, address) = start(ServerLimits::default()).await;
     let client = HttpClient::default();
     let finishing = async {

@@ -1,5 +1,5 @@
-//! A control plane in memory, and a backend that uses it. The state and the commands are real, but there is
-//! no log and no network.
+//! An in-memory control plane, and a backend that uses it. The state and the commands are real, but there is no Raft
+//! log and no network.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -187,7 +187,7 @@ pub(crate) struct FakeNode {
     pub(crate) peers: Arc<Peers>,
 }
 
-/// Answers peers with the body of their request, or with an error if the test requests one.
+/// Echoes the body of a peer request, or returns an error if the test requests one.
 #[derive(Default)]
 pub(crate) struct Peers {
     pub(crate) refuse: AtomicBool,
@@ -496,7 +496,7 @@ pub(crate) struct Served {
 }
 
 impl Cluster {
-    /// Forms the cluster, places all partitions and starts the server of one node.
+    /// Bootstraps the cluster, places all partitions and starts the server of one node.
     pub(crate) async fn serve(self) -> Served {
         let control = Memory::new();
         let config = ClusterConfig {

@@ -1,4 +1,4 @@
-//! Tests the links on which members send the messages of their program.
+//! Tests the links on which members send application messages.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use crate::fake::{CLUSTER, Cluster};
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// Returns each message, and notes how it came.
+/// Echoes each message, and records how it arrived.
 #[derive(Default)]
 struct Member {
     is_old: bool,
@@ -109,7 +109,7 @@ async fn messages_share_one_link_except_the_very_long() {
 }
 
 #[tokio::test]
-async fn a_member_that_takes_no_link_is_asked_once_and_gets_requests() {
+async fn a_member_that_refuses_a_link_is_asked_once_and_gets_requests() {
     let (pair, _server) = Pair::start(true).await;
     pair.echo("one").await.unwrap();
     pair.echo("two").await.unwrap();
@@ -130,7 +130,7 @@ async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops()
 }
 
 #[tokio::test]
-async fn a_message_that_is_given_up_ends_its_link_and_its_handler() {
+async fn a_cancelled_message_ends_its_link_and_its_handler() {
     let (pair, server) = Pair::start(false).await;
     pair.echo("first").await.unwrap();
     pair.give_up().await;
@@ -148,7 +148,7 @@ async fn messages_go_as_requests_after_a_link_that_never_answered() {
 }
 
 #[tokio::test]
-async fn each_message_on_a_link_is_judged_and_a_panic_costs_one() {
+async fn each_message_on_a_link_is_authorised_and_a_panic_fails_only_one() {
     let (pair, _server) = Pair::start(false).await;
     let error = pair.echo("panic").await.unwrap_err().to_string();
     assert!(error.contains("status 500"), "{error}");

@@ -19,5 +19,5 @@ mod peers;
 mod placement;
 mod raft;
 mod raw;
-mod strangers;
+mod unauthenticated;
 mod watch;

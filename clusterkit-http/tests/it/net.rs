@@ -1,4 +1,4 @@
-//! Tests the server and the client over a network that greets its callers and records expectations.
+//! Tests the server and the client over a network that has a handshake and records the expected identities.
 
 use std::future::pending;
 use std::io;
@@ -25,7 +25,7 @@ use crate::fake::Cluster;
 
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// TCP, with a greeting that never ends for the first caller of each listener.
+/// TCP, with a handshake that never ends for the first caller of each listener.
 #[derive(Debug, Default)]
 struct TestNetwork {
     /// The expectations of all connections that were opened.
@@ -80,7 +80,7 @@ impl Listener for TestListener {
     }
 }
 
-/// Answers with the address of the caller.
+/// Responds with the address of the caller.
 struct WhoAmI;
 
 #[async_trait]
@@ -107,7 +107,7 @@ async fn is_closed(stream: &mut TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn a_greeting_that_never_ends_delays_neither_other_callers_nor_the_shutdown() {
+async fn a_stuck_handshake_delays_neither_other_callers_nor_the_shutdown() {
     let mut limits = ServerLimits::default();
     limits.greeting_timeout = Duration::from_secs(3_600);
     let (server, address) = serve(limits).await;
@@ -120,7 +120,7 @@ async fn a_greeting_that_never_ends_delays_neither_other_callers_nor_the_shutdow
 }
 
 #[tokio::test]
-async fn a_greeting_that_takes_too_long_ends_the_connection() {
+async fn a_handshake_timeout_closes_the_connection() {
     let mut limits = ServerLimits::default();
     limits.greeting_timeout = Duration::from_millis(50);
     let (_server, address) = serve(limits).await;

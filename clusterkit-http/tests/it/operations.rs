@@ -36,7 +36,7 @@ async fn refused(served: &Served, request: HttpRequest) -> Problem {
 }
 
 #[tokio::test]
-async fn a_leader_without_a_majority_is_a_leader_nowhere() {
+async fn no_endpoint_reports_a_leader_that_has_no_quorum() {
     let served = Cluster::default().serve().await;
     let get = async |target: &str| {
         let answer = send(&served, HttpRequest::get(target)).await;
@@ -206,7 +206,7 @@ async fn may_stop_lists_the_partitions_that_would_be_lost() {
     let none = refused(&served, ask("")).await;
     assert_eq!(
         none.message,
-        "nodes is empty, must be one or more ids, with commas"
+        "nodes is empty, must be one or more ids, separated by commas"
     );
     refused(&served, ask(",")).await;
     assert_eq!(send(&served, ask("node-1,+node-2,")).await.status(), 200);
@@ -252,7 +252,7 @@ async fn a_restart_is_announced_shown_and_withdrawn() {
 }
 
 #[tokio::test]
-async fn the_status_judges_the_cluster_and_knows_a_lost_majority() {
+async fn the_status_reports_cluster_health_and_quorum_loss() {
     let served = Cluster::default().serve().await;
     let read = async || -> StatusDocument {
         let answer = send(&served, HttpRequest::get("/v1/status")).await;
@@ -342,7 +342,7 @@ async fn members_and_the_holders_of_a_key_are_listed() {
 }
 
 #[tokio::test]
-async fn only_the_paths_of_earlier_releases_ignore_unknown_parameters() {
+async fn only_the_paths_of_the_go_releases_ignore_unknown_parameters() {
     let served = Cluster::default().serve().await;
     for (old, new) in [("/health", "/v1/live"), ("/ready", "/v1/ready")] {
         let old = HttpRequest::get(format!("{old}?verbose=1"));

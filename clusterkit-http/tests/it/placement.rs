@@ -135,7 +135,7 @@ async fn errors_for_invalid_requests_name_field_value_and_limit() {
 }
 
 #[tokio::test]
-async fn changes_are_previewed_and_then_carried_out() {
+async fn changes_are_previewed_and_then_applied() {
     let cluster = Cluster {
         copies: 2,
         partitions: 12,

@@ -97,7 +97,7 @@ async fn a_watch_with_an_interval_leaves_out_what_follows_sooner() {
 }
 
 #[tokio::test]
-async fn a_client_asks_for_some_kinds_of_events() {
+async fn a_client_filters_events_by_kind() {
     let served = Cluster::default().serve().await;
     served.change();
     let client = HttpClient::default();
@@ -115,7 +115,7 @@ async fn a_client_asks_for_some_kinds_of_events() {
     assert!(joined > 1 && joined < all.len(), "{all:?}");
     let (kinds, page) = ask("type=node_joined").await;
     assert_eq!(kinds, vec!["node_joined"; joined]);
-    // Nothing is left, so the next question begins after all events.
+    // Nothing is left, so the next request begins after all events.
     assert_eq!(page.next_after, whole.next_after);
     assert_eq!(ask("type=node_joined&last=1").await.0.len(), 1);
     let (kinds, page) = ask("type=node_joined,node_changed&limit=1").await;

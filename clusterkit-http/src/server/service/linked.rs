@@ -1,4 +1,4 @@
-//! Serves a [`Link`]. The handler judges and answers each message as a request of its own, within the same limits.
+//! Serves a [`Link`]. The handler authorises and handles each message as a separate request, within the same limits.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -8,21 +8,21 @@ use futures_util::FutureExt;
 use hyper::upgrade::OnUpgrade;
 use tokio::time::timeout;
 
-use super::{BODY_LIMIT, REFUSED_LIMIT, Shared};
+use super::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
 use crate::link::Link;
 use crate::server::message::{Content, Request, Response};
-use crate::server::places::Usage;
+use crate::server::usage::Usage;
 
-/// A link that the server has agreed to. It begins when hyper has sent the answer.
-pub(super) struct Agreed {
+/// A link upgrade that the server has accepted. The link starts once hyper has sent the response.
+pub(super) struct PendingLink {
     pub(super) head: Request,
     pub(super) upgrade: OnUpgrade,
 }
 
 impl Shared {
-    /// Answers the messages on a link until the connection ends.
-    pub(super) async fn serve_link(&self, agreed: Agreed, usage: &Usage) -> io::Result<()> {
-        let Agreed { head, upgrade } = agreed;
+    /// Serves the messages on a link until the connection closes.
+    pub(super) async fn serve_link(&self, pending: PendingLink, usage: &Usage) -> io::Result<()> {
+        let PendingLink { head, upgrade } = pending;
         let mut link = Link::new(upgrade.await.map_err(io::Error::other)?);
         let mut ending = pin!(usage.ending().cancelled());
         loop {
@@ -31,7 +31,7 @@ impl Shared {
                 () = &mut ending => return Ok(()),
                 read = timeout(self.limits.header_read_timeout, link.read_head()) => read??,
             };
-            let mut running = usage.request(&self.clock);
+            let mut in_flight = usage.request(&self.clock);
             // The caller may have been removed from the cluster since its last message.
             let refusal = match self.handler.accept(&head) {
                 Ok(limit) => (length > limit).then(|| self.too_large(limit)),
@@ -39,31 +39,34 @@ impl Shared {
             };
             if let Some(refusal) = refusal {
                 send(&mut link, refusal).await?;
-                // The sender reads the answer only after it has sent its message.
-                return timeout(REFUSED_LIMIT, link.skip(length)).await?.map(drop);
+                // The sender reads the response only after it has sent its message.
+                return timeout(REJECTED_BODY_TIMEOUT, link.skip(length))
+                    .await?
+                    .map(drop);
             }
             let mut share = self.budget.share(head.caller.address.ip());
             let mut request = head.clone();
             request.body = tokio::select! {
                 biased;
-                read = timeout(BODY_LIMIT, link.read_body(length, |bytes| share.grow(bytes))) => read??,
+                read = timeout(BODY_TIMEOUT, link.read_body(length, |bytes| share.grow(bytes))) => read??,
                 () = &mut ending => return Ok(()),
             };
-            running.begin();
-            let answer = tokio::select! {
+            in_flight.begin();
+            let response = tokio::select! {
                 biased;
-                answer = AssertUnwindSafe(self.handler.handle(request)).catch_unwind() => answer,
+                response = AssertUnwindSafe(self.handler.handle(request)).catch_unwind() => response,
                 () = link.broken() => return Ok(()),
             };
-            let answer = answer.unwrap_or_else(|_| self.panicked(head.caller.address, head.method));
-            send(&mut link, answer).await?;
+            let response =
+                response.unwrap_or_else(|_| self.panicked(head.caller.address, head.method));
+            send(&mut link, response).await?;
         }
     }
 }
 
-async fn send(link: &mut Link, answer: Response) -> io::Result<()> {
-    match answer.content {
-        Content::Whole(body) => link.write(answer.status, &body).await,
+async fn send(link: &mut Link, response: Response) -> io::Result<()> {
+    match response.content {
+        Content::Whole(body) => link.write(response.status, &body).await,
         _ => Err(io::Error::other("a link cannot carry a stream")),
     }
 }

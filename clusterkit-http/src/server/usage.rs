@@ -1,4 +1,4 @@
-//! Tracks the use of each connection. `slots.rs` evicts connections by it.
+//! Tracks whether each connection is idle or busy. `slots.rs` uses this to choose which one to evict.
 
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -10,24 +10,24 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
 
-use super::body::AnswerBody;
+use super::body::ResponseBody;
 use super::handler::RequestClass;
 
-/// What the server knows of the use of one connection.
+/// The usage state of one connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Usage(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// How many requests have begun to arrive, and are not answered to their end.
+    /// Requests that have started to arrive and whose response is not complete.
     open: AtomicU32,
-    /// How many requests are being answered.
+    /// Requests that have fully arrived and whose response is not complete.
     running: AtomicU32,
-    /// When the last request ended, in requests of the whole server.
+    /// When the last request ended, on the server's logical clock, which counts requests.
     last: AtomicU64,
-    /// Cancelled when the connection must end.
+    /// Cancelled when the connection must close.
     ending: CancellationToken,
-    /// Where the connection comes from.
+    /// The caller's address, as grouped by `net::site`.
     site: IpAddr,
     /// Whether it has one of the reserved slots.
     is_reserved: bool,
@@ -35,17 +35,17 @@ struct Inner {
     is_peer: AtomicBool,
 }
 
-/// A request, up to the end of its answer.
+/// A guard for one in-flight request, held until the end of its response.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct InFlight {
     usage: Usage,
     clock: Arc<AtomicU64>,
-    /// Whether the request has arrived completely. Before that, the connection counts as unused.
-    has_begun: bool,
+    /// Whether the request has fully arrived. Until then, the connection is treated as idle.
+    has_arrived: bool,
 }
 
 impl Usage {
-    /// Returns the usage of a new connection, which ends with `ending`. `clock` counts the requests of the server.
+    /// Returns the usage of a new connection, which closes on `ending`. `clock` counts the requests of the server.
     pub(super) fn begin(
         clock: &AtomicU64,
         ending: CancellationToken,
@@ -63,31 +63,31 @@ impl Usage {
         }))
     }
 
-    pub(super) fn request(&self, clock: &Arc<AtomicU64>) -> Running {
+    pub(super) fn request(&self, clock: &Arc<AtomicU64>) -> InFlight {
         self.0.open.fetch_add(1, Ordering::Relaxed);
-        Running {
+        InFlight {
             usage: self.clone(),
             clock: Arc::clone(clock),
-            has_begun: false,
+            has_arrived: false,
         }
     }
 
-    /// Returns whether a request arrives, or is answered.
+    /// Returns whether a request is arriving or being handled.
     pub(crate) fn has_request(&self) -> bool {
         self.0.open.load(Ordering::Relaxed) > 0
     }
 
-    pub(super) fn is_unused(&self) -> bool {
-        self.unused_since().is_some()
+    pub(super) fn is_idle(&self) -> bool {
+        self.idle_since().is_some()
     }
 
-    /// Returns the time of the last use, `None` while the connection is used.
-    fn unused_since(&self) -> Option<u64> {
-        let is_unused = self.0.running.load(Ordering::Relaxed) == 0;
-        is_unused.then(|| self.0.last.load(Ordering::Relaxed))
+    /// Returns the time of the last use, `None` while the connection is busy.
+    fn idle_since(&self) -> Option<u64> {
+        let is_idle = self.0.running.load(Ordering::Relaxed) == 0;
+        is_idle.then(|| self.0.last.load(Ordering::Relaxed))
     }
 
-    /// Returns the signal for the end of the connection. Requests in progress may be completed.
+    /// Returns the signal that closes the connection. In-flight requests may complete.
     pub(super) fn ending(&self) -> &CancellationToken {
         &self.0.ending
     }
@@ -106,21 +106,21 @@ impl Usage {
         self.0.is_peer.load(Ordering::Relaxed)
     }
 
-    /// Closes the one of `all` that has been unused for longest, those of peers last. Returns whether there is one.
-    pub(super) fn close_one<'a>(all: impl Iterator<Item = &'a Self>) -> bool {
+    /// Evicts the longest-idle connection of `all`, peer connections last. Returns whether there was one.
+    pub(super) fn evict_one<'a>(all: impl Iterator<Item = &'a Self>) -> bool {
         let open = all.filter(|usage| usage.is_open() && !usage.0.ending.is_cancelled());
-        let unused = open.filter_map(|usage| Some((usage.unused_since()?, usage)));
-        let oldest = unused.min_by_key(|(since, usage)| (usage.is_peer(), *since));
+        let idle = open.filter_map(|usage| Some((usage.idle_since()?, usage)));
+        let oldest = idle.min_by_key(|(since, usage)| (usage.is_peer(), *since));
         oldest.inspect(|(_, usage)| usage.end()).is_some()
     }
 
-    /// Closes the connection. A request in progress may be completed.
+    /// Closes the connection. An in-flight request may complete.
     pub(crate) fn end(&self) {
         self.0.ending.cancel();
     }
 }
 
-impl Running {
+impl InFlight {
     /// Records the class of an accepted request. Returns whether the slot of its connection may serve it.
     pub(super) fn admit(&self, class: RequestClass) -> bool {
         if class == RequestClass::Peer {
@@ -131,17 +131,17 @@ impl Running {
 
     /// Records that the request has arrived.
     pub(super) fn begin(&mut self) {
-        if !self.has_begun {
-            self.has_begun = true;
+        if !self.has_arrived {
+            self.has_arrived = true;
             self.usage.0.running.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.usage.0.open.fetch_sub(1, Ordering::Relaxed);
-        if !self.has_begun {
+        if !self.has_arrived {
             return;
         }
         let now = self.clock.fetch_add(1, Ordering::Relaxed);
@@ -150,20 +150,22 @@ impl Drop for Running {
     }
 }
 
-/// The body of an answer. While it is being sent, its connection is used.
-pub(super) struct Served {
-    body: AnswerBody,
-    _running: Running,
+/// A response body that keeps its connection marked as busy until it has been sent.
+pub(super) struct TrackedBody {
+    body: ResponseBody,
+    _in_flight: InFlight,
 }
 
-impl Served {
-    pub(super) const fn new(body: AnswerBody, running: Running) -> Self {
-        let _running = running;
-        Self { body, _running }
+impl TrackedBody {
+    pub(super) const fn new(body: ResponseBody, in_flight: InFlight) -> Self {
+        Self {
+            body,
+            _in_flight: in_flight,
+        }
     }
 }
 
-impl Body for Served {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = std::io::Error;
 

@@ -1,4 +1,4 @@
-//! Tests what callers can do to a node that does not know them.
+//! Tests what unauthenticated callers can do to a node.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +23,7 @@ async fn a_web_page_of_another_site_changes_nothing() {
     let own = address.to_string();
     assert_eq!(ask("POST", "http://evil.example", &own).await, "403");
     assert_eq!(ask("POST", "null", &own).await, "403");
-    // The page's own name leads to this node by now.
+    // DNS rebinding: the page's own name now resolves to this node.
     let rebound = ask("POST", "http://evil.example:80", "evil.example:80");
     assert_eq!(rebound.await, "403");
     for origin in ["", &format!("http://{own}")] {

@@ -1,4 +1,4 @@
-//! Who may do what: the only table of it. docs/security.md shows it to operators.
+//! The access rules: which principal may send which request. docs/security.md shows them to operators.
 
 use clusterkit_core::security::{Permission, Standing};
 use clusterkit_raft::transport::RpcKind;
@@ -6,23 +6,23 @@ use clusterkit_raft::transport::RpcKind;
 use super::endpoint::Endpoint;
 use crate::Method;
 
-/// What a caller needs.
+/// What a request requires of its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
-    Nothing,
+pub(super) enum Requirement {
+    Public,
     Client(Permission),
-    /// The request of a node.
+    /// A peer request.
     Node(RpcKind),
 }
 
-pub(super) const READ: Need = Need::Client(Permission::Read);
+pub(super) const READ: Requirement = Requirement::Client(Permission::Read);
 
-impl Need {
+impl Requirement {
     pub(super) fn of(endpoint: &Endpoint, method: Method) -> Self {
         let reads = matches!(method, Method::Get | Method::Head);
         match endpoint {
             Endpoint::Health | Endpoint::Ready | Endpoint::Authority | Endpoint::Ui(_) => {
-                Self::Nothing
+                Self::Public
             }
             Endpoint::Peer(kind) => Self::Node(*kind),
             // Custom data may hold secrets.
@@ -33,22 +33,22 @@ impl Need {
         }
     }
 
-    pub(super) fn allows(self, standing: Standing) -> bool {
+    pub(super) fn allows(self, principal: Standing) -> bool {
         match self {
-            Self::Nothing => true,
-            Self::Client(needed) => match standing {
+            Self::Public => true,
+            Self::Client(needed) => match principal {
                 Standing::Member(_) => true,
                 Standing::Client(given, _) => given >= needed,
                 Standing::Newer(_) | Standing::Former(_) | Standing::Joining(_) => false,
             },
-            Self::Node(kind) => match standing {
+            Self::Node(kind) => match principal {
                 Standing::Member(_) => true,
-                Standing::Newer(_) => kind == RpcKind::Identify || keeps_log(kind),
-                // The receiver decides what the log still needs of it. The other answers say that it was removed. It
-                // must not ask for the log itself: that would go on for ever.
+                Standing::Newer(_) => kind == RpcKind::Identify || is_raft_rpc(kind),
+                // The receiver decides which Raft messages it still needs from a removed member. The other responses
+                // tell the member that it was removed. It may not follow the log, or it could do so forever.
                 Standing::Former(_) => {
-                    let asks = [RpcKind::Identify, RpcKind::Heartbeat, RpcKind::Join];
-                    asks.contains(&kind) || keeps_log(kind)
+                    let allowed = [RpcKind::Identify, RpcKind::Heartbeat, RpcKind::Join];
+                    allowed.contains(&kind) || is_raft_rpc(kind)
                 }
                 Standing::Joining(_) => matches!(
                     kind,
@@ -60,8 +60,8 @@ impl Need {
     }
 }
 
-/// Returns whether members keep their logs equal with this kind.
-const fn keeps_log(kind: RpcKind) -> bool {
+/// Returns whether `kind` is a message of the Raft protocol itself.
+const fn is_raft_rpc(kind: RpcKind) -> bool {
     matches!(
         kind,
         RpcKind::Append
