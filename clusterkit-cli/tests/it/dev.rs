@@ -233,7 +233,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     assert_eq!(json["holders"][0]["role"], "primary");
     assert!(
         dev.ask(0, &["partitions", "--short"])
-            .contains("No partition")
+            .contains("No matching partitions")
     );
     assert!(
         dev.ask(0, &["partitions", "--node", "node-1"])
@@ -259,7 +259,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     );
     dev.ask(0, &["may-stop", "node-2", "--wait"]);
     let both = ["may-stop", "node-1", "node-2", "--wait", "--timeout", "1s"];
-    assert!(dev.ask(11, &both).contains("not finished after"));
+    assert!(dev.ask(11, &both).contains("timed out after"));
 
     let script = dev.ask(0, &["completions", "bash"]);
     assert!(script.contains("COMPLETE"), "{script}");
@@ -302,7 +302,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     dev.ask(0, &["handover", "node-1", "--wait"]);
     dev.ask(0, &["handover", "node-1", "--back"]);
     let asked = dev.ask(2, &["drain", "node-3"]);
-    assert!(asked.contains("give --yes"), "{asked}");
+    assert!(asked.contains("pass --yes"), "{asked}");
     assert!(
         asked.contains("fewer replicas than the replication factor"),
         "{asked}"
@@ -337,7 +337,7 @@ fn commands_look_at_a_cluster_and_change_it() {
     dev.ask(0, &["resume", "drain"]);
     assert!(dev.ask(0, &drain).contains("node-3 is empty"));
     let back = dev.ask(0, &["drain", "node-3", "--cancel", "--dry-run"]);
-    assert!(back.contains("copies to make"), "{back}");
+    assert!(back.contains("replicas to copy"), "{back}");
     dev.ask(0, &["drain", "node-3", "--cancel"]);
     assert!(
         dev.ask(3, &["status", "--connect", "127.0.0.1:1"])
@@ -392,7 +392,7 @@ fn the_last_node_goes_on_without_a_lost_majority() {
     ask(0, &["status", "--wait", "unavailable", "--timeout", "60s"]);
     let recover = ["recover", "node-2", "node-3"];
     let loss = ask(0, &[&recover[..], &["--dry-run"]].concat());
-    let complete = "without node-2, node-3, every partition has a complete copy";
+    let complete = "without node-2, node-3, every partition has an in-sync replica";
     assert!(loss.contains(complete), "{loss}");
     assert!(
         ask(0, &[&recover[..], &["--yes"]].concat()).contains("The process of node-1 still runs")
@@ -462,7 +462,7 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
     let recover = [&["recover"], &destroyed[..]].concat();
     let loss = ask(0, &[&recover[..], &["--dry-run"]].concat());
     let list: Vec<String> = ids.iter().map(ToString::to_string).collect();
-    let told = format!("{gone} partitions with no copy ({})", list.join(", "));
+    let told = format!("{gone} partitions with no replica ({})", list.join(", "));
     assert!(loss.contains(&told), "{told}: {loss}");
     let ordered = ask(0, &[&recover[..], &["--yes"]].concat());
     let (result, warning) = ordered.split_once('\n').unwrap();
@@ -477,7 +477,7 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
         nodes.contains("node-5") && !nodes.contains("node-2"),
         "{nodes}"
     );
-    assert!(ask(0, &["partitions", "--short"]).contains("No partition"));
+    assert!(ask(0, &["partitions", "--short"]).contains("No matching partitions"));
     // One event tells of all of them.
     let event = ask(
         0,

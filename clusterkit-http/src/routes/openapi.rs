@@ -53,7 +53,7 @@ pub fn openapi() -> Value {
         "info": {
             "title": "ClusterKit",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The endpoints of every node. docs/formats.md explains them.",
+            "description": "The endpoints of every node. docs/http-api.md explains them.",
         },
         "servers": [{ "url": "http://127.0.0.1:8080" }],
         "paths": paths,

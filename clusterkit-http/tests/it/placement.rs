@@ -35,7 +35,7 @@ async fn explanations_of_a_partition_a_node_or_both_have_types_and_text() {
     assert!(placed.reasons.iter().any(|it| kept(&it.reason)), "{both:?}");
     assert!(
         both.text
-            .contains("node-1 held partition 2 already, and keeping a copy costs nothing"),
+            .contains("node-1 held partition 2 already, and keeping a replica costs nothing"),
         "{}",
         both.text
     );
