@@ -26,7 +26,8 @@ use crate::hooks::feed;
 use crate::hooks::{EventStream, HookFigures};
 use crate::lifecycle::discovery;
 use crate::lifecycle::start;
-use crate::member::inner::{Inner, Phase};
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::rt::runtime::{OwnRuntime, Runtimes};
 use crate::rt::tasks::{Ended, Task};
 use crate::rt::watchdog;
@@ -166,7 +167,7 @@ impl ClusterKit {
         let (runtimes, runtime) = started.map_err(StartError::Runtime)?;
         let starting = Box::pin(start::start(settings, runtimes.clone()));
         let (inner, server, driver) = runtimes.run(starting).await?;
-        if let Some(credentials) = &inner.credentials {
+        if let Some(credentials) = &inner.security.credentials {
             // Each process has its own token for operators. A program may read it as soon as the node has started.
             renewal::write_files(credentials);
         }
@@ -182,9 +183,9 @@ impl ClusterKit {
             let loops = vec![
                 driver,
                 run(feed::run(Arc::clone(&inner)).boxed()),
-                run(discovery::run(Arc::clone(&inner)).boxed()),
-                run(renewal::run(Arc::clone(&inner)).boxed()),
-                run(external_cert::run(Arc::clone(&inner)).boxed()),
+                run(discovery::run(Arc::clone(&inner.discovery)).boxed()),
+                run(renewal::run(Arc::clone(&inner.security)).boxed()),
+                run(external_cert::run(Arc::clone(&inner.security)).boxed()),
                 run(watchdog::run(Arc::clone(&inner), stop).boxed()),
             ];
             Life {
@@ -202,7 +203,7 @@ impl ClusterKit {
     /// Returns whether the cluster is secured: connections to its port are encrypted, and callers prove who they are.
     #[must_use]
     pub fn is_secured(&self) -> bool {
-        self.inner.credentials.is_some()
+        self.inner.security.credentials.is_some()
     }
 
     /// Returns the token with which other nodes can join this secured cluster: see
@@ -211,15 +212,15 @@ impl ClusterKit {
     /// another one. Returns `None` if the token has ended, or if the cluster is not secured.
     #[must_use]
     pub fn join_token(&self) -> Option<Token> {
-        self.inner.credentials.as_ref()?.join_token()
+        self.inner.security.credentials.as_ref()?.join_token()
     }
 
     /// Returns the current snapshot. Use one snapshot where several answers must agree.
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
-        let control = self.inner.member_control();
+        let control = self.inner.raft.control();
         let topology = control.read_view(|view| Arc::clone(&view.topology));
-        if !self.inner.is_over() || topology.node_id().is_none() {
+        if !self.inner.local.is_over() || topology.node_id().is_none() {
             return topology;
         }
         // A node that is no member any more holds no role, whatever its last snapshot says.
@@ -229,7 +230,7 @@ impl ClusterKit {
     /// Returns the partition of `key`.
     #[must_use]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
-        let control = self.inner.member_control();
+        let control = self.inner.raft.control();
         control.read_view(|view| view.topology.partition(key))
     }
 
@@ -298,7 +299,7 @@ impl ClusterKit {
     /// [`NoToken`] when this node is not the primary, or cannot prove it at the moment: its lease
     /// has expired, or the previous primary has not released the partition yet. A retry can help.
     pub fn ownership(&self, partition: PartitionId) -> Result<OwnershipToken, NoToken> {
-        self.inner.ownership(partition)
+        self.inner.ownership.ownership(partition)
     }
 
     /// Checks that `token` is still valid.
@@ -306,7 +307,7 @@ impl ClusterKit {
     /// # Errors
     /// [`NoToken`] when it is not.
     pub fn check_ownership(&self, token: &OwnershipToken) -> Result<(), NoToken> {
-        self.inner.check_ownership(token)
+        self.inner.ownership.check_ownership(token)
     }
 
     /// Returns a newer token of the same ownership. It proves that no other node was the primary
@@ -315,7 +316,7 @@ impl ClusterKit {
     /// # Errors
     /// [`NoToken`] when this node cannot prove that at the moment.
     pub fn renew_ownership(&self, token: &OwnershipToken) -> Result<OwnershipToken, NoToken> {
-        self.inner.renew_ownership(token)
+        self.inner.ownership.renew_ownership(token)
     }
 
     /// Returns the current time, on the clock that [`OwnershipToken::valid_until`] uses.
@@ -356,7 +357,7 @@ impl ClusterKit {
     /// # }
     /// ```
     pub async fn report_lost(&self, partitions: &[PartitionId]) -> Result<(), NodeError> {
-        let reported = self.inner.report_lost(partitions).await?;
+        let reported = self.inner.ownership.report_lost(partitions).await?;
         self.see(reported).await;
         Ok(())
     }
@@ -378,7 +379,7 @@ impl ClusterKit {
         &self,
         copies: Vec<(PartitionId, Epoch, RaftId)>,
     ) -> Result<(), NodeError> {
-        let reported = self.inner.report_unreached(copies).await?;
+        let reported = self.inner.ownership.report_unreached(copies).await?;
         self.see(reported).await;
         Ok(())
     }
@@ -409,7 +410,7 @@ impl ClusterKit {
     /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {
-        &self.inner.spec.id
+        &self.inner.local.spec.id
     }
 
     /// Returns the incarnation of this process, which counts the starts on its data directory. If a
@@ -417,13 +418,13 @@ impl ClusterKit {
     /// start.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
-        self.inner.spec.incarnation
+        self.inner.local.spec.incarnation
     }
 
     /// Returns the address that this node announces, with the port that it listens on.
     #[must_use]
     pub fn address(&self) -> &str {
-        &self.inner.spec.address
+        &self.inner.local.spec.address
     }
 
     /// Returns a summary of the cluster as this node knows it.
@@ -455,7 +456,7 @@ impl ClusterKit {
     #[must_use]
     pub fn metrics(&self) -> NodeMetrics {
         NodeMetrics {
-            log: self.inner.member_control().stats(),
+            log: self.inner.raft.control().stats(),
             hooks: self.inner.hook_counters.figures(),
             placement_fallbacks: self.inner.fallbacks.load(Ordering::Relaxed),
         }
@@ -468,7 +469,7 @@ impl ClusterKit {
     pub async fn wait_for_epoch(&self, epoch: Epoch) -> Arc<Topology> {
         let mut view = self.view();
         while view.topology.epoch() < epoch {
-            view = self.inner.member_control().changed(view.version).await;
+            view = self.inner.raft.control().changed(view.version).await;
         }
         Arc::clone(&view.topology)
     }
@@ -484,10 +485,10 @@ impl ClusterKit {
     /// Returns the stream of events that are committed from now on.
     #[must_use]
     pub fn events(&self) -> EventStream {
-        let control: Arc<dyn ControlPlane> = self.inner.member_control().clone();
+        let control: Arc<dyn ControlPlane> = self.inner.raft.control().clone();
         let after = control.view().state.last_event();
-        let me = self.inner.member_control().raft_id();
-        EventStream::new(control, me, after, self.inner.stop.clone())
+        let me = self.inner.raft.control().raft_id();
+        EventStream::new(control, me, after, self.inner.local.stop.clone())
     }
 
     /// Waits until this node has applied everything that was committed before the call.
@@ -498,7 +499,7 @@ impl ClusterKit {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn read_barrier(&self) -> Result<(), NodeError> {
-        Ok(self.inner.member_control().read_barrier().await?)
+        Ok(self.inner.raft.control().read_barrier().await?)
     }
 
     /// Leaves the cluster: waits until other nodes hold the data of this node, then ends its
@@ -535,8 +536,8 @@ impl ClusterKit {
     /// Dropping the future does not cancel the stop. Calling it again waits for the same one.
     pub async fn shutdown(&self) {
         if self.inner.settings.leave_on_shutdown
-            && self.inner.phase() == Phase::Member
-            && !self.inner.stopping.is_cancelled()
+            && self.inner.local.phase() == Phase::Member
+            && !self.inner.local.stopping.is_cancelled()
             && let Err(error) = self.leave().await
         {
             tracing::warn!(%error, "could not leave the cluster before the shutdown");
@@ -553,7 +554,7 @@ impl ClusterKit {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn left(&self) {
-        let mut phase = self.inner.phase.subscribe();
+        let mut phase = self.inner.local.phase.subscribe();
         // The sender lives as long as `self`.
         let _ = phase.wait_for(|phase| *phase >= Phase::Left).await;
     }
@@ -569,7 +570,7 @@ impl ClusterKit {
     /// Waits for a view after the one with the version `after`: see [`Self::log_view`].
     #[doc(hidden)]
     pub async fn log_changed(&self, after: u64) -> Arc<View> {
-        self.inner.member_control().changed(after).await
+        self.inner.raft.control().changed(after).await
     }
 
     /// Returns the current wall-clock time.
@@ -605,42 +606,5 @@ impl Life {
             ended.boxed().shared()
         };
         self.stopping.get_or_init(begin).clone()
-    }
-}
-
-impl Inner {
-    async fn leave(&self) -> Result<(), NodeError> {
-        let limit = self.settings.leave_timeout;
-        let leaving = async {
-            let view = self.view();
-            let others = view
-                .state
-                .nodes()
-                .any(|node| Some(node.raft_id) != self.raft_id() && node.status.is_live());
-            if !others || self.phase() != Phase::Member {
-                return Ok(());
-            }
-            self.drain(&self.spec.id, true, true, None).await?;
-            if let Err(error) = self.member_control().transfer_leadership().await {
-                tracing::debug!(%error, "could not transfer leadership before leaving the cluster");
-            }
-            let mut phase = self.phase.subscribe();
-            let mut view = self.view();
-            while !self.was_removed(&view) {
-                tokio::select! {
-                    changed = self.member_control().changed(view.version) => view = changed,
-                    Ok(_) = phase.wait_for(|phase| *phase >= Phase::Left) => break,
-                }
-            }
-            self.set_phase(Phase::Left);
-            Ok(())
-        };
-        match tokio::time::timeout(limit, leaving).await {
-            Ok(result) => result,
-            Err(_) => Err(NodeError::Timeout {
-                what: String::from("the data of this node to move to other nodes"),
-                after: limit,
-            }),
-        }
     }
 }

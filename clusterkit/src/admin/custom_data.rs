@@ -44,7 +44,7 @@ impl Inner {
         operator: Option<&str>,
     ) -> Result<Applied, ProposeError> {
         let command = Command::write_data(key, value, expected);
-        self.propose_for(operator, command).await
+        self.raft.propose_for(operator, command).await
     }
 }
 

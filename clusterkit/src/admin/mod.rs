@@ -238,6 +238,7 @@ impl Admin<'_> {
         let made = self
             .node
             .inner()
+            .security
             .create_token(grant, name, None, None, self.operator);
         made.await
     }
@@ -250,7 +251,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn revoke_token(self, name: &str) -> Result<(), NodeError> {
-        let revoked = self.node.inner().revoke_token(name, self.operator);
+        let revoked = self.node.inner().security.revoke_token(name, self.operator);
         revoked.await.map(|_| ())
     }
 
@@ -268,7 +269,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn rotate_authority(self, overlap: Overlap) -> Result<Option<UnixMillis>, NodeError> {
-        self.node.inner().rotate_authority(overlap).await
+        self.node.inner().security.rotate_authority(overlap).await
     }
 
     /// Returns whether `nodes` may be stopped together. If not, the answer says what would be lost:

@@ -177,7 +177,7 @@ impl Admin<'_> {
                     return;
                 }
                 drop(open);
-                view = inner.member_control().changed(view.version).await;
+                view = inner.raft.control().changed(view.version).await;
             }
         };
         let waited = inner.runtimes.timeout(limit, waiting).await;
@@ -294,7 +294,10 @@ impl ClusterKit {
         self.inner().health.send_if_modified(|known| {
             let changed = known.said != report;
             let is_down = report.health == Health::Down;
-            self.inner().is_down.store(is_down, Ordering::SeqCst);
+            self.inner()
+                .ownership
+                .is_down
+                .store(is_down, Ordering::SeqCst);
             known.said = report;
             changed
         });
@@ -309,7 +312,7 @@ impl ClusterKit {
 
     /// Waits until this node has applied the log up to `index`.
     pub(crate) async fn see(&self, index: LogIndex) {
-        let control = self.inner().member_control();
+        let control = self.inner().raft.control();
         let mut view = self.inner().view();
         while view.applied < index {
             view = control.changed(view.version).await;
@@ -319,7 +322,7 @@ impl ClusterKit {
 
 impl Inner {
     pub(crate) fn operations(&self) -> Vec<Operation> {
-        let (member, view) = (self.member.load(), self.view());
+        let (member, view) = (self.member.published.load(), self.view());
         let Some(member) = &*member else {
             return Vec::new();
         };
@@ -336,6 +339,6 @@ impl Inner {
         let command = command.ok_or_else(|| NodeError::NotCancellable {
             id: operation.id.clone(),
         })?;
-        Ok(self.propose_for(operator, command).await?)
+        Ok(self.raft.propose_for(operator, command).await?)
     }
 }

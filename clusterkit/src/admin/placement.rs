@@ -94,7 +94,7 @@ impl Inner {
             at: self.clock.wall(),
             by: None,
         };
-        Ok(self.propose_for(operator, command).await?)
+        Ok(self.raft.propose_for(operator, command).await?)
     }
 
     pub(crate) async fn remove(
@@ -111,7 +111,7 @@ impl Inner {
             at: self.clock.wall(),
             by: None,
         };
-        Ok(self.propose_for(operator, command).await?)
+        Ok(self.raft.propose_for(operator, command).await?)
     }
 
     fn find(&self, node: &NodeId) -> Result<Arc<Node>, NodeError> {
@@ -160,7 +160,7 @@ impl Inner {
         let mut view = self.view();
         if view.state.epoch() < id.epoch {
             // The preview may come from a node that has applied more of the log.
-            self.member_control().read_barrier().await?;
+            self.raft.control().read_barrier().await?;
             view = self.view();
         }
         let stale = || NodeError::StalePreview {
@@ -201,7 +201,7 @@ impl Inner {
             ..request
         };
         let command = request.command(&done.record.placement);
-        let applied = self.propose_for(operator, command).await?;
+        let applied = self.raft.propose_for(operator, command).await?;
         let preview = &done.report.preview;
         let moved = !preview.transfers.is_empty() || !preview.primary_changes.is_empty();
         done.report.plan = moved.then_some(PlanId(applied.index.0));
@@ -237,7 +237,7 @@ impl Inner {
         operator: Option<&str>,
     ) -> Result<Applied, NodeError> {
         let command = self.command(adjustment, &self.view().state)?;
-        Ok(self.propose_for(operator, command).await?)
+        Ok(self.raft.propose_for(operator, command).await?)
     }
 
     fn command(&self, adjustment: &Adjustment, state: &ClusterState) -> Result<Command, NodeError> {
@@ -245,7 +245,7 @@ impl Inner {
             .command(state, self.clock.wall())
             .ok_or_else(|| unknown(adjustment))?;
         if let Command::ReserveStop { voters, .. } = &mut command {
-            *voters = self.member_control().stats().voters;
+            *voters = self.raft.control().stats().voters;
         }
         if let Command::SetIntent {
             node, promotions, ..
@@ -269,14 +269,14 @@ impl Inner {
         lost: &[NodeId],
         dry_run: bool,
     ) -> Result<Vec<PartitionId>, NodeError> {
-        if self.has_lease() {
+        if self.ownership.has_lease() {
             return Err(NodeError::HasMajority);
         }
         let state = Arc::clone(&self.view().state);
         let mut members = Vec::new();
         for id in lost {
             let node = state.node_by_id(id.as_str());
-            let node = node.filter(|node| Some(node.raft_id) != self.raft_id());
+            let node = node.filter(|node| Some(node.raft_id) != self.local.raft_id());
             let unknown = || NodeError::UnknownNode {
                 node: id.to_string(),
             };
@@ -288,7 +288,7 @@ impl Inner {
         if dry_run {
             return Ok(without);
         }
-        let (storage, at) = (Arc::clone(&self.storage), self.clock.wall());
+        let (storage, at) = (Arc::clone(&self.local.storage), self.clock.wall());
         let ordering = move || order_recovery(&*storage, &members, at);
         let ordered = self.settings.environment.execution.run(ordering).await;
         let failed =
@@ -299,7 +299,7 @@ impl Inner {
         self.gives_up.store(true, Ordering::Relaxed);
         if lost.is_empty() {
             // The restored nodes wait for this one, and a supervisor can do the rest.
-            self.fail(String::from(
+            self.local.fail(String::from(
                 "a recovery was ordered: start this node again to complete it",
             ));
         }
@@ -308,7 +308,7 @@ impl Inner {
 
     /// Withdraws the order of [`Self::give_up`], because the cluster has a majority again.
     pub(crate) async fn withdraw_order(&self) {
-        let storage = Arc::clone(&self.storage);
+        let storage = Arc::clone(&self.local.storage);
         let withdrawing = move || withdraw_recovery(&*storage);
         let withdrawn = self.settings.environment.execution.run(withdrawing).await;
         match withdrawn {
@@ -326,7 +326,7 @@ impl Inner {
             return Ok(());
         };
         let address = self.transport.peer(node).address;
-        let answer = self.identify(&address).await.ok();
+        let answer = self.discovery.identify(&address).await.ok();
         let is_it =
             |it: &Greeting| (it.from.raft_id, it.cluster) == (Some(member), state.cluster());
         match answer.filter(is_it) {
@@ -339,7 +339,7 @@ impl Inner {
     }
 
     pub(crate) async fn may_stop(&self, nodes: &[NodeId]) -> Result<MayStop, NodeError> {
-        let control = self.member_control();
+        let control = self.raft.control();
         control.read_barrier().await?;
         let voters = control.stats().voters;
         may_stop(&self.view().state, nodes, &voters).map_err(|error| NodeError::UnknownNode {

@@ -23,10 +23,10 @@ const CURSOR_FILE: &str = "hooks.cursor";
 
 /// Feeds hooks until the node stops or is no member any more.
 pub(crate) async fn run(inner: Arc<Inner>) {
-    let (Some(me), Some(cluster)) = (inner.raft_id(), inner.cluster()) else {
+    let (Some(me), Some(cluster)) = (inner.local.raft_id(), inner.local.cluster()) else {
         return;
     };
-    let control = Arc::clone(inner.member_control());
+    let control = Arc::clone(inner.raft.control());
     let cursor_file = CursorFile::new(
         Arc::clone(&inner.settings.directory),
         inner.settings.environment.execution,
@@ -45,14 +45,14 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         clock: Arc::clone(&inner.clock),
         counters: Arc::clone(&inner.hook_counters),
         copies: Arc::clone(&inner.copies),
-        guards: Arc::clone(&inner.guards),
+        guards: Arc::clone(&inner.ownership.guards),
         measured: Arc::clone(&inner.measured),
     };
     let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
     // Runs beside the feeding: a proposal may wait for a leader, but hooks must not.
     let answering = async {
         while let Some(acks) = answers.recv().await {
-            inner.answer(me, acks).await;
+            answer(&inner, me, acks).await;
         }
         std::future::pending::<()>().await;
     };
@@ -64,14 +64,14 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         tokio::pin!(remembering);
         loop {
             runner.feed(Arc::clone(&view));
-            if inner.was_removed(&view) {
+            if inner.local.was_removed(&view) {
                 break;
             }
             tokio::select! {
                 newer = control.changed(view.version) => view = newer,
                 () = &mut answering => {}
                 _ = &mut remembering => {}
-                () = inner.handed_over.cancelled() => break,
+                () = inner.local.handed_over.cancelled() => break,
             }
         }
         feeding_ends.cancel();
@@ -89,17 +89,15 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     cursor_file.remember(&mut written, last).await;
 }
 
-impl Inner {
-    /// Proposes the answers of hooks. If a proposal fails, the runner sends the answers again.
-    async fn answer(&self, node: RaftId, answers: Answers) {
-        for command in answers.commands(node, self.clock.wall()) {
-            let proposed = tokio::select! {
-                proposed = self.propose(command) => proposed,
-                () = self.stop.cancelled() => return,
-            };
-            if let Err(error) = proposed {
-                tracing::debug!(%error, "could not propose the answer of a hook yet");
-            }
+/// Proposes the answers of hooks. If a proposal fails, the runner sends the answers again.
+async fn answer(inner: &Inner, node: RaftId, answers: Answers) {
+    for command in answers.commands(node, inner.clock.wall()) {
+        let proposed = tokio::select! {
+            proposed = inner.raft.propose(command) => proposed,
+            () = inner.local.stop.cancelled() => return,
+        };
+        if let Err(error) = proposed {
+            tracing::debug!(%error, "could not propose the answer of a hook yet");
         }
     }
 }

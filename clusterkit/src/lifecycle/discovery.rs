@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::control::{ControlPlane, View};
-use clusterkit_core::member::joining::{Greeting, KNOWN_MAX, Peer, SearchState};
+use clusterkit_core::member::joining::{ClusterSearch, Greeting, KNOWN_MAX, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
 use clusterkit_core::node::Node;
 use clusterkit_core::text::describe;
@@ -23,8 +23,15 @@ use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError
 use futures_util::future::join_all;
 
 use crate::config::address::HostPort;
+use crate::config::options::Settings;
+use crate::lifecycle::rejoin::Returning;
 use crate::member::codec::{decode, encode};
-use crate::member::inner::{Inner, Phase};
+use crate::member::handle::MemberHandle;
+use crate::member::local::{LocalNode, Phase};
+use crate::member::peer_addresses::Routes;
+use crate::member::raft::RaftHandle;
+use crate::rt::clock::Clock;
+use crate::security::credentials::Credentials;
 
 /// The minimum pause between two updates of the list of members.
 const REST: Duration = Duration::from_millis(200);
@@ -38,12 +45,26 @@ const NAMES_TICK: Duration = Duration::from_secs(1);
 /// The most lookups in one round.
 const NAMES_PER_TICK: usize = 4;
 
+/// Finds the other members, and tracks their addresses.
+pub(crate) struct Discovery {
+    search: Mutex<ClusterSearch>,
+    pub(super) returning: Mutex<Returning>,
+    pub(super) settings: Arc<Settings>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) raft: Arc<RaftHandle>,
+    member: Arc<MemberHandle>,
+    pub(super) transport: Arc<Routes>,
+    /// The keys of the members are saved together with their addresses.
+    credentials: Option<Arc<Credentials>>,
+}
+
 /// Keeps in touch with the other members until the node stops.
-pub(crate) async fn run(inner: Arc<Inner>) {
+pub(crate) async fn run(discovery: Arc<Discovery>) {
     tokio::select! {
-        () = inner.keep_in_touch() => {}
-        () = inner.refresh_names() => {}
-        () = inner.stop.cancelled() => {}
+        () = discovery.keep_in_touch() => {}
+        () = discovery.refresh_names() => {}
+        () = discovery.local.stop.cancelled() => {}
     }
 }
 
@@ -67,7 +88,34 @@ fn is_refusal(error: &TransportError) -> bool {
     matches!(error, TransportError::Refused { .. })
 }
 
-impl Inner {
+impl Discovery {
+    pub(crate) fn new(
+        search: ClusterSearch,
+        settings: Arc<Settings>,
+        local: Arc<LocalNode>,
+        raft: Arc<RaftHandle>,
+        member: Arc<MemberHandle>,
+        transport: Arc<Routes>,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Self {
+        Self {
+            search: Mutex::new(search),
+            returning: Mutex::new(Returning::new(&local)),
+            clock: Arc::clone(&settings.environment.clock),
+            settings,
+            local,
+            raft,
+            member,
+            transport,
+            credentials,
+        }
+    }
+
+    /// Returns the state of the search for a cluster. Never hold the guard across an await.
+    pub(crate) fn search(&self) -> MutexGuard<'_, ClusterSearch> {
+        self.search.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Asks which node `peer` is. `question` describes this node, and may be empty.
     pub(crate) async fn identify_with(
         &self,
@@ -101,7 +149,7 @@ impl Inner {
 
     /// Records the node that asks who this node is.
     pub(crate) async fn hear(&self, question: &Greeting) {
-        self.joining().handle_question(question, self.clock.now());
+        self.search().handle_question(question, self.clock.now());
         self.learn(question).await;
     }
 
@@ -114,14 +162,14 @@ impl Inner {
     ) -> BTreeMap<Arc<str>, String> {
         let (seeds, may_be_more) = self.seeds_now(limit).await;
         let now = self.clock.now();
-        let mut targets = self.joining().begin_round(&seeds, may_be_more, now);
+        let mut targets = self.search().begin_round(&seeds, may_be_more, now);
         targets.retain(|address| !skip.contains(address));
         let kind = RpcKind::Identify;
         let asked = targets.into_iter().map(|address| async move {
             let question = encode(kind, &self.greeting(Some(&address), None));
             // A process on the original of a copied directory gets more time to answer: both must
             // not run.
-            let is_original = self.joining().is_original(&address);
+            let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
             let peer = PeerAddress::seed(&*address);
             let answer = self.identify_with(&peer, question, limit).await;
@@ -132,13 +180,13 @@ impl Inner {
             match answer {
                 Ok(greeting) => {
                     let heard_at = self.clock.now();
-                    self.joining()
+                    self.search()
                         .handle_answer(&address, &greeting, now, heard_at);
                     self.learn(&greeting).await;
                 }
                 Err(NoGreeting { reason, is_refusal }) => {
                     if is_refusal {
-                        self.joining().handle_refusal(reason.clone());
+                        self.search().handle_refusal(reason.clone());
                     }
                     silent.insert(address, reason);
                 }
@@ -181,9 +229,9 @@ impl Inner {
     /// Describes this node and the members that it knows. The record of the node that asked comes
     /// first.
     pub(crate) fn greeting(&self, to: Option<&str>, asked_by: Option<&Greeting>) -> Greeting {
-        let mut greeting = self.joining().greet(to, self.clock.now());
-        greeting.is_stopping = self.stopping.is_cancelled();
-        if let Some(control) = self.control() {
+        let mut greeting = self.search().greet(to, self.clock.now());
+        greeting.is_stopping = self.local.stopping.is_cancelled();
+        if let Some(control) = self.raft.try_control() {
             let view = control.view();
             greeting.generation = view.state.generation();
             let mut known = self.members(&view);
@@ -205,16 +253,16 @@ impl Inner {
     async fn learn(&self, greeting: &Greeting) {
         self.check_greeting(greeting);
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
-        let Some(control) = self.control() else {
+        let Some(control) = self.raft.try_control() else {
             return;
         };
-        if !is_member || greeting.cluster != self.cluster() {
+        if !is_member || greeting.cluster != self.local.cluster() {
             return;
         }
         let view = control.view();
         for peer in greeting.knows.iter().chain([&greeting.from]) {
-            if peer.raft_id != self.raft_id() && self.transport.find(peer, &view.state) {
-                self.tell_member(Input::Found(peer.clone())).await;
+            if peer.raft_id != self.local.raft_id() && self.transport.find(peer, &view.state) {
+                self.member.tell(Input::Found(peer.clone())).await;
             }
         }
     }
@@ -225,8 +273,9 @@ impl Inner {
         let mut pause = ROUND_PAUSE.0;
         let mut greets_at = self.clock.now() + GREET_EVERY;
         loop {
-            let view = self.view();
-            let is_in_touch = view.leadership.leader.is_some() && self.phase() >= Phase::Member;
+            let view = self.raft.view();
+            let is_in_touch =
+                view.leadership.leader.is_some() && self.local.phase() >= Phase::Member;
             if !is_in_touch {
                 self.ask_around(IDENTIFY_LIMIT, &BTreeSet::new()).await;
                 tokio::time::sleep(pause).await;
@@ -237,7 +286,7 @@ impl Inner {
             self.transport.catch_up(&view.state);
             self.remember_members(&view).await;
             tokio::time::sleep(REST).await;
-            let changed = self.member_control().changed(view.version);
+            let changed = self.raft.control().changed(view.version);
             let left = greets_at.saturating_since(self.clock.now());
             // The state may change all the time.
             if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
@@ -246,7 +295,7 @@ impl Inner {
                 members.sort_by_key(|node| node.status.is_live());
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;
                 let known = members.iter().copied().take(KNOWN_MAX).map(address);
-                self.joining().look_at(known.collect());
+                self.search().look_at(known.collect());
                 let live = members.into_iter().filter(|node| node.status.is_live());
                 self.ask_around(IDENTIFY_LIMIT, &live.map(address).collect())
                     .await;
@@ -261,7 +310,7 @@ impl Inner {
         let network = &self.settings.environment.network;
         let mut due: BTreeMap<String, Instant> = BTreeMap::new();
         loop {
-            let (view, now) = (self.view(), self.clock.now());
+            let (view, now) = (self.raft.view(), self.clock.now());
             let addresses = view
                 .state
                 .nodes()
@@ -290,15 +339,15 @@ impl Inner {
     /// Saves the list of members, so that the next process on this directory finds them.
     async fn remember_members(&self, view: &View) {
         let mut members = self.members(view);
-        members.sort_by_key(|peer| peer.disk != self.spec.disk);
+        members.sort_by_key(|peer| peer.disk != self.local.spec.disk);
         members.truncate(KNOWN_MAX);
-        let mut identity = self.identity();
+        let mut identity = self.local.identity();
         if identity.members == members || identity.raft_id.is_none() {
             return;
         }
         identity.members = members;
-        self.set_identity(identity.clone());
-        let storage = Arc::clone(&self.storage);
+        self.local.set_identity(identity.clone());
+        let storage = Arc::clone(&self.local.storage);
         let execution = self.settings.environment.execution;
         let (credentials, state) = (self.credentials.clone(), Arc::clone(&view.state));
         let saving = execution.run(move || {

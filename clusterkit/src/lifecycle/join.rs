@@ -15,61 +15,59 @@ use clusterkit_raft::transport::PeerAddress;
 use crate::error::JoinError;
 use crate::member::inner::Inner;
 
-impl Inner {
-    /// Returns the settings that the cluster of this node must have.
-    pub(crate) fn wanted(&self) -> Wanted {
-        let fixed = &self.settings.fixed;
-        Wanted {
-            cluster: self.cluster(),
-            cluster_name: fixed.cluster_name.clone(),
-            partition_count: fixed.partition_count,
-            hash: fixed.hash,
-            key_groups: self.settings.config.hash.key_groups,
-        }
+/// Returns the settings that the cluster of this node must have.
+pub(crate) fn wanted(inner: &Inner) -> Wanted {
+    let fixed = &inner.settings.fixed;
+    Wanted {
+        cluster: inner.local.cluster(),
+        cluster_name: fixed.cluster_name.clone(),
+        partition_count: fixed.partition_count,
+        hash: fixed.hash,
+        key_groups: inner.settings.config.hash.key_groups,
     }
+}
 
-    /// Asks `seeds`, and the leader that they name, until this node is admitted or refused for
-    /// good, or `limit` has passed.
-    pub(crate) async fn ask_admission(
-        &self,
-        seeds: Vec<Arc<str>>,
-        limit: Duration,
-    ) -> Result<(ClusterId, RaftId), JoinError> {
-        let mut request = JoinRequest::new(self.spec.clone());
-        request.wanted = self.wanted();
-        let mut asking = Asking::new(seeds, ROUND_PAUSE.1);
-        let asked = async {
-            loop {
-                let now = self.clock.now();
-                let address = match asking.next(now) {
-                    Ask::Send(address) => address,
-                    Ask::Wait(until) => {
-                        tokio::time::sleep(until.saturating_since(now)).await;
-                        continue;
-                    }
-                    Ask::Await => {
-                        unreachable!("invariant: each reply is handled before the next question")
-                    }
-                };
-                let body = PeerRequest::Join(Box::new(request.clone()));
-                let peer = PeerAddress::seed(&*address);
-                let reply = match self.request(&peer, body, ANSWER_LIMIT).await {
-                    Ok(PeerReply::Join(reply)) => Ok(reply),
-                    Ok(_) => Err(NoReply::Silent(String::from("the answer has another form"))),
-                    Err(error) => Err(error),
-                };
-                if let Some(answer) = asking.handle(reply, self.clock.now()) {
-                    return answer;
+/// Asks `seeds`, and the leader that they name, until this node is admitted or refused for
+/// good, or `limit` has passed.
+pub(crate) async fn ask_admission(
+    inner: &Inner,
+    seeds: Vec<Arc<str>>,
+    limit: Duration,
+) -> Result<(ClusterId, RaftId), JoinError> {
+    let mut request = JoinRequest::new(inner.local.spec.clone());
+    request.wanted = wanted(inner);
+    let mut asking = Asking::new(seeds, ROUND_PAUSE.1);
+    let asked = async {
+        loop {
+            let now = inner.clock.now();
+            let address = match asking.next(now) {
+                Ask::Send(address) => address,
+                Ask::Wait(until) => {
+                    tokio::time::sleep(until.saturating_since(now)).await;
+                    continue;
                 }
+                Ask::Await => {
+                    unreachable!("invariant: each reply is handled before the next question")
+                }
+            };
+            let body = PeerRequest::Join(Box::new(request.clone()));
+            let peer = PeerAddress::seed(&*address);
+            let reply = match inner.request(&peer, body, ANSWER_LIMIT).await {
+                Ok(PeerReply::Join(reply)) => Ok(reply),
+                Ok(_) => Err(NoReply::Silent(String::from("the answer has another form"))),
+                Err(error) => Err(error),
+            };
+            if let Some(answer) = asking.handle(reply, inner.clock.now()) {
+                return answer;
             }
-        };
-        match tokio::time::timeout(limit, asked).await {
-            Ok(answer) => answer.map_err(|(refusal, reason)| refused(refusal, reason)),
-            Err(_) => Err(JoinError::Timeout {
-                after: limit,
-                attempts: asking.attempts(),
-            }),
         }
+    };
+    match tokio::time::timeout(limit, asked).await {
+        Ok(answer) => answer.map_err(|(refusal, reason)| refused(refusal, reason)),
+        Err(_) => Err(JoinError::Timeout {
+            after: limit,
+            attempts: asking.attempts(),
+        }),
     }
 }
 

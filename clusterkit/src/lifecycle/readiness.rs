@@ -12,7 +12,8 @@ use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::unsettled;
 
 use crate::error::NodeError;
-use crate::member::inner::{Inner, Phase};
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::node::ClusterKit;
 
 /// How long the start of a single node waits until the node is ready. An election, a placement and
@@ -62,7 +63,7 @@ impl ClusterKit {
         let settling = async {
             inner.until_none(Inner::unsettled).await;
             // This node may have been behind the log.
-            let control = inner.member_control();
+            let control = inner.raft.control();
             while let Err(error) = control.read_barrier().await {
                 // The cluster may elect a leader within the limit.
                 if !error.is_retryable() {
@@ -89,7 +90,7 @@ impl Inner {
     /// no other one is expected. Gives up after [`READY_ALONE`].
     pub(crate) async fn ready_alone(&self) {
         let is_alone = || {
-            let (me, view) = (self.raft_id(), self.view());
+            let (me, view) = (self.local.raft_id(), self.view());
             let mut nodes = view.state.nodes();
             let first = nodes.next();
             let is_me = first.is_some_and(|it| Some(it.raft_id) == me && it.takes_data());
@@ -115,7 +116,7 @@ impl Inner {
     }
 
     fn unfit(&self) -> Option<String> {
-        if self.stopping.is_cancelled() {
+        if self.local.stopping.is_cancelled() {
             return Some(String::from("this node is stopping"));
         }
         if let Some(reason) = self.not_a_member() {
@@ -134,7 +135,7 @@ impl Inner {
         if !self.view().state.is_placed() {
             return Some(String::from("no partition is placed yet"));
         }
-        let member = self.member.load();
+        let member = self.member.published.load();
         let has_owned = member.as_ref().is_some_and(|member| member.has_owned);
         (!has_owned).then(|| {
             String::from("this node has not had ownership tokens for all its primaries yet")
@@ -143,11 +144,11 @@ impl Inner {
 
     fn not_a_member(&self) -> Option<String> {
         let text = |text: &str| Some(String::from(text));
-        let (Some(control), Some(me)) = (self.control(), self.raft_id()) else {
-            let waits_for = self.waits_for.lock();
+        let (Some(control), Some(me)) = (self.raft.try_control(), self.local.raft_id()) else {
+            let waits_for = self.local.waits_for.lock();
             return text(&waits_for.unwrap_or_else(PoisonError::into_inner));
         };
-        match self.phase() {
+        match self.local.phase() {
             Phase::Member => {}
             Phase::Starting | Phase::Announcing => {
                 return text("the cluster does not know of this start yet");
@@ -162,7 +163,7 @@ impl Inner {
     }
 
     fn without_lease(&self) -> Option<String> {
-        if self.has_lease() {
+        if self.ownership.has_lease() {
             return None;
         }
         let leadership = self.view().leadership;
@@ -176,9 +177,9 @@ impl Inner {
 
     /// Waits until `missing` returns `None`.
     async fn until_none(&self, missing: impl Fn(&Self) -> Option<String>) {
-        let control = self.member_control();
-        let (mut phase, mut health) = (self.phase.subscribe(), self.health.subscribe());
-        let mut member = self.member_news.subscribe();
+        let control = self.raft.control();
+        let (mut phase, mut health) = (self.local.phase.subscribe(), self.health.subscribe());
+        let mut member = self.member.changes.subscribe();
         loop {
             let version = control.view().version;
             if missing(self).is_none() {

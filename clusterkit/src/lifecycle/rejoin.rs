@@ -4,12 +4,14 @@
 //! If the cluster has a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes
 //! may have gone back, and after `clusterkit recover` it returns as the same member. `start.rs` acts on the decision.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
 use clusterkit_core::member::ROUND_PAUSE;
 use clusterkit_core::member::joining::{Greeting, Next, Peer, SearchState};
+use clusterkit_core::time::Instant;
 use clusterkit_raft::storage::StorageError;
 use clusterkit_raft::{
     RaftOptions, Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted,
@@ -17,25 +19,47 @@ use clusterkit_raft::{
 
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
-use crate::member::inner::{Inner, Phase, Returning};
+use crate::lifecycle::discovery::Discovery;
+use crate::member::local::{LocalNode, Phase};
 
 /// How long a node waits for a quorum before it logs a warning, and between two warnings.
 const WARN_EVERY: Duration = Duration::from_secs(5);
 
-impl Inner {
+/// What a process needs in order to detect a stale data directory, and to rejoin.
+#[derive(Debug)]
+pub(super) struct Returning {
+    /// The last process that was a member on this data directory, `None` if this process joins.
+    last: Option<Incarnation>,
+    /// The addresses of the running members that were heard from since the last decision.
+    members: BTreeSet<Arc<str>>,
+    warned_at: Instant,
+}
+
+impl Returning {
+    pub(super) fn new(local: &LocalNode) -> Self {
+        let identity = local.identity();
+        Self {
+            last: identity.raft_id.map(|_| identity.active),
+            members: BTreeSet::new(),
+            warned_at: local.started,
+        }
+    }
+}
+
+impl Discovery {
     /// Looks in `greeting` for a sign that the data directory is an old copy. When nodes start together, the sign
     /// arrives after the log was opened.
     pub(crate) fn check_greeting(&self, greeting: &Greeting) {
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
-        if !is_member || greeting.cluster != self.cluster() {
+        if !is_member || greeting.cluster != self.local.cluster() {
             return;
         }
-        let Some(control) = self.control() else {
+        let Some(control) = self.raft.try_control() else {
             let address = Arc::clone(&greeting.from.address);
             self.returning().members.insert(address);
             return;
         };
-        let me = (self.spec.disk, Some(control.raft_id()));
+        let me = (self.local.spec.disk, Some(control.raft_id()));
         let known = greeting.knows.iter().find(|it| (it.disk, it.raft_id) == me);
         if let Some(known) = known {
             self.check_incarnation(known.incarnation);
@@ -44,11 +68,11 @@ impl Inner {
 
     /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this data directory.
     pub(crate) fn check_incarnation(&self, known: Incarnation) {
-        let (last, this) = (self.returning().last, self.spec.incarnation);
+        let (last, this) = (self.returning().last, self.local.spec.incarnation);
         // A later process that follows a member has superseded it, which the driver handles.
-        let is_other = known < this || (known > this && self.phase() < Phase::Member);
+        let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
         if is_other && last.is_some_and(|last| known > last) {
-            self.member_control().report_reversion(format!(
+            self.raft.control().report_reversion(format!(
                 "the data directory is an old copy: the cluster knows the later process {known} of this node"
             ));
         }
@@ -57,7 +81,7 @@ impl Inner {
     /// Makes `response` name the process of `asker` that the log has. If it named the asking process, which this node has
     /// just found, that one could not tell whether it runs on an old copy.
     pub(crate) fn name_logged_process(&self, response: &mut Greeting, asker: &Peer) {
-        let Some((control, id)) = self.control().zip(asker.raft_id) else {
+        let Some((control, id)) = self.raft.try_control().zip(asker.raft_id) else {
             return;
         };
         let logged = control.read_view(|view| Some(view.state.node(id)?.incarnation));
@@ -74,7 +98,7 @@ impl Inner {
         (cluster, me): (ClusterId, RaftId),
         next: &Next,
     ) -> Result<Option<Rejoin>, StartError> {
-        let storage = &*self.storage;
+        let storage = &*self.local.storage;
         let failed = |source: StorageError| StartError::Storage {
             path: storage.location(),
             source: Box::new(source),
@@ -86,7 +110,12 @@ impl Inner {
             false => return Ok(None),
         }
         let members = std::mem::take(&mut self.returning().members);
-        let mut options = RaftOptions::new(cluster, me, self.spec.disk, self.spec.peer_address());
+        let mut options = RaftOptions::new(
+            cluster,
+            me,
+            self.local.spec.disk,
+            self.local.spec.peer_address(),
+        );
         options.seeds = members.iter().map(ToString::to_string).collect();
         options.wall_clock = Arc::new(WallOf(Arc::clone(&self.clock)));
         self.transport.identify(cluster, me);
@@ -99,7 +128,7 @@ impl Inner {
             }
             Rejoin::SameMember(known) => {
                 tracing::warn!("the cluster was recovered: returning with the data of an old copy");
-                let mut identity = self.identity();
+                let mut identity = self.local.identity();
                 identity.active = identity.active.max(known);
                 // The gap in the count of starts tells the cluster that the application's store may lack writes.
                 identity.incarnation = identity.incarnation.max(known).next(0);
@@ -124,7 +153,7 @@ impl Inner {
         }
         let (now, after) = (self.clock.now(), self.settings.join_timeout);
         // As for a join, a node that expects others waits without a limit.
-        if self.settings.expect <= 1 && now >= self.started + after {
+        if self.settings.expect <= 1 && now >= self.local.started + after {
             let attempts = vec![why];
             return Err(StartError::Join(JoinError::Timeout { after, attempts }));
         }
@@ -133,6 +162,7 @@ impl Inner {
             tracing::warn!("{why}");
         }
         *self
+            .local
             .waits_for
             .lock()
             .unwrap_or_else(PoisonError::into_inner) = why;
@@ -142,9 +172,9 @@ impl Inner {
 
     /// Waits until Raft fails. Returns `Ok` if its log has reverted: the node can then start again and rejoin.
     pub(crate) async fn until_reverted(&self) -> Result<(), StartError> {
-        let control = self.member_control();
+        let control = self.raft.control();
         let reason = control.failed().await;
-        match is_reverted(&*self.storage, control.raft_id()) {
+        match is_reverted(&*self.local.storage, control.raft_id()) {
             Ok(true) => Ok(()),
             _ => Err(StartError::Control {
                 source: reason.into(),

@@ -19,8 +19,10 @@ use clusterkit_core::time::Instant;
 use futures_util::future::join_all;
 
 use crate::config::profile::{CLOSING, grace};
+use crate::error::NodeError;
 use crate::lifecycle::start;
-use crate::member::inner::{Inner, Phase};
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::node::{ClusterKit, Running};
 use crate::rt::tasks::Ended;
 
@@ -105,7 +107,7 @@ impl ClusterKit {
         };
         // On the runtime of the node, this works even while the program blocks its own runtime.
         let cause = self.inner().runtimes.run(running).await;
-        match self.inner().fatal.get() {
+        match self.inner().local.fatal.get() {
             Some(error) => Err(std::io::Error::other(error.clone())),
             None => Ok(cause),
         }
@@ -113,37 +115,73 @@ impl ClusterKit {
 }
 
 impl Inner {
+    /// Drains this node, and waits until the cluster has removed it.
+    pub(crate) async fn leave(&self) -> Result<(), NodeError> {
+        let limit = self.settings.leave_timeout;
+        let leaving = async {
+            let view = self.view();
+            let others = view
+                .state
+                .nodes()
+                .any(|node| Some(node.raft_id) != self.local.raft_id() && node.status.is_live());
+            if !others || self.local.phase() != Phase::Member {
+                return Ok(());
+            }
+            self.drain(&self.local.spec.id, true, true, None).await?;
+            if let Err(error) = self.raft.control().transfer_leadership().await {
+                tracing::debug!(%error, "could not transfer leadership before leaving the cluster");
+            }
+            let mut phase = self.local.phase.subscribe();
+            let mut view = self.view();
+            while !self.local.was_removed(&view) {
+                tokio::select! {
+                    changed = self.raft.control().changed(view.version) => view = changed,
+                    Ok(_) = phase.wait_for(|phase| *phase >= Phase::Left) => break,
+                }
+            }
+            self.local.set_phase(Phase::Left);
+            Ok(())
+        };
+        match tokio::time::timeout(limit, leaving).await {
+            Ok(result) => result,
+            Err(_) => Err(NodeError::Timeout {
+                what: String::from("the data of this node to move to other nodes"),
+                after: limit,
+            }),
+        }
+    }
+
     /// Stops the node: hands over its roles, waits for hooks and requests in progress, says
     /// goodbye, and closes its files.
     pub(crate) async fn stop(self: Arc<Self>, Running { server, loops }: Running) {
         let limit = self.settings.stop_limit;
         let begun = self.clock.now();
         let grace_ends = begun + grace(limit);
-        let phase = self.phase();
+        let phase = self.local.phase();
         // From here on this node is not ready.
-        self.stopping.cancel();
+        self.local.stopping.cancel();
         if phase == Phase::Member {
             tracing::info!(?limit, "stopping: this node is expected back");
             self.depart(grace_ends).await;
         }
-        self.handed_over.cancel();
+        self.local.handed_over.cancel();
         // A node that has applied its own removal can learn when its vote is not needed any more. A
         // node that only heard of it from the leader receives no log and would wait in vain.
-        if phase == Phase::Left && self.was_removed(&self.view()) {
+        if phase == Phase::Left && self.local.was_removed(&self.view()) {
             tracing::info!("waiting until the cluster does not need the vote of this node");
-            let vote_removed = self.member_control().vote_removed();
+            let vote_removed = self.raft.control().vote_removed();
             if tokio::time::timeout(RELIEF, vote_removed).await.is_err() {
                 tracing::warn!("stopping although the cluster still needs the vote of this node");
             }
         }
-        self.end_lease().await;
-        if let Err(error) = self.leave_farewell() {
+        self.ownership.end_lease().await;
+        if let Err(error) = self.ownership.leave_farewell() {
             tracing::warn!(
                 %error,
                 "could not save the farewell: the next leader waits until the lease expires"
             );
         }
-        self.stop.cancel();
+        self.local.stop.cancel();
         for task in loops {
             let left = self.left_until(begun + limit).max(limit / CLOSING);
             let left = left.saturating_add(self.settings.hook_grace.unwrap_or_default());
@@ -162,17 +200,17 @@ impl Inner {
             );
         }
         // Closing the files may exceed the limit: it takes as long as the disk needs.
-        self.member_control().shutdown().await;
+        self.raft.control().shutdown().await;
         if phase == Phase::Left
-            && let Err(error) = start::note_departure(&*self.storage)
+            && let Err(error) = start::note_departure(&*self.local.storage)
         {
             tracing::warn!(
                 %error,
                 "could not record in the data directory that this node has left"
             );
         }
-        self.storage.close();
-        self.set_phase(Phase::Stopped);
+        self.local.storage.close();
+        self.local.set_phase(Phase::Stopped);
         let took = self.clock.now().saturating_since(begun);
         tracing::info!(?took, "stopped");
     }
@@ -183,16 +221,18 @@ impl Inner {
 
     /// Hands over the roles of this node once its work has ended, and says goodbye, until `end`.
     async fn depart(&self, end: Instant) {
-        let Some(me) = self.raft_id() else { return };
+        let Some(me) = self.local.raft_id() else {
+            return;
+        };
         // Successors need some of the time, too.
         let work_ends = self.clock.now() + self.left_until(end) * 3 / 4;
         let what = "other members to take over the primaries and the Raft leadership of this node";
         let handing_over = self.hand_over(me, work_ends);
         let handed_over = self.while_others_stay(what, end, handing_over).await;
         // Hooks that have not begun yet wait for the next process.
-        self.handed_over.cancel();
-        self.guards.finish(self.left_until(end)).await;
-        self.end_lease().await;
+        self.local.handed_over.cancel();
+        self.ownership.guards.finish(self.left_until(end)).await;
+        self.ownership.end_lease().await;
         if handed_over {
             let what = "the cluster to record that this node stops";
             self.while_others_stay(what, end, self.say_goodbye(me))
@@ -241,7 +281,7 @@ impl Inner {
                     let at = self.clock.wall();
                     let command = Command::Stop {
                         node: me,
-                        incarnation: self.spec.incarnation,
+                        incarnation: self.local.spec.incarnation,
                         promotions: promotions_without(
                             &*self.settings.strategy,
                             &view.state,
@@ -255,12 +295,12 @@ impl Inner {
                     }
                 }
                 Step::AwaitSuccessors => {
-                    let changed = self.member_control().changed(view.version);
+                    let changed = self.raft.control().changed(view.version);
                     // The end of the time is checked above.
                     let _ = tokio::time::timeout(left, changed).await;
                 }
                 Step::AwaitLeader => {
-                    self.member_control().changed(view.version).await;
+                    self.raft.control().changed(view.version).await;
                 }
                 Step::SayGoodbye => return true,
                 Step::End => return false,
@@ -278,7 +318,7 @@ impl Inner {
             let at = self.clock.wall();
             let command = Command::Goodbye {
                 node: me,
-                incarnation: self.spec.incarnation,
+                incarnation: self.local.spec.incarnation,
                 promotions: promotions_without(&*self.settings.strategy, &view.state, me, at),
                 at,
             };
@@ -289,14 +329,14 @@ impl Inner {
     }
 
     fn next_step(&self, me: RaftId, view: &View, hurries: bool) -> Step {
-        let (me, leads) = ((me, self.spec.incarnation), view.leadership.is_leader);
+        let (me, leads) = ((me, self.local.spec.incarnation), view.leadership.is_leader);
         next_step(&view.state, me, leads, hurries)
     }
 
     /// Proposes `command`. Returns false if the cluster refuses it, because a newer process of this
     /// node runs or the node was removed.
     async fn tell_cluster(&self, command: Command) -> bool {
-        match self.propose(command).await {
+        match self.raft.propose(command).await {
             Ok(_) => true,
             Err(ProposeError::Rejected(rejected)) => {
                 tracing::info!(
@@ -331,9 +371,9 @@ impl Inner {
     /// `stopping`.
     async fn others_stay(&self, stopping: &mut BTreeSet<RaftId>) -> bool {
         let view = self.view();
-        let voters = self.member_control().stats().voters;
+        let voters = self.raft.control().stats().voters;
         let votes = |node: &Node| voters.contains(&node.raft_id);
-        let me = self.raft_id();
+        let me = self.local.raft_id();
         let runs = |node: &Node| node.status.takes_part();
         let others = view.state.nodes().filter(|node| Some(node.raft_id) != me);
         let mut others: Vec<_> = others.filter(|node| votes(node) || runs(node)).collect();
@@ -344,7 +384,7 @@ impl Inner {
         let asked = others.iter().map(|node| {
             let address = self.transport.peer(node).address;
             async move {
-                let answer = tokio::time::timeout(limit, self.identify(&address)).await;
+                let answer = tokio::time::timeout(limit, self.discovery.identify(&address)).await;
                 (*node, answer)
             }
         });

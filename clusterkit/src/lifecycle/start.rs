@@ -33,10 +33,12 @@ use crate::config::address::{self, HostPort};
 use crate::config::environment::{Environment, WallOf};
 use crate::config::options::Settings;
 use crate::error::{JoinError, StartError};
-use crate::lifecycle::join::refused;
+use crate::lifecycle::join::{ask_admission, refused, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::driver;
-use crate::member::inner::{INBOX, Inner, Phase};
+use crate::member::handle::INBOX;
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::member::peer_addresses::Routes;
 use crate::ownership::store_label;
 use crate::rt::runtime::Runtimes;
@@ -232,7 +234,6 @@ async fn open(
         Arc::clone(&storage),
         credentials,
         Arc::new(Routes::new(transport)),
-        Arc::clone(&environment.clock),
         identity.clone(),
         joining,
     ));
@@ -260,11 +261,11 @@ async fn open(
         (became, driver) => {
             let ended = became.err();
             let ended = ended.expect("invariant: a member has a driver");
-            inner.stop.cancel();
+            inner.local.stop.cancel();
             if let Some(mut driver) = driver {
                 driver.join().await;
             }
-            if let Some(control) = inner.control() {
+            if let Some(control) = inner.raft.try_control() {
                 control.shutdown().await;
             }
             server.shutdown(Duration::ZERO).await;
@@ -360,16 +361,16 @@ async fn come_back(
     steps: &mut Steps,
 ) -> Result<Task<()>, Ended> {
     // A node that answers is not given up.
-    let limit = match is_recovery_ordered(&*inner.storage) {
+    let limit = match is_recovery_ordered(&*inner.local.storage) {
         Ok(true) => IDENTIFY_LIMIT,
         _ => RETURN_LIMIT,
     };
     loop {
-        inner.ask_around(limit, &BTreeSet::new()).await;
+        inner.discovery.ask_around(limit, &BTreeSet::new()).await;
         let now = inner.clock.now();
-        let next = inner.joining().decide(false, now);
+        let next = inner.discovery.search().decide(false, now);
         match next {
-            Next::Copy(original) => return Err(copy_of(&*inner.storage, &original).into()),
+            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
             Next::Abandon => return Err(abandon(inner)),
             Next::GivenUp(member) => {
                 let reason = format!(
@@ -378,15 +379,17 @@ async fn come_back(
                 );
                 return Err(StartError::Join(JoinError::Removed { reason }).into());
             }
-            Next::Return | Next::Outdated => match inner.rejoin((cluster, raft_id), &next).await? {
-                None => break,
-                Some(Rejoin::NoQuorum) => {}
-                Some(Rejoin::SameMember(_)) => return Err(Ended::Again),
-                Some(Rejoin::NewMember) => {
-                    let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
-                    return Err(Ended::Anew(Forget::Disk(disk)));
+            Next::Return | Next::Outdated => {
+                match inner.discovery.rejoin((cluster, raft_id), &next).await? {
+                    None => break,
+                    Some(Rejoin::NoQuorum) => {}
+                    Some(Rejoin::SameMember(_)) => return Err(Ended::Again),
+                    Some(Rejoin::NewMember) => {
+                        let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
+                        return Err(Ended::Anew(Forget::Disk(disk)));
+                    }
                 }
-            },
+            }
             next => tracing::debug!(?next, "looking for another process of this node"),
         }
     }
@@ -400,11 +403,11 @@ async fn come_back(
         // The previous process died while it formed the cluster, so no other node can have joined.
         form(inner).await?;
     }
-    let (given, current) = (inner.spec.feature_level, view.state.feature_level());
+    let (given, current) = (inner.local.spec.feature_level, view.state.feature_level());
     if given < current {
         // The log in its own directory already shows that the cluster uses features that this node
         // does not announce.
-        let id = inner.spec.id.clone();
+        let id = inner.local.spec.id.clone();
         let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
         return Err(StartError::Join(JoinError::OlderFeatureLevel { reason }).into());
     }
@@ -414,10 +417,10 @@ async fn come_back(
 /// Goes on without the nodes that an operator has given up, if there are any.
 fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
     let now = inner.clock.now();
-    let answers = |node| inner.joining().has_met(node, now);
+    let answers = |node| inner.discovery.search().has_met(node, now);
     let recovered =
-        recover(&*inner.storage, me, answers).map_err(|source| StartError::Storage {
-            path: inner.storage.location(),
+        recover(&*inner.local.storage, me, answers).map_err(|source| StartError::Storage {
+            path: inner.local.storage.location(),
             source: Box::new(source),
         })?;
     let Some((before, after)) = recovered else {
@@ -437,8 +440,8 @@ fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
 /// Looks for a cluster, and forms or joins one.
 async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended> {
     let settings = &inner.settings;
-    let may_form = settings.bootstrap != Some(false) && inner.cluster().is_none();
-    if settings.seeds.is_empty() && !may_form && inner.identity().members.is_empty() {
+    let may_form = settings.bootstrap != Some(false) && inner.local.cluster().is_none();
+    if settings.seeds.is_empty() && !may_form && inner.local.identity().members.is_empty() {
         return Err(Ended::Failed(StartError::NothingToJoin {
             node: settings.id.clone(),
         }));
@@ -456,16 +459,17 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
         // Also the last round tells why the node does not get in, not only that its time is over.
         let round = left.max(LEAST_ROUND);
         let silent = inner
+            .discovery
             .ask_around(IDENTIFY_LIMIT.min(round), &BTreeSet::new())
             .await;
         let now = inner.clock.now();
-        let next = inner.joining().decide(false, now);
+        let next = inner.discovery.search().decide(false, now);
         let why = match next {
             Next::Form => {
                 steps.ended("looking for a cluster");
                 let cluster = ClusterId::from_bytes(settings.environment.entropy.id());
-                if let Some(credentials) = &inner.credentials {
-                    let address = HostPort::parse("address", &inner.spec.address);
+                if let Some(credentials) = &inner.security.credentials {
+                    let address = HostPort::parse("address", &inner.local.spec.address);
                     let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
                     let founded = credentials.found(cluster, &[&host, "localhost"]);
                     founded.map_err(|source| StartError::Keys {
@@ -479,22 +483,24 @@ async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended>
                 steps.ended("forming a new one");
                 return Ok(take_part(inner, cluster, RaftId::BOOTSTRAP, true)?);
             }
-            Next::Copy(original) => return Err(copy_of(&*inner.storage, &original).into()),
+            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
             Next::Join(through) => {
                 let limit = ADMISSION_LIMIT.min(round);
                 // On new connections, a secured cluster introduces its authority. The leader is recognised by it.
                 inner.transport.reconnect();
-                match inner.ask_admission(through.clone(), limit).await {
+                match ask_admission(inner, through.clone(), limit).await {
                     // Without a certificate, the node asks again: the cluster then returns the same member.
-                    Ok((cluster, raft_id)) => match inner.first_certificate(&through).await {
-                        Ok(()) => {
-                            steps.ended("looking for a cluster and being admitted");
-                            remember(inner, cluster, raft_id)?;
-                            open_control(inner, cluster, raft_id).await?;
-                            return Ok(take_part(inner, cluster, raft_id, false)?);
+                    Ok((cluster, raft_id)) => {
+                        match inner.security.first_certificate(&through).await {
+                            Ok(()) => {
+                                steps.ended("looking for a cluster and being admitted");
+                                remember(inner, cluster, raft_id)?;
+                                open_control(inner, cluster, raft_id).await?;
+                                return Ok(take_part(inner, cluster, raft_id, false)?);
+                            }
+                            Err(reason) => reason,
                         }
-                        Err(reason) => reason,
-                    },
+                    }
                     Err(JoinError::Timeout { mut attempts, .. }) => {
                         attempts.extend(unverified.take());
                         let why = attempts.join("; ");
@@ -546,7 +552,7 @@ fn take_part(
     let coordinator = Coordinator::new(settings.timing.detector).map_err(StartError::Config)?;
     let mut coordinator = coordinator
         .with_strategy(Arc::clone(&settings.strategy))
-        .with_process(inner.spec.incarnation);
+        .with_process(inner.local.spec.incarnation);
     coordinator.expect(settings.expect);
     // Nodes that name each other as seeds are mostly started together.
     coordinator.expect_soon(settings.seeds.len());
@@ -557,21 +563,21 @@ fn take_part(
     let part = MemberSettings {
         cluster,
         me,
-        spec: inner.spec.clone(),
-        wanted: inner.wanted(),
-        farewell: inner.found_farewell(),
+        spec: inner.local.spec.clone(),
+        wanted: wanted(inner),
+        farewell: inner.ownership.found_farewell(),
         timing: settings.timing.leases,
         seeds: seeds.map(|seed| Arc::from(seed.to_string())).collect(),
     };
     let mut member = Member::new(part, coordinator);
     let (sender, inbox) = mpsc::channel(INBOX);
-    let first = inner.inbox.set(sender).is_ok();
+    let first = inner.member.inbox.set(sender).is_ok();
     assert!(first, "invariant: a process takes part in one cluster");
     // Members found later arrive through the inbox.
     for peer in inner.transport.all_found() {
         member.handle(Input::Found(peer), inner.time());
     }
-    inner.set_phase(Phase::Announcing);
+    inner.local.set_phase(Phase::Announcing);
     let driving = driver::run(Arc::clone(inner), member, inbox);
     Ok(Task::spawn_on(&inner.runtimes.node, driving))
 }
@@ -581,7 +587,7 @@ fn take_part(
 async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended> {
     agree(inner).await?;
     steps.ended("agreeing on one cluster");
-    inner.tell_member(Input::Settled).await;
+    inner.member.tell(Input::Settled).await;
     let taking_part = async {
         announced(inner).await?;
         steps.ended("announcing the process");
@@ -591,23 +597,23 @@ async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended> {
     };
     tokio::select! {
         biased;
-        reverted = inner.until_reverted() => Err(reverted.map_or_else(Ended::Failed, |()| Ended::Again)),
+        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Ended::Failed, |()| Ended::Again)),
         taken_part = taking_part => taken_part,
-        () = inner.keep_in_touch() => Ok(()),
+        () = inner.discovery.keep_in_touch() => Ok(()),
     }
 }
 
 /// Waits until the log shows this process, or refuses it. Returns after [`ANNOUNCE_AT_START`] in any
 /// case.
 async fn announced(inner: &Inner) -> Result<(), StartError> {
-    let mut news = inner.member_news.subscribe();
+    let mut news = inner.member.changes.subscribe();
     let announcing = async {
         loop {
-            if let Some(member) = &*inner.member.load() {
+            if let Some(member) = &*inner.member.published.load() {
                 let refusal = match &member.status {
                     Participation::Member => return Ok(()),
                     Participation::Left | Participation::Superseded => Some(JoinError::Removed {
-                        reason: format!("{} is no member any more", inner.spec.id),
+                        reason: format!("{} is no member any more", inner.local.spec.id),
                     }),
                     Participation::Refused(refusal, reason) => {
                         Some(refused(*refusal, reason.clone()))
@@ -639,36 +645,39 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
 async fn agree(inner: &Inner) -> Result<(), Ended> {
     let mut reminder = Reminder::default();
     let mut pause = ROUND_PAUSE.0;
-    while !inner.identity().settled {
+    while !inner.local.identity().settled {
         let is_alone = || {
-            let founded = inner.raft_id() == Some(RaftId::BOOTSTRAP);
+            let founded = inner.local.raft_id() == Some(RaftId::BOOTSTRAP);
             founded && inner.view().state.nodes().len() <= 1
         };
         let now = inner.clock.now();
-        let next = inner.joining().decide(is_alone(), now);
+        let next = inner.discovery.search().decide(is_alone(), now);
         match next {
             Next::Settled => {
-                let mut identity = inner.identity();
+                let mut identity = inner.local.identity();
                 identity.settled = true;
                 save(inner, identity)?;
                 return Ok(());
             }
             Next::Abandon => {
                 let was_alone = is_alone();
-                inner.tell_member(Input::Admits(false)).await;
+                inner.member.tell(Input::Admits(false)).await;
                 // After this barrier, every node that was admitted earlier is visible here.
-                let _ = inner.member_control().read_barrier().await;
+                let _ = inner.raft.control().read_barrier().await;
                 if is_alone() == was_alone {
                     return Err(abandon(inner));
                 }
-                inner.tell_member(Input::Admits(true)).await;
+                inner.member.tell(Input::Admits(true)).await;
             }
             Next::Wait(why) => reminder.waits(inner, &why),
             next => tracing::debug!(?next, "waiting for the cluster to settle"),
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(ROUND_PAUSE.1);
-        inner.ask_around(IDENTIFY_LIMIT, &BTreeSet::new()).await;
+        inner
+            .discovery
+            .ask_around(IDENTIFY_LIMIT, &BTreeSet::new())
+            .await;
     }
     Ok(())
 }
@@ -681,7 +690,7 @@ pub(crate) fn note_departure(storage: &dyn Storage) -> Result<(), StorageError> 
 
 fn abandon(inner: &Inner) -> Ended {
     let now = inner.clock.now();
-    let others = inner.joining().members_met(now);
+    let others = inner.discovery.search().members_met(now);
     tracing::info!(
         ?others,
         "other nodes have formed another cluster: joining that one"
@@ -693,7 +702,7 @@ fn abandon(inner: &Inner) -> Ended {
 /// `raft_id`.
 async fn catch_up(inner: &Inner) -> Result<(), StartError> {
     let limit = inner.settings.join_timeout;
-    let control = inner.member_control();
+    let control = inner.raft.control();
     let raft_id = control.raft_id();
     let applying = async {
         let mut view = control.view();
@@ -703,8 +712,8 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
         view
     };
     match tokio::time::timeout(limit, applying).await {
-        Ok(view) if inner.was_removed(&view) => Err(StartError::Join(JoinError::Removed {
-            reason: format!("{} was removed while it joined", inner.spec.id),
+        Ok(view) if inner.local.was_removed(&view) => Err(StartError::Join(JoinError::Removed {
+            reason: format!("{} was removed while it joined", inner.local.spec.id),
         })),
         Ok(_) => Ok(()),
         Err(_) => Err(StartError::Join(JoinError::Timeout {
@@ -718,7 +727,7 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
 
 /// Records in the data directory that it belongs to the member `raft_id` of `cluster`.
 fn remember(inner: &Inner, cluster: ClusterId, raft_id: RaftId) -> Result<(), StartError> {
-    let mut identity = inner.identity();
+    let mut identity = inner.local.identity();
     identity.cluster = Some(cluster);
     identity.raft_id = Some(raft_id);
     identity.active = identity.incarnation;
@@ -727,12 +736,12 @@ fn remember(inner: &Inner, cluster: ClusterId, raft_id: RaftId) -> Result<(), St
 
 fn save(inner: &Inner, identity: Identity) -> Result<(), StartError> {
     identity
-        .save(&*inner.storage)
+        .save(&*inner.local.storage)
         .map_err(|source| StartError::Storage {
-            path: inner.storage.location(),
+            path: inner.local.storage.location(),
             source: Box::new(source),
         })?;
-    inner.set_identity(identity);
+    inner.local.set_identity(identity);
     Ok(())
 }
 
@@ -743,27 +752,31 @@ async fn open_control(
 ) -> Result<(), StartError> {
     inner.transport.identify(cluster, raft_id);
     let timing = &inner.settings.timing;
-    let address = inner.spec.peer_address();
-    let mut options = RaftOptions::new(cluster, raft_id, inner.spec.disk, address);
+    let address = inner.local.spec.peer_address();
+    let mut options = RaftOptions::new(cluster, raft_id, inner.local.spec.disk, address);
     options.heartbeat = timing.raft_heartbeat;
     (options.election_min, options.election_max) = timing.election;
     options.max_voters = inner.settings.max_voters;
     options.standbys = inner.settings.standbys;
     // A seed may be one host name for all nodes, this one included, so the members that this node
     // has met come first.
-    let met = inner.joining().members_met(inner.clock.now());
+    let met = inner.discovery.search().members_met(inner.clock.now());
     let met = met.iter().map(ToString::to_string);
     let seeds = inner.settings.seeds.iter().map(ToString::to_string);
     options.seeds = met.chain(seeds).collect();
     options.execution = inner.settings.environment.execution;
     options.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
     let transport: Arc<dyn Transport> = Arc::<Routes>::clone(&inner.transport);
-    let opened = RaftControlPlane::open(Arc::clone(&inner.storage), transport, options).await;
+    let opened = RaftControlPlane::open(Arc::clone(&inner.local.storage), transport, options).await;
     let control = opened.map_err(|source| StartError::Control {
         source: Box::new(source),
     })?;
-    inner.set_control(Arc::new(control));
-    inner.joining().belongs(cluster, raft_id);
+    let control = Arc::new(control);
+    if let Some(credentials) = &inner.security.credentials {
+        credentials.follow(Arc::clone(&control));
+    }
+    inner.raft.set_control(control);
+    inner.discovery.search().belongs(cluster, raft_id);
     Ok(())
 }
 
@@ -771,13 +784,14 @@ async fn open_control(
 async fn form(inner: &Inner) -> Result<(), StartError> {
     let config = inner.settings.config.clone();
     let formed = inner
-        .member_control()
-        .initialize(config, inner.spec.clone(), inner.clock.wall())
+        .raft
+        .control()
+        .initialize(config, inner.local.spec.clone(), inner.clock.wall())
         .await;
     formed.map_err(|source| StartError::Control {
         source: Box::new(source),
     })?;
-    let secured = inner.secure_founded().await;
+    let secured = inner.security.secure_founded().await;
     secured.map_err(|reason| StartError::Control {
         source: reason.into(),
     })

@@ -32,7 +32,9 @@ use tracing::{Instrument as _, Span};
 
 use crate::error::NodeError;
 use crate::member::codec::{decode, encode};
-use crate::member::inner::{Inner, Message, Phase};
+use crate::member::handle::Message;
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
 use crate::rt::tasks::{Ended, TaskSet};
 use crate::telemetry::metrics::Signs;
@@ -47,16 +49,16 @@ const ABDICATE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
     tokio::select! {
         () = Driver::new(&inner, member, inbox).run() => {}
-        reason = inner.member_control().failed() => {
+        reason = inner.raft.control().failed() => {
             tracing::error!(
                 %reason,
                 "the control plane of this node has failed: the node stops serving"
             );
-            inner.fail(format!("the control plane has failed: {reason}"));
+            inner.local.fail(format!("the control plane has failed: {reason}"));
         }
         () = inner.watch_raft_disk() => {}
         () = inner.abdicate_on_disk_fault() => {}
-        () = inner.stop.cancelled() => {}
+        () = inner.local.stop.cancelled() => {}
     }
 }
 
@@ -93,7 +95,7 @@ impl<'a> Driver<'a> {
     }
 
     async fn run(mut self) {
-        let control = Arc::clone(self.inner.member_control());
+        let control = Arc::clone(self.inner.raft.control());
         let mut health = self.inner.health.subscribe();
         health.mark_changed();
         let mut suspends = SuspendDetector::default();
@@ -139,7 +141,7 @@ impl<'a> Driver<'a> {
                 }
             }
             self.go_on(time);
-            if self.inner.gives_up.load(Ordering::Relaxed) && self.inner.has_lease() {
+            if self.inner.gives_up.load(Ordering::Relaxed) && self.inner.ownership.has_lease() {
                 self.inner.gives_up.store(false, Ordering::Relaxed);
                 let inner = Arc::clone(self.inner);
                 self.work.spawn(async move {
@@ -155,14 +157,14 @@ impl<'a> Driver<'a> {
             return;
         }
         self.version = view.version;
-        if let Some(me) = view.state.node(self.inner.member_control().raft_id()) {
-            self.inner.check_incarnation(me.incarnation);
+        if let Some(me) = view.state.node(self.inner.raft.control().raft_id()) {
+            self.inner.discovery.check_incarnation(me.incarnation);
         }
         let (state, leadership) = (Arc::clone(&view.state), view.leadership);
         let mut nodes = state.nodes();
         if leadership.is_leader && nodes.any(|node| state.hands_over_primaries(node.raft_id)) {
             // The successors are needed only while a node hands over its roles.
-            let successors = self.inner.member_control().successors();
+            let successors = self.inner.raft.control().successors();
             self.member.handle(Input::Successors(successors), time);
         }
         drop(nodes);
@@ -257,13 +259,15 @@ impl<'a> Driver<'a> {
                 Input::Transferred(ticket)
             }),
             Output::EndWork(lost) => {
-                let (running, ended) = lost.into_iter().partition(|it| inner.guards.runs(it));
+                let (running, ended) = lost
+                    .into_iter()
+                    .partition(|it| inner.ownership.guards.runs(it));
                 let running: Vec<Ownership> = running;
                 let time = inner.time();
                 self.member.handle(Input::WorkEnded(ended), time);
                 if !running.is_empty() {
                     self.work(async move {
-                        inner.guards.ended(&running).await;
+                        inner.ownership.guards.ended(&running).await;
                         Input::WorkEnded(running)
                     });
                 }
@@ -289,7 +293,7 @@ impl<'a> Driver<'a> {
             _ => Span::none(),
         };
         let proposing = async move {
-            let result = inner.propose_as_leader(term, command).await;
+            let result = inner.raft.propose_as_leader(term, command).await;
             match &result {
                 Ok(applied) if applied.refused.is_empty() => {}
                 Ok(it) => tracing::debug!(refused = ?it.refused, "some stages had already ended"),
@@ -379,7 +383,7 @@ impl Inner {
             Participation::Superseded => Phase::Stopped,
             Participation::Refused(..) => Phase::Left,
         };
-        if self.phase() < phase {
+        if self.local.phase() < phase {
             match &view.status {
                 Participation::Announcing | Participation::Member => {}
                 Participation::Left => tracing::warn!("this node is no member any more"),
@@ -395,35 +399,15 @@ impl Inner {
                 }
             }
         }
-        self.member.store(Some(Arc::new(view)));
-        self.set_phase(phase);
-        self.member_news.send_replace(());
-    }
-
-    /// Passes a fact to the member, and waits until it has taken effect. Returns false if nothing drives the
-    /// member any more.
-    pub(crate) async fn tell_member(&self, input: Input) -> bool {
-        let Some(inbox) = self.inbox.get() else {
-            return false;
-        };
-        let (done, taken) = oneshot::channel();
-        let told = Message::Tell(Box::new(input), done);
-        inbox.send(told).await.is_ok() && taken.await.is_ok()
-    }
-
-    /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
-    /// wait already.
-    pub(crate) async fn ask_member(&self, request: PeerRequest) -> Option<PeerReply> {
-        let (answer, answered) = oneshot::channel();
-        let asked = Message::Ask(request, answer);
-        self.inbox.get()?.try_send(asked).ok()?;
-        answered.await.ok()
+        self.member.published.store(Some(Arc::new(view)));
+        self.local.set_phase(phase);
+        self.member.changes.send_replace(());
     }
 
     /// Returns the latest proof that this node is the leader, or `None`. The caller reads `now`
     /// before the call, so that the confirmed round never seems to begin later than it did.
     fn proof(&self, now: Instant) -> Option<LeadershipProof> {
-        let confirmed = self.member_control().confirmed()?;
+        let confirmed = self.raft.control().confirmed()?;
         Some(LeadershipProof {
             term: confirmed.term,
             begun_at: now - confirmed.begun_ago,
@@ -456,7 +440,7 @@ impl Inner {
                 sent.await.map(PeerReply::Join)
             }
             PeerRequest::Identify => {
-                let who = self.identify_with(to, Bytes::new(), limit).await;
+                let who = self.discovery.identify_with(to, Bytes::new(), limit).await;
                 who.map(|who| PeerReply::Identify(Box::new(who)))
                     .map_err(|it| NoReply::Silent(it.reason))
             }
@@ -476,11 +460,11 @@ impl Inner {
                 decode(kind, &answer).map_err(|error| NoReply::Silent(error.to_string()))
             }
             Ok(Err(TransportError::Refused { reason, .. })) if kind == RpcKind::Join => {
-                let cluster = self.cluster().map(|id| id.to_string());
+                let cluster = self.local.cluster().map(|id| id.to_string());
                 Err(NoReply::Foreign(format!(
                     "{} refuses node `{}` of cluster {}: {reason}",
                     to.address,
-                    self.spec.id,
+                    self.local.spec.id,
                     cluster.as_deref().unwrap_or("none"),
                 )))
             }
@@ -493,7 +477,7 @@ impl Inner {
     }
 
     async fn transfer_leadership(&self, to: &[RaftId], limit: Duration) {
-        let control = self.member_control();
+        let control = self.raft.control();
         let transfer = async {
             match to {
                 [] => control.transfer_leadership().await,
@@ -513,7 +497,7 @@ impl Inner {
     /// Keeps the health of this node up to date with stalls of the Raft store. Never returns.
     async fn watch_raft_disk(&self) {
         for is_stalled in [true, false].into_iter().cycle() {
-            self.member_control().wait_stalled(is_stalled).await;
+            self.raft.control().wait_stalled(is_stalled).await;
             self.health.send_modify(|it| it.raft_stalled = is_stalled);
         }
     }
@@ -522,7 +506,7 @@ impl Inner {
     ///
     /// The member cannot decide that: it waits for its proposals, which may need this disk.
     async fn abdicate_on_disk_fault(&self) {
-        let control = self.member_control();
+        let control = self.raft.control();
         let mut health = self.health.subscribe();
         while health
             .wait_for(|it| it.disk_fault().is_some())

@@ -2,7 +2,9 @@
 
 pub(crate) mod codec;
 pub(crate) mod driver;
+pub(crate) mod handle;
 pub(crate) mod inner;
+pub(crate) mod local;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_handler;
-pub(crate) mod propose;
+pub(crate) mod raft;

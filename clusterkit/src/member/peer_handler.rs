@@ -8,13 +8,14 @@ use bytes::Bytes;
 use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::{Greeting, SearchState};
-use clusterkit_core::member::message::{JoinReply, JoinRequest, Report, ReportReply};
+use clusterkit_core::member::message::{JoinRequest, Report, ReportReply};
 use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::inner::Inner;
+use crate::member::local::Phase;
 
 /// Answers the requests of peers.
 #[derive(Debug)]
@@ -31,11 +32,13 @@ impl PeerHandler for Peers {
                 };
                 let believed = question.as_ref().filter(|it| self.believes(proof, it));
                 if let Some(question) = believed {
-                    self.0.hear(question).await;
+                    self.0.discovery.hear(question).await;
                 }
-                let mut response = self.0.greeting(None, question.as_ref());
+                let mut response = self.0.discovery.greeting(None, question.as_ref());
                 if let Some(question) = &question {
-                    self.0.name_logged_process(&mut response, &question.from);
+                    self.0
+                        .discovery
+                        .name_logged_process(&mut response, &question.from);
                 }
                 Ok(encode(kind, &response))
             }
@@ -44,7 +47,7 @@ impl PeerHandler for Peers {
                 self.check_sender(proof, report.node)?;
                 self.check_sender(proof, report.lease.node)?;
                 let report = PeerRequest::Report(Box::new(report));
-                match self.0.ask_member(report).await {
+                match self.0.member.request(report).await {
                     Some(PeerReply::Report(reply)) => Ok(encode(kind, &reply)),
                     Some(_) => Ok(encode(kind, &ReportReply::NotLeader)),
                     None => Err(unavailable("this node cannot take reports")),
@@ -56,7 +59,7 @@ impl PeerHandler for Peers {
                     return Err(unavailable("the disk of this node is stalled"));
                 }
                 let probe = PeerRequest::Probe(decode(kind, &body)?);
-                match self.0.ask_member(probe).await {
+                match self.0.member.request(probe).await {
                     Some(PeerReply::Probe(reply)) => Ok(encode(kind, &reply)),
                     Some(PeerReply::Unavailable(reason)) => Err(unavailable(&reason)),
                     _ => Err(unavailable("this node is not a member")),
@@ -65,22 +68,27 @@ impl PeerHandler for Peers {
             RpcKind::Join => {
                 let mut request: JoinRequest = decode(kind, &body)?;
                 self.0
+                    .security
                     .check_candidate(proof, &mut request.spec, request.member)?;
-                Ok(encode(kind, &self.0.admit(request).await))
+                Ok(encode(kind, &self.0.member.admit(request).await))
             }
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
                 self.check_sender(proof, from)?;
-                self.0.answer_program(from, protocol, message).await
+                answer_program(&self.0, from, protocol, message).await
             }
             RpcKind::Certificate | RpcKind::Authority => {
-                self.0.answer_secured(proof, kind, &body).await
+                let heard_at = self.0.ownership.heard_at();
+                self.0
+                    .security
+                    .answer_secured(proof, kind, &body, heard_at)
+                    .await
             }
-            raft => match self.0.control() {
+            raft => match self.0.raft.try_control() {
                 // This request may wait long for news. It must not delay a node that stops.
                 Some(control) if raft == RpcKind::Follow => tokio::select! {
                     biased;
-                    () = self.0.stop.cancelled() => Err(unavailable("stopping")),
+                    () = self.0.local.stop.cancelled() => Err(unavailable("stopping")),
                     answer = control.handle(proof, raft, body) => answer,
                 },
                 Some(control) => control.handle(proof, raft, body).await,
@@ -94,7 +102,7 @@ impl Peers {
     /// Returns whether the sender of `greeting` is the node that it describes. A removed node may ask who this node is, but
     /// what it says does not count.
     fn believes(&self, proof: &Proof, greeting: &Greeting) -> bool {
-        let (Some(credentials), Proof::Key(proof)) = (&self.0.credentials, proof) else {
+        let (Some(credentials), Proof::Key(proof)) = (&self.0.security.credentials, proof) else {
             return true;
         };
         let claimed = greeting.from.raft_id;
@@ -111,7 +119,7 @@ impl Peers {
 
     /// Refuses a request in the name of another member than the one that sends it.
     fn check_sender(&self, proof: &Proof, from: RaftId) -> Result<(), PeerError> {
-        let state = self.0.control().map(|control| control.view());
+        let state = self.0.raft.try_control().map(|control| control.view());
         let state = state.map_or_else(Arc::default, |view| Arc::clone(&view.state));
         match proof.speaks_for(from, &state) {
             true => Ok(()),
@@ -122,15 +130,20 @@ impl Peers {
     }
 }
 
-impl Inner {
-    /// Handles a node that asks to become a member, or announces that it runs again.
-    pub(crate) async fn admit(&self, request: JoinRequest) -> JoinReply {
-        let request = PeerRequest::Join(Box::new(request));
-        match self.ask_member(request).await {
-            Some(PeerReply::Join(reply)) => reply,
-            _ => JoinReply::Later {
-                reason: String::from("this node is not a member yet, or it stops"),
-            },
-        }
+/// Passes a message of the program on another member to the [`Answerer`](crate::Answerer) of its protocol.
+async fn answer_program(
+    inner: &Inner,
+    from: RaftId,
+    protocol: &str,
+    message: Bytes,
+) -> Result<Bytes, PeerError> {
+    let Some(answerer) = inner.settings.answerers.get(protocol).cloned() else {
+        let reason = format!("this program does not speak `{protocol}`");
+        return Err(PeerError::Refused { reason });
+    };
+    if inner.local.phase() != Phase::Member {
+        return Err(unavailable("this node is not a member"));
     }
+    let answer = answerer.answer(from, message).await;
+    answer.map_err(|reason| unavailable(&reason))
 }

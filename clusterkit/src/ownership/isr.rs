@@ -1,10 +1,14 @@
 //! Lets an application declare that it enforces `min_in_sync`. The state machine then tracks eligible replicas.
 
-use clusterkit_core::command::Command;
+use clusterkit_core::command::{Command, Rejected};
+use clusterkit_core::control::{ControlPlane, ProposeError};
+use clusterkit_core::id::{Epoch, LogIndex, PartitionId, RaftId};
 use clusterkit_core::level::ELIGIBLE_REPLICAS;
+use clusterkit_core::member::Input;
 
 use crate::error::NodeError;
 use crate::node::ClusterKit;
+use crate::ownership::lease::OwnershipManager;
 
 impl ClusterKit {
     /// Declares that the application neither acknowledges nor exposes a write while fewer members of its partition are in
@@ -29,9 +33,62 @@ impl ClusterKit {
         if !view.state.enforces_min_in_sync() {
             let at = self.wall();
             self.inner()
+                .raft
                 .propose(Command::EnforceMinInSync { at })
                 .await?;
         }
         Ok(())
+    }
+}
+
+impl OwnershipManager {
+    /// Reports copies on other members that this node does not reach as their primary.
+    pub(crate) async fn report_unreached(
+        &self,
+        copies: Vec<(PartitionId, Epoch, RaftId)>,
+    ) -> Result<LogIndex, NodeError> {
+        let report = Command::Lagging {
+            reporter: self.raft.control().raft_id(),
+            incarnation: self.local.spec.incarnation,
+            copies,
+            lost: false,
+            at: self.clock.wall(),
+        };
+        Ok(self.raft.propose(report).await?.index)
+    }
+
+    /// Reports to the cluster that the copies of `partitions` on this node are lost. Returns the index of
+    /// the report in the log.
+    pub(crate) async fn report_lost(
+        &self,
+        partitions: &[PartitionId],
+    ) -> Result<LogIndex, NodeError> {
+        let control = self.raft.control();
+        let by = control.raft_id();
+        let mut view = control.view();
+        loop {
+            let copies = partitions.iter().filter_map(|&id| {
+                let partition = view.state.partition(id)?;
+                Some((id, partition.epoch, by))
+            });
+            let copies: Vec<_> = copies.collect();
+            let lost = copies.iter().map(|&(id, epoch, _)| (id, epoch));
+            self.member.tell(Input::Lost(lost.collect())).await;
+            let report = Command::Lagging {
+                reporter: by,
+                incarnation: self.local.spec.incarnation,
+                copies,
+                lost: true,
+                at: self.clock.wall(),
+            };
+            match self.raft.propose(report).await {
+                Ok(applied) => return Ok(applied.index),
+                // This node has not applied the whole log yet.
+                Err(ProposeError::Rejected(Rejected::StaleReport { .. })) => {
+                    view = control.changed(view.version).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 }

@@ -7,7 +7,7 @@
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::id::{ClusterId, PartitionId};
@@ -19,27 +19,65 @@ use clusterkit_core::time::Instant;
 use clusterkit_raft::codec;
 use clusterkit_raft::storage::{StorageError, WriteOp};
 
-use crate::member::inner::{Inner, Phase};
+use crate::config::options::Settings;
+use crate::member::handle::MemberHandle;
+use crate::member::local::{LocalNode, Phase};
+use crate::member::raft::RaftHandle;
+use crate::ownership::guards::Guards;
+use crate::rt::clock::Clock;
+use crate::rt::runtime::Runtimes;
 
 /// The key under which the data directory keeps the farewell of the last process that left one.
 const FAREWELL_KEY: &str = "farewell";
 
-impl Inner {
+/// Issues the ownership tokens of this node, and tracks the work that runs under them.
+pub(crate) struct OwnershipManager {
+    pub(crate) guards: Arc<Guards>,
+    /// Whether the application reports this node as down. It then issues no ownership tokens.
+    pub(crate) is_down: AtomicBool,
+    settings: Arc<Settings>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) runtimes: Runtimes,
+    pub(super) local: Arc<LocalNode>,
+    pub(super) raft: Arc<RaftHandle>,
+    pub(super) member: Arc<MemberHandle>,
+}
+
+impl OwnershipManager {
+    pub(crate) fn new(
+        settings: Arc<Settings>,
+        runtimes: Runtimes,
+        local: Arc<LocalNode>,
+        raft: Arc<RaftHandle>,
+        member: Arc<MemberHandle>,
+    ) -> Self {
+        Self {
+            guards: Arc::default(),
+            is_down: AtomicBool::new(false),
+            clock: Arc::clone(&settings.environment.clock),
+            settings,
+            runtimes,
+            local,
+            raft,
+            member,
+        }
+    }
+
     /// Ends the lease: when this function returns, this node issues no ownership tokens any more.
     pub(crate) async fn end_lease(&self) {
-        self.tell_member(Input::EndLease).await;
+        self.member.tell(Input::EndLease).await;
     }
 
     /// Saves for the next process that this one has ended its lease.
     pub(crate) fn leave_farewell(&self) -> Result<(), StorageError> {
-        let member = self.member.load();
+        let member = self.member.published.load();
         let farewell = member.as_ref().and_then(|member| member.lease.farewell());
-        let Some(left) = self.cluster().zip(farewell) else {
+        let Some(left) = self.local.cluster().zip(farewell) else {
             return Ok(());
         };
         let value = codec::encode(FAREWELL_KEY, &left);
         let value = value.expect("invariant: a farewell is plain data and always encodes");
-        self.storage.write(&[WriteOp::SetMeta {
+        self.local.storage.write(&[WriteOp::SetMeta {
             key: FAREWELL_KEY,
             value: value.into(),
         }])
@@ -48,15 +86,15 @@ impl Inner {
     /// Returns the farewell that an earlier process left in this cluster. If it cannot be read, the
     /// cluster waits until the lease of that process has expired.
     pub(crate) fn found_farewell(&self) -> Option<Farewell> {
-        let bytes = self.storage.meta(FAREWELL_KEY).ok()??;
+        let bytes = self.local.storage.meta(FAREWELL_KEY).ok()??;
         let (cluster, farewell): (ClusterId, Farewell) =
             codec::decode(FAREWELL_KEY, &bytes).ok()?;
-        (self.cluster() == Some(cluster)).then_some(farewell)
+        (self.local.cluster() == Some(cluster)).then_some(farewell)
     }
 
     /// Returns whether the lease of this node is live.
     pub(crate) fn has_lease(&self) -> bool {
-        let member = self.member.load();
+        let member = self.member.published.load();
         let lease = member.as_ref().map(|it| &it.lease);
         lease.is_some_and(|lease| lease.is_live(self.lease_clock(lease)))
     }
@@ -69,9 +107,9 @@ impl Inner {
     /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
     /// last lease.
     pub(crate) fn heard_at(&self) -> Instant {
-        let member = self.member.load();
+        let member = self.member.published.load();
         let until = member.as_ref().and_then(|it| it.lease.until());
-        until.map_or(self.started, |until| {
+        until.map_or(self.local.started, |until| {
             until - self.settings.timing.leases.lease
         })
     }
@@ -85,11 +123,13 @@ impl Inner {
             return Err(NoToken::LeaseOver);
         }
         loop {
-            let member = self.member.load();
-            let view = self.view();
+            let member = self.member.published.load();
+            let view = self.raft.view();
             // Both must be current at one moment: with a newer lease, an older state could name this node as
             // the primary of a partition that it has released.
-            if member.as_ref().map(Arc::as_ptr) != self.member.load().as_ref().map(Arc::as_ptr) {
+            if member.as_ref().map(Arc::as_ptr)
+                != self.member.published.load().as_ref().map(Arc::as_ptr)
+            {
                 continue;
             }
             let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
@@ -113,7 +153,7 @@ impl Inner {
     ) -> Result<OwnershipToken, NoToken> {
         let ask = |view: &View| self.ownership_of_new_work(view, partition);
         // A node that stops waits for guarded writes, so they must not wait for a token.
-        let stopping = self.stopping.cancelled();
+        let stopping = self.local.stopping.cancelled();
         self.await_token(partition, ask, stopping).await
     }
 
@@ -133,22 +173,22 @@ impl Inner {
         ask: impl Fn(&View) -> Result<OwnershipToken, NoToken>,
         no_time: impl Future<Output = ()>,
     ) -> Result<OwnershipToken, NoToken> {
-        if let Ok(token) = ask(&self.view()) {
+        if let Ok(token) = ask(&self.raft.view()) {
             return Ok(token);
         }
         let limit = self.settings.timing.leases.wait() * 2;
         let asking = async {
             let mut no_time = pin!(no_time);
-            let mut member = self.member_news.subscribe();
+            let mut member = self.member.changes.subscribe();
             loop {
-                let view = self.view();
+                let view = self.raft.view();
                 let answer = ask(&view);
                 let is_final = matches!(answer, Ok(_) | Err(NoToken::Superseded { .. }));
                 if is_final || !self.may_own(&view, partition) {
                     return answer;
                 }
                 tokio::select! {
-                    _ = self.member_control().changed(view.version) => {}
+                    _ = self.raft.control().changed(view.version) => {}
                     Ok(()) = member.changed() => {}
                     () = &mut no_time => return answer,
                 }
@@ -156,7 +196,7 @@ impl Inner {
         };
         // The box keeps the future of each write small.
         let asked = Box::pin(self.runtimes.timeout(limit, asking)).await;
-        asked.unwrap_or_else(|_| ask(&self.view()))
+        asked.unwrap_or_else(|_| ask(&self.raft.view()))
     }
 
     /// Returns the token of `partition`, unless another node is about to take over.
@@ -174,11 +214,11 @@ impl Inner {
     /// Returns whether this node is the primary of `partition` in the applied state, or may become
     /// the primary because the partition has none.
     fn may_own(&self, view: &View, partition: PartitionId) -> bool {
-        let Some((me, record)) = self.raft_id().zip(view.state.partition(partition)) else {
+        let Some((me, record)) = self.local.raft_id().zip(view.state.partition(partition)) else {
             return false;
         };
         let is_down = self.is_down.load(Ordering::SeqCst);
-        let may_serve = self.phase() <= Phase::Member && !is_down;
+        let may_serve = self.local.phase() <= Phase::Member && !is_down;
         may_serve
             && match record.primary {
                 Some(primary) => primary == me,

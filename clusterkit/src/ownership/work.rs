@@ -17,6 +17,7 @@ use crate::error::GuardError;
 use crate::member::inner::Inner;
 use crate::node::ClusterKit;
 use crate::ownership::guards::Running;
+use crate::ownership::lease::OwnershipManager;
 
 /// How long before the end of its token a job is stopped.
 const MARGIN: Duration = Duration::from_millis(20);
@@ -58,7 +59,7 @@ impl Owned {
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         let view = self.inner.view();
-        view.state.handover(self.partition()).is_some() || self.inner.stopping.is_cancelled()
+        view.state.handover(self.partition()).is_some() || self.inner.local.stopping.is_cancelled()
     }
 
     /// Waits until another node wants to take over the partition, or this node stops.
@@ -66,13 +67,13 @@ impl Owned {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn releasing(&self) {
-        let control = self.inner.member_control();
+        let control = self.inner.raft.control();
         let mut view = control.view();
         while view.state.handover(self.partition()).is_none() {
             tokio::select! {
                 newer = control.changed(view.version) => view = newer,
                 // Perhaps no other node can take over, and nothing changes.
-                () = self.inner.stopping.cancelled() => return,
+                () = self.inner.local.stopping.cancelled() => return,
             }
         }
     }
@@ -127,9 +128,9 @@ impl ClusterKit {
         partition: PartitionId,
         write: impl AsyncFnOnce(OwnershipToken) -> T,
     ) -> Result<T, GuardError> {
-        let (token, _running) = self.inner().begin_work(partition).await?;
-        let written = self.inner().as_work(token, write(token)).await;
-        match self.inner().await_renewal(&token).await {
+        let (token, _running) = self.inner().ownership.begin_work(partition).await?;
+        let written = self.inner().ownership.as_work(token, write(token)).await;
+        match self.inner().ownership.await_renewal(&token).await {
             Ok(_) => Ok(written),
             Err(reason) => Err(GuardError::Lost(reason)),
         }
@@ -182,16 +183,16 @@ impl ClusterKit {
         job: impl AsyncFnOnce(Owned) -> T,
     ) -> Result<T, GuardError> {
         let inner = self.inner();
-        let (token, _running) = inner.begin_work(partition).await?;
+        let (token, _running) = inner.ownership.begin_work(partition).await?;
         let owned = Owned {
             inner: Arc::clone(inner),
             token,
         };
-        let job = inner.as_work(token, job(owned));
-        let (mut job, mut lost) = (pin!(job), pin!(inner.lost(&token)));
+        let job = inner.ownership.as_work(token, job(owned));
+        let (mut job, mut lost) = (pin!(job), pin!(inner.ownership.lost(&token)));
         poll_fn(|context| {
             // The task may not have run since the token ended.
-            if let Err(reason) = inner.continue_work(&token) {
+            if let Err(reason) = inner.ownership.continue_work(&token) {
                 return Poll::Ready(Err(GuardError::Lost(reason)));
             }
             if let Poll::Ready(reason) = lost.as_mut().poll(context) {
@@ -203,7 +204,7 @@ impl ClusterKit {
     }
 }
 
-impl Inner {
+impl OwnershipManager {
     /// Runs the code of a piece of work, so that [`Self::begin_work`] recognises it.
     fn as_work<T>(
         &self,
@@ -238,7 +239,7 @@ impl Inner {
             let token = token.map_err(GuardError::NotOwner)?;
             let running = self.guards.begin(&token).map_err(GuardError::NotOwner)?;
             // Only now does the cluster wait for this work. A handover that began before has not seen it.
-            let is_waited_for = self.view().state.handover(partition).is_none();
+            let is_waited_for = self.raft.view().state.handover(partition).is_none();
             if is_waited_for && self.renew_ownership(&token).is_ok() {
                 return Ok((token, Some(running)));
             }
@@ -252,9 +253,9 @@ impl Inner {
 
     /// Waits until a job that began with `token` may not continue, and returns the reason.
     async fn lost(&self, token: &OwnershipToken) -> NoToken {
-        let mut member = self.member_news.subscribe();
+        let mut member = self.member.changes.subscribe();
         loop {
-            let view = self.view();
+            let view = self.raft.view();
             let newer = match self.continue_work(token) {
                 Ok(newer) => newer,
                 Err(reason) => return reason,
@@ -264,7 +265,7 @@ impl Inner {
                 .saturating_since(self.clock.now() + MARGIN);
             let changed = async {
                 tokio::select! {
-                    _ = self.member_control().changed(view.version) => {}
+                    _ = self.raft.control().changed(view.version) => {}
                     Ok(()) = member.changed() => {}
                 }
             };

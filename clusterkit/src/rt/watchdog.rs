@@ -67,7 +67,7 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
     loop {
         asked.notify_one();
         tokio::select! {
-            () = inner.stop.cancelled() => return,
+            () = inner.local.stop.cancelled() => return,
             () = gone.cancelled() => break,
             () = tokio::time::sleep(TICK) => {}
         }
@@ -79,26 +79,24 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
                 program ran during that time; run blocking code with tokio::task::spawn_blocking"
             );
         }
-        inner.note_blocked(blocked_for >= inner.settings.blocked_limit);
+        note_blocked(&inner, blocked_for >= inner.settings.blocked_limit);
     }
     stop();
 }
 
-impl Inner {
-    fn note_blocked(&self, blocked: bool) {
-        let changed = self.health.send_if_modified(|known| {
-            let changed = known.blocked != blocked;
-            known.blocked = blocked;
-            changed
-        });
-        if changed && blocked {
-            let blocked_for = self.settings.blocked_limit;
-            tracing::error!(
-                ?blocked_for,
-                "the program's async runtime is blocked: this node \
+fn note_blocked(inner: &Inner, blocked: bool) {
+    let changed = inner.health.send_if_modified(|known| {
+        let changed = known.blocked != blocked;
+        known.blocked = blocked;
+        changed
+    });
+    if changed && blocked {
+        let blocked_for = inner.settings.blocked_limit;
+        tracing::error!(
+            ?blocked_for,
+            "the program's async runtime is blocked: this node \
                 reports itself as unhealthy, so that its primaries move to other nodes"
-            );
-        }
+        );
     }
 }
 

@@ -22,15 +22,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::NodeError;
 use crate::member::codec::{decode, encode, unavailable};
-use crate::member::inner::Inner;
 use crate::security::credentials::Credentials;
 use crate::security::keygen::new_key;
+use crate::security::manager::{ANSWER_LIMIT, SecurityManager};
 
 /// How often the leader counts the copies of the key.
 const COUNT_EVERY: Duration = Duration::from_secs(60);
-
-/// How long another member may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// How long the leader may take to replace the authority.
 const REPLACE_LIMIT: Duration = Duration::from_secs(10);
@@ -103,7 +100,7 @@ struct Keepers {
     silent: Vec<String>,
 }
 
-impl Inner {
+impl SecurityManager {
     /// Makes a new authority. Returns until when the former one counts, too.
     pub(crate) async fn rotate_authority(
         &self,
@@ -111,7 +108,7 @@ impl Inner {
     ) -> Result<Option<UnixMillis>, NodeError> {
         overlap.check()?;
         let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
-        let control = self.member_control();
+        let control = self.raft.control();
         let (needed, current) = (AUTHORITY_CHANGES, control.view().state.feature_level());
         if current < needed {
             return Err(ProposeError::NeedsLevel { needed, current }.into());
@@ -150,7 +147,7 @@ impl Inner {
         let failed = |error: KeyError| NodeError::Keys {
             reason: describe(&error),
         };
-        let (view, now) = (self.view(), self.clock.wall());
+        let (view, now) = (self.raft.view(), self.clock.wall());
         let cluster = view.state.cluster().ok_or(NodeError::NoAuthority)?;
         let key = new_key(&*self.settings.environment.entropy);
         let new = AuthorityKey::new(key.map_err(failed)?, cluster);
@@ -189,7 +186,7 @@ impl Inner {
             at: now,
             by: None,
         };
-        match self.propose(command).await {
+        match self.raft.propose(command).await {
             Ok(_) => Ok(Replaced { key, former_until }),
             Err(error) => {
                 if !matches!(error, ProposeError::Unknown { .. }) {
@@ -223,7 +220,7 @@ impl Inner {
     }
 
     async fn ask_leader_to_replace(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
-        let (view, kind) = (self.view(), RpcKind::Authority);
+        let (view, kind) = (self.raft.view(), RpcKind::Authority);
         let leader = view.leadership.leader.and_then(|it| view.state.node(it));
         let leader = leader.ok_or_else(|| ProposeError::NoLeader {
             reason: String::from("this node cannot replace the authority itself"),
@@ -259,7 +256,7 @@ impl Inner {
                 overlap_ms: Some(time),
             } => Overlap::For(Duration::from_millis(time)),
         };
-        if !self.keeps_authority(self.member_control().raft_id()) {
+        if !self.keeps_authority(self.raft.control().raft_id()) {
             return Err(unavailable("this node does not keep the authority"));
         }
         let replaced = match overlap.check() {
@@ -284,13 +281,16 @@ impl Inner {
             return Ok(());
         }
         let authority = succession.former;
-        let dropped = self.propose(Command::DropAuthority { authority, at }).await;
+        let dropped = self
+            .raft
+            .propose(Command::DropAuthority { authority, at })
+            .await;
         dropped.map(|_| ()).map_err(|error| describe(&error))
     }
 
     /// Asks every voter and standby whether it has the key of the authority.
     async fn ask_keepers(&self, credentials: &Credentials, view: &View) -> Keepers {
-        let (me, kind) = (self.member_control().raft_id(), RpcKind::Authority);
+        let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let others = view.state.nodes();
         let others = others.filter(|it| it.raft_id != me && self.keeps_authority(it.raft_id));
         let asked = others.map(async |node| {

@@ -8,8 +8,8 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_tls::OwnCertificate;
 
 use crate::config::options::{Settings, read_file};
-use crate::member::inner::Inner;
 use crate::security::credentials::Credentials;
+use crate::security::manager::SecurityManager;
 
 /// How often the node reads the files.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -89,8 +89,8 @@ pub(crate) fn show(
 }
 
 /// Shows what the files have until the node stops.
-pub(crate) async fn run(inner: Arc<Inner>) {
-    let (Some(mut files), Some(credentials)) = (Files::of(&inner.settings), &inner.credentials)
+pub(crate) async fn run(manager: Arc<SecurityManager>) {
+    let (Some(mut files), Some(credentials)) = (Files::of(&manager.settings), &manager.credentials)
     else {
         return;
     };
@@ -101,9 +101,9 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     loop {
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = inner.stop.cancelled() => return,
+            () = manager.stop.cancelled() => return,
         }
-        let looking = inner.settings.environment.execution.run(move || {
+        let looking = manager.settings.environment.execution.run(move || {
             let found = files.look();
             (files, found)
         });

@@ -4,4 +4,6 @@ pub(crate) mod ca;
 pub(crate) mod credentials;
 pub(crate) mod external_cert;
 pub(crate) mod keygen;
+pub(crate) mod manager;
 pub(crate) mod renewal;
+pub(crate) mod tokens;

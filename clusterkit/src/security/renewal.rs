@@ -6,22 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::command::{Applied, Command};
+use clusterkit_core::command::Command;
 use clusterkit_core::control::{ControlPlane, ProposeError, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::security::{Grant, Proof, Security, Signer, Standing, TokenRecord};
+use clusterkit_core::security::{Proof, Security, Signer, Standing};
 use clusterkit_core::text::describe;
-use clusterkit_core::time::UnixMillis;
-use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
-use clusterkit_tls::{MEMBER_LIFETIME, Token, key_id};
+use clusterkit_core::time::{Instant, UnixMillis};
+use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind};
+use clusterkit_tls::{MEMBER_LIFETIME, key_id};
 
-use crate::error::NodeError;
 use crate::member::codec::{decode, encode, unavailable};
-use crate::member::inner::Inner;
 use crate::security::ca::Copies;
 use crate::security::credentials::{Certified, Credentials};
-use crate::security::keygen::new_token;
+use crate::security::manager::SecurityManager;
+use crate::security::tokens::JOIN_LIFETIME;
 
 /// How often the node looks whether something is due although the log has not changed.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
@@ -32,27 +31,21 @@ const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The pause after something has failed.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long another member may take to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-
-/// How long the token that a new cluster makes lets nodes join.
-const JOIN_LIFETIME: Duration = Duration::from_secs(86_400);
-
 /// Keeps the certificate, the keys and the authority of this node current until it stops.
-pub(crate) async fn run(inner: Arc<Inner>) {
-    let Some(credentials) = inner.credentials.clone() else {
+pub(crate) async fn run(manager: Arc<SecurityManager>) {
+    let Some(credentials) = manager.credentials.clone() else {
         return;
     };
-    let control = Arc::clone(inner.member_control());
+    let control = Arc::clone(manager.raft.control());
     let mut view = control.view();
     let (mut written, mut failures) = (None, 0_u32);
     let mut copies = Copies::default();
     loop {
-        let looked_at = inner.clock.wall();
-        let pause = match inner.secure(&credentials, &view, &mut copies).await {
+        let looked_at = manager.clock.wall();
+        let pause = match manager.secure(&credentials, &view, &mut copies).await {
             Ok(()) => {
                 failures = 0;
-                inner.next_look(&credentials)
+                manager.next_look(&credentials)
             }
             Err(reason) => {
                 tracing::debug!(%reason, "a step to secure this node will be repeated");
@@ -80,8 +73,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         tokio::select! {
             () = changed => {}
             () = tokio::time::sleep(pause) => view = control.view(),
-            () = inner.clock_step(looked_at) => view = control.view(),
-            () = inner.stop.cancelled() => return,
+            () = manager.clock_step(looked_at) => view = control.view(),
+            () = manager.stop.cancelled() => return,
         }
     }
 }
@@ -113,7 +106,7 @@ fn keep_certificate(credentials: &Credentials, answer: &Bytes) -> Result<(), Str
     kept.map_err(|error| describe(&error))
 }
 
-impl Inner {
+impl SecurityManager {
     /// Waits until the wall clock, which showed `last`, has jumped in either direction.
     async fn clock_step(&self, mut last: UnixMillis) {
         loop {
@@ -128,7 +121,7 @@ impl Inner {
 
     /// Returns after which time something may be due although the log has not changed.
     fn next_look(&self, credentials: &Credentials) -> Duration {
-        let (now, view) = (self.clock.wall(), self.view());
+        let (now, view) = (self.clock.wall(), self.raft.view());
         let succession = view.state.security().succession.as_ref();
         let ends = succession.map(|it| it.until).into_iter();
         let next = ends.chain([credentials.renews_at()]).min();
@@ -164,7 +157,7 @@ impl Inner {
                 return Ok(false);
             };
             let command = Command::AddAuthority { authority, at };
-            self.propose(command).await.map_err(told)?;
+            self.raft.propose(command).await.map_err(told)?;
         }
         if let Some(token) = credentials.new_token()
             && credentials.authority().is_some()
@@ -205,7 +198,7 @@ impl Inner {
                 introduction: Arc::from(introduction),
                 at,
             };
-            let introduced = self.propose(command).await;
+            let introduced = self.raft.propose(command).await;
             introduced.map_err(|error| describe(&error))?;
         }
         Ok(())
@@ -217,7 +210,7 @@ impl Inner {
         credentials: &Credentials,
         view: &View,
     ) -> Result<(), String> {
-        let keeps = self.keeps_authority(self.member_control().raft_id());
+        let keeps = self.keeps_authority(self.raft.control().raft_id());
         if keeps && credentials.authority().is_none() {
             let kind = RpcKind::Authority;
             let secret = self.ask_members(view, kind, Bytes::new()).await?;
@@ -226,41 +219,6 @@ impl Inner {
         }
         let forgotten = credentials.forget_former_authorities();
         forgotten.map_err(|error| describe(&error))
-    }
-
-    /// Asks the other members one after the other, the leader first. Returns the first answer.
-    pub(crate) async fn ask_members(
-        &self,
-        view: &View,
-        kind: RpcKind,
-        body: Bytes,
-    ) -> Result<Bytes, String> {
-        let (leader, me) = (view.leadership.leader, self.member_control().raft_id());
-        let others = view.state.nodes();
-        let others = others.filter(|it| it.status.is_live() && it.raft_id != me);
-        let mut members: Vec<_> = others.collect();
-        members.sort_by_key(|node| Some(node.raft_id) != leader);
-        let members = members.into_iter();
-        let peers = members.map(|node| PeerAddress::member(node.raft_id, node.peer_address()));
-        self.ask_peers(peers.collect(), kind, body).await
-    }
-
-    pub(crate) async fn ask_peers(
-        &self,
-        peers: Vec<PeerAddress>,
-        kind: RpcKind,
-        body: Bytes,
-    ) -> Result<Bytes, String> {
-        let mut last = String::from("no other member is known");
-        for peer in peers {
-            let asked = self.transport.send(&peer, kind, body.clone());
-            match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => last = describe(&error),
-                Err(_) => last = format!("{peer} did not answer within {ANSWER_LIMIT:?}"),
-            }
-        }
-        Err(last)
     }
 
     /// Gets the first certificate of a node that was just admitted, from one of the members at `addresses`.
@@ -278,18 +236,13 @@ impl Inner {
         Ok(())
     }
 
-    /// Returns whether `member` keeps the key of the authority: voters and standbys do.
-    pub(crate) fn keeps_authority(&self, member: RaftId) -> bool {
-        let stats = self.member_control().stats();
-        stats.voters.contains(&member) || stats.learners.contains(&member)
-    }
-
     /// Answers a member that asks for a certificate, or for the key of the authority.
     pub(crate) async fn answer_secured(
         &self,
         proof: &Proof,
         kind: RpcKind,
         body: &Bytes,
+        heard_at: Instant,
     ) -> Result<Bytes, PeerError> {
         let refused = |reason: &str| PeerError::Refused {
             reason: reason.to_owned(),
@@ -301,11 +254,11 @@ impl Inner {
             // A certificate is of use only to the holder of the key, so every node may ask for it.
             let is_passed_on = proof.key != key_id(body);
             if credentials.authority().is_none() && !is_passed_on {
-                let view = self.view();
+                let view = self.raft.view();
                 let answer = self.ask_members(&view, kind, body.clone()).await;
                 return answer.map_err(|reason| unavailable(&reason));
             }
-            let silent = self.clock.now().saturating_since(self.heard_at());
+            let silent = self.clock.now().saturating_since(heard_at);
             if silent > MEMBER_LIFETIME {
                 return Err(unavailable(
                     "this node has not heard from a leader for 30 days",
@@ -330,77 +283,12 @@ impl Inner {
         Ok(key.key().secret().into())
     }
 
-    /// Records `token` in the log.
-    pub(crate) async fn add_token(
-        &self,
-        token: &Token,
-        name: &str,
-        lifetime: Option<Duration>,
-        uses_left: Option<u32>,
-        operator: Option<&str>,
-    ) -> Result<Applied, NodeError> {
-        let credentials = self.credentials.as_ref().ok_or(NodeError::NotSecured)?;
-        let introduction = credentials.introduce(token).ok_or(NodeError::NoAuthority)?;
-        let at = self.clock.wall();
-        let token = TokenRecord {
-            id: token.id(),
-            name: Arc::from(name),
-            grant: token.grant(),
-            introduction: Arc::from(introduction),
-            created_at: at,
-            expires_at: lifetime.map(|lifetime| at + lifetime),
-            uses_left,
-            revoked: false,
-        };
-        let command = Command::AddToken {
-            token,
-            at,
-            by: None,
-        };
-        Ok(self.propose_for(operator, command).await?)
-    }
-
-    /// Makes a token for `grant` and records it in the log.
-    pub(crate) async fn create_token(
-        &self,
-        grant: Grant,
-        name: &str,
-        lifetime: Option<Duration>,
-        uses: Option<u32>,
-        operator: Option<&str>,
-    ) -> Result<Token, NodeError> {
-        let token = new_token(&*self.settings.environment.entropy, grant);
-        let token = token.map_err(|error| NodeError::Keys {
-            reason: error.to_string(),
-        })?;
-        let lifetime = lifetime.or_else(|| (grant == Grant::Join).then_some(JOIN_LIFETIME));
-        // A node that lags would make the token for an authority that has been replaced.
-        self.member_control().read_barrier().await?;
-        let added = self.add_token(&token, name, lifetime, uses, operator);
-        added.await?;
-        Ok(token)
-    }
-
-    /// Revokes the token `name`. Nodes that have joined with it stay members.
-    pub(crate) async fn revoke_token(
-        &self,
-        name: &str,
-        operator: Option<&str>,
-    ) -> Result<Applied, NodeError> {
-        let command = Command::RevokeToken {
-            name: Arc::from(name),
-            at: self.clock.wall(),
-            by: None,
-        };
-        Ok(self.propose_for(operator, command).await?)
-    }
-
     /// Records the authority and the token of the cluster that this node has just formed: other nodes can join only then.
     pub(crate) async fn secure_founded(&self) -> Result<(), String> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
         };
-        let control = self.member_control();
+        let control = self.raft.control();
         let mut view = control.view();
         self.record(credentials, &view).await?;
         while !view.state.is_secured() || view.state.security().tokens.is_empty() {

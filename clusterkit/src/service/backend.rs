@@ -34,7 +34,8 @@ use clusterkit_raft::transport::PeerHandler;
 use crate::admin::placement::{Explained, Rebalance};
 use crate::config::address::HostPort;
 use crate::error::NodeError;
-use crate::member::inner::{Inner, Phase};
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
 use crate::member::peer_handler::Peers;
 use crate::security::ca::Overlap;
 
@@ -80,7 +81,7 @@ impl Backend for NodeBackend {
     }
 
     fn access(&self, head: &Request) -> Access {
-        let Some(credentials) = &self.inner.credentials else {
+        let Some(credentials) = &self.inner.security.credentials else {
             return Access::Open;
         };
         let reception = &self.inner.settings.reception;
@@ -92,18 +93,18 @@ impl Backend for NodeBackend {
                 may_read: reception.open_reads,
             },
             // Only a node that hears no leader may need the log of a member that it does not know.
-            Access::Known(Standing::Newer(member)) if self.inner.has_lease() => {
+            Access::Known(Standing::Newer(member)) if self.inner.ownership.has_lease() => {
                 let text = format!("this node has a leader, and does not know member {member}");
                 Access::Later(text)
             }
             // This node has the newest tokens.
-            Access::Later(reason) if self.inner.has_lease() => Access::Unproven(reason),
+            Access::Later(reason) if self.inner.ownership.has_lease() => Access::Unproven(reason),
             access => access,
         }
     }
 
     fn authorities(&self) -> Option<String> {
-        let credentials = self.inner.credentials.as_ref()?;
+        let credentials = self.inner.security.credentials.as_ref()?;
         Some(credentials.authorities())
     }
 
@@ -116,7 +117,7 @@ impl Backend for NodeBackend {
             Some(0) => Overlap::None,
             Some(seconds) => Overlap::For(Duration::from_secs(seconds)),
         };
-        let rotated = self.inner.rotate_authority(overlap).await;
+        let rotated = self.inner.security.rotate_authority(overlap).await;
         rotated.map_err(|error| problem(&error))
     }
 
@@ -126,25 +127,26 @@ impl Backend for NodeBackend {
         operator: Option<&str>,
     ) -> Result<String, Problem> {
         let (grant, lifetime) = (wanted.grant.0, wanted.expires_in_s.map(Duration::from_secs));
-        let made = self
-            .inner
-            .create_token(grant, &wanted.name, lifetime, wanted.uses, operator);
+        let made =
+            self.inner
+                .security
+                .create_token(grant, &wanted.name, lifetime, wanted.uses, operator);
         made.await
             .map(|token| token.to_string())
             .map_err(|error| problem(&error))
     }
 
     async fn revoke_token(&self, name: &str, operator: Option<&str>) -> Result<Applied, Problem> {
-        let revoked = self.inner.revoke_token(name, operator).await;
+        let revoked = self.inner.security.revoke_token(name, operator).await;
         revoked.map_err(|error| problem(&error))
     }
 
     fn control(&self) -> Option<Arc<dyn ControlPlane>> {
         // A node that was removed must not serve its last topology.
-        if self.inner.phase() >= Phase::Left {
+        if self.inner.local.phase() >= Phase::Left {
             return None;
         }
-        let control: Arc<dyn ControlPlane> = self.inner.control()?.clone();
+        let control: Arc<dyn ControlPlane> = self.inner.raft.try_control()?.clone();
         Some(control)
     }
 
@@ -154,19 +156,19 @@ impl Backend for NodeBackend {
 
     fn identity(&self) -> PeerIdentity {
         PeerIdentity {
-            cluster: self.inner.cluster(),
-            raft_id: self.inner.raft_id(),
+            cluster: self.inner.local.cluster(),
+            raft_id: self.inner.local.raft_id(),
         }
     }
 
     fn info(&self) -> NodeInfo {
         let time = self.inner.time();
-        let silent = time.now.saturating_since(self.inner.heard_at());
+        let silent = time.now.saturating_since(self.inner.ownership.heard_at());
         let silent = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
         NodeInfo {
-            id: self.inner.spec.id.clone(),
-            name: Arc::clone(&self.inner.spec.name),
-            uptime: time.now.saturating_since(self.inner.started),
+            id: self.inner.local.spec.id.clone(),
+            name: Arc::clone(&self.inner.local.spec.name),
+            uptime: time.now.saturating_since(self.inner.local.started),
             now: time.wall,
             last_sync: UnixMillis(time.wall.0.saturating_sub(silent)),
         }
@@ -185,16 +187,16 @@ impl Backend for NodeBackend {
     }
 
     fn has_majority(&self) -> bool {
-        self.inner.has_lease()
+        self.inner.ownership.has_lease()
     }
 
     fn status(&self, view: &View) -> StatusDocument {
-        let stats = self.inner.control().map(|control| control.stats());
+        let stats = self.inner.raft.try_control().map(|control| control.stats());
         let stats = stats.map(|stats| (stats.voters, stats.learners));
         let (voters, standbys) = stats.unwrap_or_default();
         let votes = Votes {
             voters,
-            have_majority: self.inner.has_lease(),
+            have_majority: self.inner.ownership.has_lease(),
             standbys,
         };
         let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
@@ -211,7 +213,7 @@ impl Backend for NodeBackend {
             help,
             value: FigureValue::Counter(value),
         };
-        let credentials = self.inner.credentials.as_ref();
+        let credentials = self.inner.security.credentials.as_ref();
         let has_key = credentials.is_some_and(|it| it.authority().is_some());
         let ends = credentials
             .and_then(|it| it.certificate_ends())
@@ -297,7 +299,7 @@ impl Backend for NodeBackend {
             HostPort::parse_fixed(field, text).map_err(|error| invalid(&error))
         };
         // An address that means every interface is taken to be on this machine.
-        let here = fixed("address", &self.inner.spec.address)?;
+        let here = fixed("address", &self.inner.local.spec.address)?;
         let address = fixed("node.ip", &address)?.on(&here.host);
         let mut services = BTreeMap::new();
         for (name, service) in node.services {
@@ -305,23 +307,28 @@ impl Backend for NodeBackend {
             services.insert(name, service.on(&address.host).to_string());
         }
         let address = address.to_string();
-        let who = self.inner.identify(&address).await.map_err(|error| {
-            let message =
-                format!("node `{id}` announced {address}, but no node answers there: {error}");
-            Problem::new(ProblemCode::AddressUnverified, message)
-        })?;
+        let who = self
+            .inner
+            .discovery
+            .identify(&address)
+            .await
+            .map_err(|error| {
+                let message =
+                    format!("node `{id}` announced {address}, but no node answers there: {error}");
+                Problem::new(ProblemCode::AddressUnverified, message)
+            })?;
         let mut spec = NodeSpec::new(id, who.from.disk, &address);
         spec.incarnation = who.from.incarnation;
         // The feature level of the node is not known until its process announces itself. Until
         // then, the node must not change the level of the cluster.
-        let control = self.inner.control();
+        let control = self.inner.raft.try_control();
         spec.feature_level = control.map_or(0, |control| control.view().state.feature_level());
         spec.services = Arc::new(services);
         if !node.name.is_empty() {
             spec.name = Arc::from(node.name.as_str());
         }
         let request = JoinRequest::new(spec);
-        match self.inner.admit(request).await {
+        match self.inner.member.admit(request).await {
             JoinReply::Admitted { cluster, .. } => {
                 let nodes = self.inner.view().state.nodes().len();
                 Ok(JoinReplyDocument::new(cluster.to_string(), nodes, node.id))
@@ -442,7 +449,7 @@ impl Backend for NodeBackend {
     }
 
     fn operations(&self) -> (Vec<Operation>, Option<bool>) {
-        let member = self.inner.member.load();
+        let member = self.inner.member.published.load();
         let protected = member.as_ref().and_then(|member| member.protected);
         (self.inner.operations(), protected)
     }

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
-use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport, TransportError};
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
-use crate::member::codec::unavailable;
-use crate::member::inner::{Inner, Phase};
+use crate::member::local::Phase;
 use crate::node::ClusterKit;
 
 /// The longest name of a protocol, in bytes.
@@ -45,7 +44,10 @@ impl ClusterKit {
         limit: Duration,
     ) -> Result<Bytes, AskError> {
         let inner = self.inner();
-        let me = inner.raft_id().filter(|_| inner.phase() == Phase::Member);
+        let me = inner
+            .local
+            .raft_id()
+            .filter(|_| inner.local.phase() == Phase::Member);
         let me = me.ok_or_else(|| AskError::NotDelivered("this node is not a member".into()))?;
         let view = inner.view();
         let Some(node) = view.state.node(to) else {
@@ -72,25 +74,5 @@ impl ClusterKit {
             Ok(Err(error)) => Err(AskError::Unanswered(describe(&error))),
             Err(_) => Err(AskError::Unanswered(format!("no answer within {limit:?}"))),
         }
-    }
-}
-
-impl Inner {
-    /// Passes a message of the program on another member to the [`Answerer`] of its protocol.
-    pub(crate) async fn answer_program(
-        &self,
-        from: RaftId,
-        protocol: &str,
-        message: Bytes,
-    ) -> Result<Bytes, PeerError> {
-        let Some(answerer) = self.settings.answerers.get(protocol).cloned() else {
-            let reason = format!("this program does not speak `{protocol}`");
-            return Err(PeerError::Refused { reason });
-        };
-        if self.phase() != Phase::Member {
-            return Err(unavailable("this node is not a member"));
-        }
-        let answer = answerer.answer(from, message).await;
-        answer.map_err(|reason| unavailable(&reason))
     }
 }

@@ -220,7 +220,7 @@ impl OwnerLayer {
             let silent = self
                 .node
                 .now()
-                .saturating_since(inner.heard_at().max(begun));
+                .saturating_since(inner.ownership.heard_at().max(begun));
             let is_cut_off = view.state.config().strict_lease && silent > wait * CUT_OFF_LEASES;
             if is_cut_off || self.owning_process(partition) != process {
                 return;
@@ -469,7 +469,7 @@ impl ClusterKit {
     pub fn endpoints(&self) -> Endpoints {
         let backend = NodeBackend::new(Arc::clone(self.inner())).without_program();
         let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
-        Endpoints::new(api, self.inner().stop.clone())
+        Endpoints::new(api, self.inner().local.stop.clone())
     }
 }
 

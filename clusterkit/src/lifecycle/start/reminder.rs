@@ -26,7 +26,7 @@ impl Reminder {
         }
         tracing::info!(%why, "waiting for other nodes");
         self.said = Some((why.to_owned(), now));
-        let waits_for = inner.waits_for.lock();
+        let waits_for = inner.local.waits_for.lock();
         *waits_for.unwrap_or_else(PoisonError::into_inner) =
             format!("this node has not joined a cluster yet: {why}");
     }

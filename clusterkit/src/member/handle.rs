@@ -1,0 +1,64 @@
+//! [`MemberHandle`]: how other tasks reach core's `Member`, which the task in `driver.rs` owns.
+
+use std::sync::OnceLock;
+
+use arc_swap::ArcSwapOption;
+use clusterkit_core::member::message::{JoinReply, JoinRequest};
+use clusterkit_core::member::{Input, MemberView, PeerReply, PeerRequest};
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The capacity of the driver's inbox. When it is full, requests of other nodes are refused.
+pub(crate) const INBOX: usize = 1_024;
+
+/// The driver's inbox, and the view that it publishes.
+#[derive(Default)]
+pub(crate) struct MemberHandle {
+    /// The part of the member that other threads read, `None` before the node is a member.
+    pub(crate) published: ArcSwapOption<MemberView>,
+    /// Notifies of a change in `published`.
+    pub(crate) changes: watch::Sender<()>,
+    /// Set when the driver starts.
+    pub(crate) inbox: OnceLock<mpsc::Sender<Message>>,
+}
+
+/// A message to the task that drives the member.
+#[derive(Debug)]
+pub(crate) enum Message {
+    /// A fact. The sender learns when it has taken effect.
+    Tell(Box<Input>, oneshot::Sender<()>),
+    /// A request of another node.
+    Ask(PeerRequest, oneshot::Sender<PeerReply>),
+}
+
+impl MemberHandle {
+    /// Passes a fact to the member, and waits until it has taken effect. Returns false if nothing drives the
+    /// member any more.
+    pub(crate) async fn tell(&self, input: Input) -> bool {
+        let Some(inbox) = self.inbox.get() else {
+            return false;
+        };
+        let (done, taken) = oneshot::channel();
+        let told = Message::Tell(Box::new(input), done);
+        inbox.send(told).await.is_ok() && taken.await.is_ok()
+    }
+
+    /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
+    /// wait already.
+    pub(crate) async fn request(&self, request: PeerRequest) -> Option<PeerReply> {
+        let (answer, answered) = oneshot::channel();
+        let asked = Message::Ask(request, answer);
+        self.inbox.get()?.try_send(asked).ok()?;
+        answered.await.ok()
+    }
+
+    /// Handles a node that asks to become a member, or announces that it runs again.
+    pub(crate) async fn admit(&self, request: JoinRequest) -> JoinReply {
+        let request = PeerRequest::Join(Box::new(request));
+        match self.request(request).await {
+            Some(PeerReply::Join(reply)) => reply,
+            _ => JoinReply::Later {
+                reason: String::from("this node is not a member yet, or it stops"),
+            },
+        }
+    }
+}

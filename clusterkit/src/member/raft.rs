@@ -1,0 +1,87 @@
+//! [`RaftHandle`]: reads the applied Raft state, and proposes commands. Every proposal of this node goes through it.
+
+use std::sync::{Arc, OnceLock};
+
+use clusterkit_core::command::{Applied, Command};
+use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_raft::RaftControlPlane;
+use tracing::Instrument as _;
+
+use crate::rt::clock::Clock;
+use crate::telemetry::metrics::Measured;
+
+/// The control plane of this node. It opens when the node becomes a member, which is after the server has started.
+pub(crate) struct RaftHandle {
+    control: OnceLock<Arc<RaftControlPlane>>,
+    clock: Arc<dyn Clock>,
+    measured: Arc<Measured>,
+}
+
+impl RaftHandle {
+    pub(crate) fn new(clock: Arc<dyn Clock>, measured: Arc<Measured>) -> Self {
+        Self {
+            control: OnceLock::new(),
+            clock,
+            measured,
+        }
+    }
+
+    /// Returns the control plane, or `None` before the node is a member.
+    pub(crate) fn try_control(&self) -> Option<&Arc<RaftControlPlane>> {
+        self.control.get()
+    }
+
+    /// Returns the control plane of a node that has started.
+    pub(crate) fn control(&self) -> &Arc<RaftControlPlane> {
+        self.control
+            .get()
+            .expect("invariant: a started node has opened its control plane")
+    }
+
+    pub(crate) fn set_control(&self, control: Arc<RaftControlPlane>) {
+        let fsyncs = self.measured.fsyncs.clone();
+        control.observe_fsyncs(move |took| fsyncs.record(&[], took));
+        let first = self.control.set(control).is_ok();
+        assert!(first, "invariant: the control plane is opened once");
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        self.control().view()
+    }
+
+    /// Proposes a command, and measures the time until its commit.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
+        self.commit(self.control().propose(command)).await
+    }
+
+    /// Proposes a command for which `operator` has asked.
+    pub(crate) async fn propose_for(
+        &self,
+        operator: Option<&str>,
+        command: Command,
+    ) -> Result<Applied, ProposeError> {
+        let level = self.view().state.feature_level();
+        self.propose(command.asked_by(operator, level)).await
+    }
+
+    /// Proposes a decision of this leader, and measures the time until its commit.
+    pub(crate) async fn propose_as_leader(
+        &self,
+        term: u64,
+        command: Command,
+    ) -> Result<Applied, ProposeError> {
+        let control = self.control();
+        self.commit(control.propose_as_leader(term, command)).await
+    }
+
+    async fn commit(
+        &self,
+        proposing: impl Future<Output = Result<Applied, ProposeError>>,
+    ) -> Result<Applied, ProposeError> {
+        let begun_at = self.clock.now();
+        let applied = proposing.instrument(tracing::info_span!("propose")).await?;
+        let took = self.clock.now().saturating_since(begun_at);
+        self.measured.commits.record(&[], took);
+        Ok(applied)
+    }
+}

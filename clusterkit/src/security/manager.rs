@@ -1,0 +1,94 @@
+//! [`SecurityManager`]: the state of the security subsystem, and its requests to other members.
+//!
+//! Its operations are in `renewal.rs` (certificates), `ca.rs` (CA rotation) and `tokens.rs`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::id::RaftId;
+use clusterkit_core::text::describe;
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::options::Settings;
+use crate::member::peer_addresses::Routes;
+use crate::member::raft::RaftHandle;
+use crate::rt::clock::Clock;
+use crate::security::credentials::Credentials;
+
+/// The timeout of a request to another member.
+pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+/// Manages the certificate of this node, the cluster's CA and its tokens.
+pub(crate) struct SecurityManager {
+    /// The keys of the node, `None` if its cluster is not secured.
+    pub(crate) credentials: Option<Arc<Credentials>>,
+    pub(super) settings: Arc<Settings>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) raft: Arc<RaftHandle>,
+    pub(super) transport: Arc<Routes>,
+    /// Cancelled when the background loops must end.
+    pub(super) stop: CancellationToken,
+}
+
+impl SecurityManager {
+    pub(crate) fn new(
+        credentials: Option<Arc<Credentials>>,
+        settings: Arc<Settings>,
+        raft: Arc<RaftHandle>,
+        transport: Arc<Routes>,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            credentials,
+            clock: Arc::clone(&settings.environment.clock),
+            settings,
+            raft,
+            transport,
+            stop,
+        }
+    }
+
+    /// Asks the other members one after the other, the leader first. Returns the first answer.
+    pub(crate) async fn ask_members(
+        &self,
+        view: &View,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        let (leader, me) = (view.leadership.leader, self.raft.control().raft_id());
+        let others = view.state.nodes();
+        let others = others.filter(|it| it.status.is_live() && it.raft_id != me);
+        let mut members: Vec<_> = others.collect();
+        members.sort_by_key(|node| Some(node.raft_id) != leader);
+        let members = members.into_iter();
+        let peers = members.map(|node| PeerAddress::member(node.raft_id, node.peer_address()));
+        self.ask_peers(peers.collect(), kind, body).await
+    }
+
+    pub(crate) async fn ask_peers(
+        &self,
+        peers: Vec<PeerAddress>,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, String> {
+        let mut last = String::from("no other member is known");
+        for peer in peers {
+            let asked = self.transport.send(&peer, kind, body.clone());
+            match tokio::time::timeout(ANSWER_LIMIT, asked).await {
+                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Err(error)) => last = describe(&error),
+                Err(_) => last = format!("{peer} did not answer within {ANSWER_LIMIT:?}"),
+            }
+        }
+        Err(last)
+    }
+
+    /// Returns whether `member` keeps the key of the authority: voters and standbys do.
+    pub(crate) fn keeps_authority(&self, member: RaftId) -> bool {
+        let stats = self.raft.control().stats();
+        stats.voters.contains(&member) || stats.learners.contains(&member)
+    }
+}
