@@ -2,6 +2,7 @@
 
 pub(crate) mod discovery;
 pub(crate) mod health;
+pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod readiness;
 pub(crate) mod rejoin;

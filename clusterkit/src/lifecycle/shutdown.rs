@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 
 use crate::config::profile::{CLOSING, grace};
 use crate::error::NodeError;
-use crate::lifecycle::start;
+use crate::lifecycle::identity;
 use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::node::{ClusterKit, Running};
@@ -202,7 +202,7 @@ impl Inner {
         // Closing the files may exceed the limit: it takes as long as the disk needs.
         self.raft.control().shutdown().await;
         if phase == Phase::Left
-            && let Err(error) = start::note_departure(&*self.local.storage)
+            && let Err(error) = identity::note_departure(&*self.local.storage)
         {
             tracing::warn!(
                 %error,

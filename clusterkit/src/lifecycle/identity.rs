@@ -1,0 +1,86 @@
+//! Updates the identity in the data directory: which member of which cluster it belongs to.
+
+use std::sync::Arc;
+
+use clusterkit_core::id::{ClusterId, DiskId, RaftId};
+use clusterkit_raft::RaftControlPlane;
+use clusterkit_raft::storage::{Identity, Storage, StorageError};
+
+use crate::error::StartError;
+use crate::member::local::LocalNode;
+use crate::security::credentials::Credentials;
+
+/// The part of its identity that a directory forgets, besides its membership.
+pub(super) enum Forget {
+    /// Nothing more: the node joins the same cluster again.
+    Member,
+    /// The cluster that this node formed and then abandoned. The addresses belong to the cluster
+    /// that other nodes formed.
+    Cluster(Vec<Arc<str>>),
+    /// Its disk id, which this new one replaces. The directory is an old copy, so its log lacks
+    /// entries that the member has acknowledged.
+    Disk(DiskId),
+}
+
+/// Records in the data directory that it belongs to the member `raft_id` of `cluster`.
+pub(super) fn remember(
+    local: &LocalNode,
+    cluster: ClusterId,
+    raft_id: RaftId,
+) -> Result<(), StartError> {
+    let mut identity = local.identity();
+    identity.cluster = Some(cluster);
+    identity.raft_id = Some(raft_id);
+    identity.active = identity.incarnation;
+    save(local, identity)
+}
+
+pub(super) fn save(local: &LocalNode, identity: Identity) -> Result<(), StartError> {
+    identity
+        .save(&*local.storage)
+        .map_err(|source| StartError::Storage {
+            path: local.storage.location(),
+            source: Box::new(source),
+        })?;
+    local.set_identity(identity);
+    Ok(())
+}
+
+/// Removes the membership from the data directory. Returns further addresses at which to look for
+/// members.
+pub(super) fn forget_member(
+    storage: &dyn Storage,
+    forget: Forget,
+) -> Result<Vec<Arc<str>>, StorageError> {
+    let Some(mut identity) = Identity::load(storage)? else {
+        return Ok(Vec::new());
+    };
+    // The log first: after a crash in between, the identity still names the member, and the next
+    // start forgets it again.
+    RaftControlPlane::forget_member(storage)?;
+    if let Forget::Disk(_) = forget {
+        Credentials::renew_key(storage).map_err(|error| StorageError::damaged(storage, error))?;
+    }
+    identity.raft_id = None;
+    identity.settled = false;
+    let known = match forget {
+        Forget::Member => Vec::new(),
+        Forget::Cluster(others) => {
+            identity.cluster = None;
+            identity.members.clear();
+            others
+        }
+        Forget::Disk(new) => {
+            identity.disk = new;
+            Vec::new()
+        }
+    };
+    identity.save(storage)?;
+    Ok(known)
+}
+
+/// Records in the data directory that this node has left. The directory keeps the cluster id and
+/// the members, so that the next process can join them as a new node.
+pub(super) fn note_departure(storage: &dyn Storage) -> Result<(), StorageError> {
+    forget_member(storage, Forget::Member).map(|_| ())
+}

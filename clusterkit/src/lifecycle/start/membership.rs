@@ -1,0 +1,317 @@
+//! Makes a starting node a member: it resumes its membership, bootstraps a cluster, or joins one.
+//!
+//! Core's `member::joining` decides which, from what `lifecycle/discovery.rs` finds. Each path ends by opening the Raft
+//! log and starting the driver; `settle.rs` continues from there.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::command::Rejected;
+use clusterkit_core::coordinator::Coordinator;
+use clusterkit_core::id::{ClusterId, DiskId, RaftId};
+use clusterkit_core::member::joining::Next;
+use clusterkit_core::member::{
+    IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT, ROUND_PAUSE,
+};
+use clusterkit_raft::transport::Transport;
+use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
+use tokio::sync::mpsc;
+
+use super::outcome::{Ended, abandon};
+use super::reminder::Reminder;
+use crate::config::address::HostPort;
+use crate::config::environment::WallOf;
+use crate::error::{JoinError, StartError};
+use crate::lifecycle::identity::{Forget, remember};
+use crate::lifecycle::join::{ask_admission, is_transient, wanted};
+use crate::lifecycle::timing::Steps;
+use crate::member::driver;
+use crate::member::handle::INBOX;
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
+use crate::member::peer_addresses::Routes;
+use crate::rt::tasks::Task;
+use crate::service::bind::copy_of;
+
+/// How long a node asks one cluster for admission before it looks for other clusters again.
+const ADMISSION_LIMIT: Duration = Duration::from_secs(8);
+
+/// How long other nodes have at least for their answers, also when the time to join is nearly over.
+const LEAST_ROUND: Duration = Duration::from_millis(300);
+
+/// Resumes the membership that this directory belongs to, unless another process runs on a copy of
+/// the directory.
+pub(super) async fn come_back(
+    inner: &Arc<Inner>,
+    cluster: ClusterId,
+    raft_id: RaftId,
+    steps: &mut Steps,
+) -> Result<Task<()>, Ended> {
+    // A node that answers is not given up.
+    let limit = match is_recovery_ordered(&*inner.local.storage) {
+        Ok(true) => IDENTIFY_LIMIT,
+        _ => RETURN_LIMIT,
+    };
+    loop {
+        inner.discovery.ask_around(limit, &BTreeSet::new()).await;
+        let now = inner.clock.now();
+        let next = inner.discovery.search().decide(false, now);
+        match next {
+            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
+            Next::Abandon => return Err(abandon(inner)),
+            Next::GivenUp(member) => {
+                let reason = format!(
+                    "the cluster lost its majority and went on without this node, says node `{}`",
+                    member.node
+                );
+                return Err(StartError::Join(JoinError::Removed { reason }).into());
+            }
+            Next::Return | Next::Outdated => {
+                match inner.discovery.rejoin((cluster, raft_id), &next).await? {
+                    None => break,
+                    Some(Rejoin::NoQuorum) => {}
+                    Some(Rejoin::SameMember(_)) => return Err(Ended::Again),
+                    Some(Rejoin::NewMember) => {
+                        let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
+                        return Err(Ended::Anew(Forget::Disk(disk)));
+                    }
+                }
+            }
+            next => tracing::debug!(?next, "looking for another process of this node"),
+        }
+    }
+    steps.ended("asking the known members");
+    remember(&inner.local, cluster, raft_id)?;
+    begin_generation(inner, raft_id)?;
+    open_control(inner, cluster, raft_id).await?;
+    steps.ended("opening the log");
+    let view = inner.view();
+    if raft_id == RaftId::BOOTSTRAP && view.state.cluster().is_none() {
+        // The previous process died while it formed the cluster, so no other node can have joined.
+        form(inner).await?;
+    }
+    let (given, current) = (inner.local.spec.feature_level, view.state.feature_level());
+    if given < current {
+        // The log in its own directory already shows that the cluster uses features that this node
+        // does not announce.
+        let id = inner.local.spec.id.clone();
+        let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
+        return Err(StartError::Join(JoinError::OlderFeatureLevel { reason }).into());
+    }
+    Ok(take_part(inner, cluster, raft_id, false)?)
+}
+
+/// Goes on without the nodes that an operator has given up, if there are any.
+fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
+    let now = inner.clock.now();
+    let answers = |node| inner.discovery.search().has_met(node, now);
+    let recovered =
+        recover(&*inner.local.storage, me, answers).map_err(|source| StartError::Storage {
+            path: inner.local.storage.location(),
+            source: Box::new(source),
+        })?;
+    let Some((before, after)) = recovered else {
+        return Ok(());
+    };
+    let gone = before.nodes().filter(|it| after.node(it.raft_id).is_none());
+    let gone: Vec<&str> = gone.map(|node| node.id.as_str()).collect();
+    let lost = before.without_complete_copy(|node| after.node(node).is_some());
+    tracing::warn!(
+        without = gone.join(", "),
+        partitions_with_lost_writes = lost.len(),
+        "the cluster goes on in a new generation"
+    );
+    Ok(())
+}
+
+/// Looks for a cluster, and forms or joins one.
+pub(super) async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended> {
+    let settings = &inner.settings;
+    let may_form = settings.bootstrap != Some(false) && inner.local.cluster().is_none();
+    if settings.seeds.is_empty() && !may_form && inner.local.identity().members.is_empty() {
+        return Err(Ended::Failed(StartError::NothingToJoin {
+            node: settings.id.clone(),
+        }));
+    }
+    let begun = inner.clock.now();
+    let mut reminder = Reminder::default();
+    let mut pause = ROUND_PAUSE.0;
+    let (mut admission, mut unverified) = (None, None::<String>);
+    loop {
+        // A node that expects others waits for them without a limit.
+        let left = match settings.expect {
+            0 | 1 => (begun + settings.join_timeout).saturating_since(inner.clock.now()),
+            _ => Duration::MAX,
+        };
+        // Also the last round tells why the node does not get in, not only that its time is over.
+        let round = left.max(LEAST_ROUND);
+        let silent = inner
+            .discovery
+            .ask_around(IDENTIFY_LIMIT.min(round), &BTreeSet::new())
+            .await;
+        let now = inner.clock.now();
+        let next = inner.discovery.search().decide(false, now);
+        let why = match next {
+            Next::Form => {
+                steps.ended("looking for a cluster");
+                let cluster = ClusterId::from_bytes(settings.environment.entropy.id());
+                if let Some(credentials) = &inner.security.credentials {
+                    let address = HostPort::parse("address", &inner.local.spec.address);
+                    let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
+                    let founded = credentials.found(cluster, &[&host, "localhost"]);
+                    founded.map_err(|source| StartError::Keys {
+                        source: Box::new(source),
+                    })?;
+                    inner.transport.reconnect();
+                }
+                remember(&inner.local, cluster, RaftId::BOOTSTRAP)?;
+                open_control(inner, cluster, RaftId::BOOTSTRAP).await?;
+                form(inner).await?;
+                steps.ended("forming a new one");
+                return Ok(take_part(inner, cluster, RaftId::BOOTSTRAP, true)?);
+            }
+            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
+            Next::Join(through) => {
+                let limit = ADMISSION_LIMIT.min(round);
+                // On new connections, a secured cluster introduces its authority. The leader is recognised by it.
+                inner.transport.reconnect();
+                match ask_admission(inner, through.clone(), limit).await {
+                    // Without a certificate, the node asks again: the cluster then returns the same member.
+                    Ok((cluster, raft_id)) => {
+                        match inner.security.first_certificate(&through).await {
+                            Ok(()) => {
+                                steps.ended("looking for a cluster and being admitted");
+                                remember(&inner.local, cluster, raft_id)?;
+                                open_control(inner, cluster, raft_id).await?;
+                                return Ok(take_part(inner, cluster, raft_id, false)?);
+                            }
+                            Err(reason) => reason,
+                        }
+                    }
+                    Err(JoinError::Timeout { mut attempts, .. }) => {
+                        attempts.extend(unverified.take());
+                        let why = attempts.join("; ");
+                        admission = Some(attempts);
+                        why
+                    }
+                    Err(JoinError::Unverified { reason }) if is_transient(&reason) => {
+                        unverified.insert(reason).clone()
+                    }
+                    Err(error) => return Err(StartError::Join(error).into()),
+                }
+            }
+            Next::Wait(why) => why,
+            next => format!("{next:?}"),
+        };
+        reminder.waits(inner, &why);
+        tokio::time::sleep(pause.min(left)).await;
+        if left <= pause {
+            if let Some(reason) = unverified {
+                return Err(StartError::Join(JoinError::Unverified { reason }).into());
+            }
+            let silent = silent.into_iter();
+            let attempts = silent.map(|(address, reason)| format!("{address}: {reason}"));
+            let attempts = admission.unwrap_or_else(|| attempts.chain([why]).collect());
+            return Err(Ended::Failed(StartError::Join(JoinError::Timeout {
+                after: settings.join_timeout,
+                attempts,
+            })));
+        }
+        pause = (pause * 2).min(ROUND_PAUSE.1);
+    }
+}
+
+/// Starts the task that drives the part of this node in its cluster. `has_formed`: whether this
+/// process has just formed the cluster, so that there is no earlier leader.
+fn take_part(
+    inner: &Arc<Inner>,
+    cluster: ClusterId,
+    me: RaftId,
+    has_formed: bool,
+) -> Result<Task<()>, StartError> {
+    let settings = &inner.settings;
+    let coordinator = Coordinator::new(settings.timing.detector).map_err(StartError::Config)?;
+    let mut coordinator = coordinator
+        .with_strategy(Arc::clone(&settings.strategy))
+        .with_process(inner.local.spec.incarnation);
+    coordinator.expect(settings.expect);
+    // Nodes that name each other as seeds are mostly started together.
+    coordinator.expect_soon(settings.seeds.len());
+    if has_formed {
+        coordinator.leases().found();
+    }
+    let seeds = settings.seeds.iter();
+    let part = MemberSettings {
+        cluster,
+        me,
+        spec: inner.local.spec.clone(),
+        wanted: wanted(inner),
+        farewell: inner.ownership.found_farewell(),
+        timing: settings.timing.leases,
+        seeds: seeds.map(|seed| Arc::from(seed.to_string())).collect(),
+    };
+    let mut member = Member::new(part, coordinator);
+    let (sender, inbox) = mpsc::channel(INBOX);
+    let first = inner.member.inbox.set(sender).is_ok();
+    assert!(first, "invariant: a process takes part in one cluster");
+    // Members found later arrive through the inbox.
+    for peer in inner.transport.all_found() {
+        member.handle(Input::Found(peer), inner.time());
+    }
+    inner.local.set_phase(Phase::Announcing);
+    let driving = driver::run(Arc::clone(inner), member, inbox);
+    Ok(Task::spawn_on(&inner.runtimes.node, driving))
+}
+
+async fn open_control(
+    inner: &Inner,
+    cluster: ClusterId,
+    raft_id: RaftId,
+) -> Result<(), StartError> {
+    inner.transport.identify(cluster, raft_id);
+    let timing = &inner.settings.timing;
+    let address = inner.local.spec.peer_address();
+    let mut options = RaftOptions::new(cluster, raft_id, inner.local.spec.disk, address);
+    options.heartbeat = timing.raft_heartbeat;
+    (options.election_min, options.election_max) = timing.election;
+    options.max_voters = inner.settings.max_voters;
+    options.standbys = inner.settings.standbys;
+    // A seed may be one host name for all nodes, this one included, so the members that this node
+    // has met come first.
+    let met = inner.discovery.search().members_met(inner.clock.now());
+    let met = met.iter().map(ToString::to_string);
+    let seeds = inner.settings.seeds.iter().map(ToString::to_string);
+    options.seeds = met.chain(seeds).collect();
+    options.execution = inner.settings.environment.execution;
+    options.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
+    let transport: Arc<dyn Transport> = Arc::<Routes>::clone(&inner.transport);
+    let opened = RaftControlPlane::open(Arc::clone(&inner.local.storage), transport, options).await;
+    let control = opened.map_err(|source| StartError::Control {
+        source: Box::new(source),
+    })?;
+    let control = Arc::new(control);
+    if let Some(credentials) = &inner.security.credentials {
+        credentials.follow(Arc::clone(&control));
+    }
+    inner.raft.set_control(control);
+    inner.discovery.search().belongs(cluster, raft_id);
+    Ok(())
+}
+
+/// Forms the cluster, with this node as its only member.
+async fn form(inner: &Inner) -> Result<(), StartError> {
+    let config = inner.settings.config.clone();
+    let formed = inner
+        .raft
+        .control()
+        .initialize(config, inner.local.spec.clone(), inner.clock.wall())
+        .await;
+    formed.map_err(|source| StartError::Control {
+        source: Box::new(source),
+    })?;
+    let secured = inner.security.secure_founded().await;
+    secured.map_err(|reason| StartError::Control {
+        source: reason.into(),
+    })
+}

@@ -1,0 +1,41 @@
+//! [`Ended`]: how a start attempt can end without a running member.
+
+use crate::error::{JoinError, StartError};
+use crate::lifecycle::identity::Forget;
+use crate::member::inner::Inner;
+
+/// The reason why a start ended before the node was a member.
+pub(super) enum Ended {
+    /// The node cannot start.
+    Failed(StartError),
+    /// The node starts again and joins, after its directory has forgotten a part of its identity.
+    Anew(Forget),
+    /// The node starts again on its directory as it is.
+    Again,
+}
+
+impl From<StartError> for Ended {
+    fn from(error: StartError) -> Self {
+        match error {
+            StartError::Join(JoinError::Dismissed { reason }) => {
+                tracing::info!(
+                    %reason,
+                    "the cluster does not have the member of this data directory any more: joining as a new node"
+                );
+                Self::Anew(Forget::Member)
+            }
+            error => Self::Failed(error),
+        }
+    }
+}
+
+/// Gives up the cluster that this node has bootstrapped, in favour of one that other nodes have.
+pub(super) fn abandon(inner: &Inner) -> Ended {
+    let now = inner.clock.now();
+    let others = inner.discovery.search().members_met(now);
+    tracing::info!(
+        ?others,
+        "other nodes have formed another cluster: joining that one"
+    );
+    Ended::Anew(Forget::Cluster(others))
+}

@@ -1,0 +1,148 @@
+//! The last stage of a start: waits until the cluster is final, knows this process, and has sent it the Raft log.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clusterkit_core::control::ControlPlane;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::member::joining::Next;
+use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};
+
+use super::outcome::{Ended, abandon};
+use super::reminder::Reminder;
+use crate::error::{JoinError, StartError};
+use crate::lifecycle::identity::save;
+use crate::lifecycle::join::{is_transient, refused};
+use crate::lifecycle::timing::Steps;
+use crate::member::inner::Inner;
+
+/// How long a restarted node tries to announce itself during its start. After that, it tries in the
+/// background.
+const ANNOUNCE_AT_START: Duration = Duration::from_secs(2);
+
+/// Waits until this process takes part in a settled cluster, and until the log shows it. Gives up the
+/// latter when no leader answers: then the node announces itself later.
+pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended> {
+    agree(inner).await?;
+    steps.ended("agreeing on one cluster");
+    inner.member.tell(Input::Settled).await;
+    let taking_part = async {
+        announced(inner).await?;
+        steps.ended("announcing the process");
+        catch_up(inner).await?;
+        steps.ended("receiving the log");
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Ended::Failed, |()| Ended::Again)),
+        taken_part = taking_part => taken_part,
+        () = inner.discovery.keep_in_touch() => Ok(()),
+    }
+}
+
+/// Waits until the log shows this process, or refuses it. Returns after [`ANNOUNCE_AT_START`] in any
+/// case.
+async fn announced(inner: &Inner) -> Result<(), StartError> {
+    let mut news = inner.member.changes.subscribe();
+    let announcing = async {
+        loop {
+            if let Some(member) = &*inner.member.published.load() {
+                let refusal = match &member.status {
+                    Participation::Member => return Ok(()),
+                    Participation::Left | Participation::Superseded => Some(JoinError::Removed {
+                        reason: format!("{} is no member any more", inner.local.spec.id),
+                    }),
+                    Participation::Refused(refusal, reason) => {
+                        Some(refused(*refusal, reason.clone()))
+                    }
+                    Participation::Announcing => {
+                        let refused_now = member.refused.clone();
+                        refused_now.map(|(refusal, reason)| refused(refusal, reason))
+                    }
+                };
+                match refusal {
+                    None | Some(JoinError::Refused { .. }) => {}
+                    Some(JoinError::Unverified { reason }) if is_transient(&reason) => {}
+                    Some(error) => return Err(StartError::Join(error)),
+                }
+            }
+            // The sender lives as long as `inner`.
+            let _ = news.changed().await;
+        }
+    };
+    let announced = tokio::time::timeout(ANNOUNCE_AT_START, announcing).await;
+    announced.unwrap_or_else(|_| {
+        tracing::info!("no leader has accepted this start yet: it will be announced later");
+        Ok(())
+    })
+}
+
+/// Waits until the new cluster is final, which means that its nodes will not abandon it for another
+/// one. Returns at once unless a number of nodes is expected.
+async fn agree(inner: &Inner) -> Result<(), Ended> {
+    let mut reminder = Reminder::default();
+    let mut pause = ROUND_PAUSE.0;
+    while !inner.local.identity().settled {
+        let is_alone = || {
+            let founded = inner.local.raft_id() == Some(RaftId::BOOTSTRAP);
+            founded && inner.view().state.nodes().len() <= 1
+        };
+        let now = inner.clock.now();
+        let next = inner.discovery.search().decide(is_alone(), now);
+        match next {
+            Next::Settled => {
+                let mut identity = inner.local.identity();
+                identity.settled = true;
+                save(&inner.local, identity)?;
+                return Ok(());
+            }
+            Next::Abandon => {
+                let was_alone = is_alone();
+                inner.member.tell(Input::Admits(false)).await;
+                // After this barrier, every node that was admitted earlier is visible here.
+                let _ = inner.raft.control().read_barrier().await;
+                if is_alone() == was_alone {
+                    return Err(abandon(inner));
+                }
+                inner.member.tell(Input::Admits(true)).await;
+            }
+            Next::Wait(why) => reminder.waits(inner, &why),
+            next => tracing::debug!(?next, "waiting for the cluster to settle"),
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(ROUND_PAUSE.1);
+        inner
+            .discovery
+            .ask_around(IDENTIFY_LIMIT, &BTreeSet::new())
+            .await;
+    }
+    Ok(())
+}
+
+/// Waits until this node has applied its own admission. The log index of the admission is its
+/// `raft_id`.
+async fn catch_up(inner: &Inner) -> Result<(), StartError> {
+    let limit = inner.settings.join_timeout;
+    let control = inner.raft.control();
+    let raft_id = control.raft_id();
+    let applying = async {
+        let mut view = control.view();
+        while view.state.applied().0 < raft_id.0 {
+            view = control.changed(view.version).await;
+        }
+        view
+    };
+    match tokio::time::timeout(limit, applying).await {
+        Ok(view) if inner.local.was_removed(&view) => Err(StartError::Join(JoinError::Removed {
+            reason: format!("{} was removed while it joined", inner.local.spec.id),
+        })),
+        Ok(_) => Ok(()),
+        Err(_) => Err(StartError::Join(JoinError::Timeout {
+            after: limit,
+            attempts: vec![String::from(
+                "the cluster admitted this node, but did not send it the log in time",
+            )],
+        })),
+    }
+}
