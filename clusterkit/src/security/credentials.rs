@@ -11,23 +11,18 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use clusterkit_core::control::ControlPlane;
-use clusterkit_core::id::{ClusterId, KeyId, LogIndex, RaftId, TokenId};
-use clusterkit_core::security::{
-    Authority, Claim, Grant, KeyProof, Permission, Proof, Security, Signer, Standing, Stranger,
-    TokenFlaw, Trust,
-};
+use clusterkit_core::id::{KeyId, RaftId, TokenId};
+use clusterkit_core::security::{Authority, Grant, Permission, Security};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
-use clusterkit_http::backend::Access;
-use clusterkit_http::net::{Expect, Network};
-use clusterkit_http::server::Request;
+use clusterkit_http::net::Network;
 use clusterkit_raft::RaftControlPlane;
 use clusterkit_raft::codec;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 use clusterkit_tls::{
-    Anchors, Authenticator, AuthorityKey, KeyError, Keyring, MEMBER_LIFETIME, MemberCertificate,
-    NodeKey, Secured, Shown, Token, certified_key, introduce, needs_reissue, pem,
+    KeyError, Keyring, MEMBER_LIFETIME, NodeKey, Secured, Shown, Token, certified_key, introduce,
+    needs_reissue, pem,
 };
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +32,8 @@ use crate::error::StartError;
 use crate::rt::clock::Clock;
 use crate::security::keygen::{new_key, new_token};
 
+mod authenticate;
+mod ca_keys;
 mod signing;
 
 /// The keys of the members.
@@ -49,9 +46,6 @@ const AUTHORITY: &str = "authority";
 const TOKEN_FILE: &str = "join-token";
 const OPERATOR_FILE: &str = "operator";
 const AUTHORITY_FILE: &str = "ca.pem";
-
-/// The most keys of authorities that a node keeps.
-const AUTHORITIES_MAX: usize = 8;
 
 /// The age at which the first certificates are renewed: half of their life.
 const RENEW_AFTER: Duration = Duration::from_secs(15 * 86_400);
@@ -380,104 +374,6 @@ impl Credentials {
         authorities.map(|it| pem(&it.certificate)).collect()
     }
 
-    /// Makes the authority of the new cluster `cluster`, and a certificate for this node, its first member.
-    pub(crate) fn found(&self, cluster: ClusterId, hosts: &[&str]) -> Result<(), CredentialsError> {
-        let authority = AuthorityKey::new(new_key(&*self.entropy)?, cluster);
-        let now = self.clock.wall();
-        let record = Authority {
-            key: authority.key().id(),
-            certificate: Arc::from(authority.certificate(now)?),
-        };
-        let authorities = vec![record];
-        let member = MemberCertificate {
-            public: &self.key.public(),
-            claim: Claim {
-                cluster,
-                member: RaftId::BOOTSTRAP,
-                since: LogIndex(RaftId::BOOTSTRAP.0),
-            },
-            hosts,
-        };
-        let certificate = authority.issue(&member, now)?;
-        self.add_authority_secret(&authority.key().secret())?;
-        self.change(|kept| {
-            kept.authorities.clone_from(&authorities);
-            kept.certified = Some(Certified {
-                certificate,
-                at: now,
-                authorities,
-            });
-        })
-    }
-
-    /// Returns the newest authority, if this node has its key.
-    pub(crate) fn authority(&self) -> Option<(Authority, AuthorityKey)> {
-        let (known, state) = (self.known.load(), self.state());
-        let newest = authorities(&known, &state).last()?;
-        let secrets = self.authority_secrets.load();
-        let mut keys = secrets
-            .iter()
-            .filter_map(|secret| AuthorityKey::read(secret, &newest.certificate).ok());
-        let key = keys.find(|it| it.key().id() == newest.key)?;
-        Some((newest.clone(), key))
-    }
-
-    /// Keeps the key of the newest authority, which another node has sent.
-    pub(crate) fn keep_authority(&self, secret: &[u8]) -> Result<(), CredentialsError> {
-        let (known, state) = (self.known.load(), self.state());
-        let key = NodeKey::read(secret)?.id();
-        let newest = authorities(&known, &state).last();
-        if newest.is_none_or(|authority| authority.key != key) {
-            let text = String::from("it is not that of the newest authority");
-            return Err(KeyError::Damaged(text).into());
-        }
-        self.add_authority_secret(secret)
-    }
-
-    /// Keeps the key of an authority, before the log has the authority: otherwise a crash could lose it.
-    pub(crate) fn add_authority_secret(&self, secret: &[u8]) -> Result<(), CredentialsError> {
-        let present = self.authority().map(|(_, key)| key.key().secret());
-        self.authority_secrets.rcu(|known| {
-            let mut known = Vec::clone(known);
-            if known.len() >= AUTHORITIES_MAX
-                && let Some(unused) = known.iter().position(|it| Some(it) != present.as_ref())
-            {
-                known.remove(unused);
-            }
-            known.push(secret.to_vec());
-            known
-        });
-        Ok(self.save_authority()?)
-    }
-
-    /// Forgets the key of an authority that the log has refused. Later saves remove it from the disk.
-    pub(crate) fn forget_authority_secret(&self, secret: &[u8]) {
-        self.authority_secrets.rcu(|known| {
-            let left = known.iter().filter(|it| **it != secret);
-            left.cloned().collect::<Vec<_>>()
-        });
-    }
-
-    /// Forgets the keys of authorities that were replaced.
-    pub(crate) fn forget_former_authorities(&self) -> Result<(), CredentialsError> {
-        let state = self.state();
-        let counts = |secret: &&Vec<u8>| {
-            let key = NodeKey::read(secret).map(|key| key.id());
-            key.is_ok_and(|key| !state.security().is_former(&key))
-        };
-        let known = self.authority_secrets.load();
-        let left: Vec<_> = known.iter().filter(counts).cloned().collect();
-        if left.len() == known.len() {
-            return Ok(());
-        }
-        self.authority_secrets.store(Arc::new(left));
-        Ok(self.save_authority()?)
-    }
-
-    fn save_authority(&self) -> Result<(), StorageError> {
-        save(&*self.storage, AUTHORITY, &**self.authority_secrets.load())
-    }
-
     pub(crate) fn keep_certificate(&self, certified: Certified) -> Result<(), CredentialsError> {
         self.change(|kept| {
             kept.authorities.clone_from(&certified.authorities);
@@ -543,154 +439,6 @@ impl Credentials {
     /// Returns the certificate of the authority, signed with `token`.
     pub(crate) fn introduce(&self, token: &Token) -> Option<Vec<u8>> {
         introduction(&self.known.load(), &self.state(), token, self.clock.wall())
-    }
-
-    /// Decides who has the key in `proof`.
-    pub(crate) fn judge(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
-        self.ask(|trust, now| trust.judge(proof, now))
-    }
-
-    fn ask<T>(&self, question: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
-        let (state, known) = (self.state(), self.known.load());
-        let trust = Trust {
-            state: &state,
-            token: known.token.as_ref().map(|(_, id)| *id),
-            operator: Some(self.operator_id),
-            is_certified: known.kept.certified.is_some(),
-            authorities: &known.authorities,
-            members: &self.members,
-        };
-        question(&trust, self.clock.wall())
-    }
-
-    /// Returns who sends the request with this head.
-    pub(crate) fn access(&self, head: &Request) -> Access {
-        // Other texts in this header are for the program.
-        let given = head.header("authorization");
-        let given = given.and_then(clusterkit_http::input::bearer);
-        let given = given.filter(|text| text.starts_with("ck1_"));
-        let (judged, token) = match (&head.caller().proof, given) {
-            (Proof::Plain, Some(_)) => {
-                let advice = "this token has crossed the network without encryption: revoke it, and use https";
-                return Access::Unproven(String::from(advice));
-            }
-            (Proof::Plain, None) => return Access::Plain { may_read: false },
-            (_, Some(token)) => match token.parse::<Token>() {
-                Ok(token) if token.grant() == Grant::Join => {
-                    let advice = "this token is only for joining: make another one for requests";
-                    return Access::Unproven(String::from(advice));
-                }
-                Ok(token) => {
-                    let id = token.id();
-                    let judged = self.ask(|trust, now| trust.judge_token(id, now));
-                    (judged, Some(id))
-                }
-                Err(error) => return Access::Unproven(error.to_string()),
-            },
-            (Proof::Key(proof), None) => {
-                let token = match proof.signer {
-                    Some(Signer::Token(token)) => Some(token),
-                    _ => None,
-                };
-                (self.judge(proof), token)
-            }
-            _ => return Access::Anonymous { may_read: false },
-        };
-        match judged {
-            Ok(standing) => Access::Known(standing),
-            Err(unknown @ Stranger::Token(TokenFlaw::Unknown)) => {
-                Access::Later(unknown.to_string())
-            }
-            // The log of this node may still be closed.
-            Err(stranger) if !self.state().is_secured() => Access::Later(stranger.to_string()),
-            Err(stranger) => {
-                let state = self.state();
-                let known = token.and_then(|id| state.security().token(&id));
-                let name = known.map_or_else(String::new, |it| format!(" `{}`", it.name));
-                let reason = stranger.to_string();
-                Access::Unproven(reason.replacen("the token", &format!("the token{name}"), 1))
-            }
-        }
-    }
-}
-
-impl Authenticator for Credentials {
-    fn anchors(&self) -> Anchors {
-        let (state, known) = (self.state(), self.known.load());
-        let mut authorities = state.security().authorities.clone();
-        let is_new =
-            |it: &&Authority| !authorities.contains(it) && !state.security().is_former(&it.key);
-        let learned: Vec<_> = known
-            .kept
-            .authorities
-            .iter()
-            .filter(is_new)
-            .cloned()
-            .collect();
-        authorities.extend(learned);
-        // A token that has ended is recognised, too: its holder learns why it does not count.
-        let tokens = state.security().tokens.iter();
-        let mut tokens: Vec<TokenId> = tokens.map(|token| token.id).collect();
-        match state.is_secured() {
-            true => tokens.push(self.operator_id),
-            false => tokens.extend(known.token.as_ref().map(|(_, id)| *id)),
-        }
-        Anchors {
-            authorities,
-            tokens,
-        }
-    }
-
-    fn now(&self) -> UnixMillis {
-        self.clock.wall()
-    }
-
-    fn refresh(&self) {
-        if **self.shown.load() != *self.state().security()
-            && let Err(error) = self.show()
-        {
-            tracing::warn!(%error, "new certificates cannot be shown");
-        }
-    }
-
-    fn introduced(&self, authority: Authority) {
-        // A member learns its authorities from the log alone.
-        if !self.is_certified() {
-            let mut kept = self.known.load().kept.clone();
-            kept.authorities = vec![authority];
-            self.known.store(Arc::new(Known::new(kept)));
-        }
-    }
-
-    fn accept(&self, proof: &KeyProof, expect: Expect) -> Result<(), String> {
-        let found = match self.judge(proof) {
-            Ok(found) => found,
-            Err(_) if !self.is_certified() => {
-                let text = "the node at this address does not know the token: it is a wrong address, another cluster, or a \
-                    machine in between";
-                return Err(String::from(text));
-            }
-            Err(stranger) => return Err(stranger.to_string()),
-        };
-        match (expect, found) {
-            (Expect::Holder(key), _) if key != proof.key => Err(String::from(
-                "the node at this address has another key than the one that it announced",
-            )),
-            (
-                Expect::Member(wanted),
-                Standing::Member(found) | Standing::Newer(found) | Standing::Former(found),
-            ) => match found == wanted {
-                true => Ok(()),
-                false => Err(format!(
-                    "member {found} answers in place of member {wanted}"
-                )),
-            },
-            (
-                Expect::Any | Expect::Holder(_),
-                Standing::Member(_) | Standing::Newer(_) | Standing::Joining(_),
-            ) => Ok(()),
-            _ => Err(String::from("the other end is not the expected member")),
-        }
     }
 }
 

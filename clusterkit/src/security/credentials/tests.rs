@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::path::Path;
 
-use clusterkit_core::id::{Epoch, Incarnation};
+use clusterkit_core::id::{ClusterId, Epoch, Incarnation};
 use clusterkit_core::lease::Farewell;
 use clusterkit_raft::disk::OsDirectory;
 use clusterkit_raft::storage::MemoryStorage;

@@ -1,0 +1,167 @@
+//! Authenticates peers and clients: which principal a key or a token belongs to, and what the TLS layer trusts.
+//!
+//! The rules are in `clusterkit_core::security`.
+
+use std::sync::Arc;
+
+use clusterkit_core::id::TokenId;
+use clusterkit_core::security::{
+    Authority, Grant, KeyProof, Proof, Signer, Standing, Stranger, TokenFlaw, Trust,
+};
+use clusterkit_core::time::UnixMillis;
+use clusterkit_http::backend::Access;
+use clusterkit_http::net::Expect;
+use clusterkit_http::server::Request;
+use clusterkit_tls::{Anchors, Authenticator, Token};
+
+use super::{Credentials, Known};
+
+impl Credentials {
+    /// Decides who has the key in `proof`.
+    pub(crate) fn judge(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
+        self.ask(|trust, now| trust.judge(proof, now))
+    }
+
+    fn ask<T>(&self, question: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
+        let (state, known) = (self.state(), self.known.load());
+        let trust = Trust {
+            state: &state,
+            token: known.token.as_ref().map(|(_, id)| *id),
+            operator: Some(self.operator_id),
+            is_certified: known.kept.certified.is_some(),
+            authorities: &known.authorities,
+            members: &self.members,
+        };
+        question(&trust, self.clock.wall())
+    }
+
+    /// Returns who sends the request with this head.
+    pub(crate) fn access(&self, head: &Request) -> Access {
+        // Other texts in this header are for the program.
+        let given = head.header("authorization");
+        let given = given.and_then(clusterkit_http::input::bearer);
+        let given = given.filter(|text| text.starts_with("ck1_"));
+        let (judged, token) = match (&head.caller().proof, given) {
+            (Proof::Plain, Some(_)) => {
+                let advice = "this token has crossed the network without encryption: revoke it, and use https";
+                return Access::Unproven(String::from(advice));
+            }
+            (Proof::Plain, None) => return Access::Plain { may_read: false },
+            (_, Some(token)) => match token.parse::<Token>() {
+                Ok(token) if token.grant() == Grant::Join => {
+                    let advice = "this token is only for joining: make another one for requests";
+                    return Access::Unproven(String::from(advice));
+                }
+                Ok(token) => {
+                    let id = token.id();
+                    let judged = self.ask(|trust, now| trust.judge_token(id, now));
+                    (judged, Some(id))
+                }
+                Err(error) => return Access::Unproven(error.to_string()),
+            },
+            (Proof::Key(proof), None) => {
+                let token = match proof.signer {
+                    Some(Signer::Token(token)) => Some(token),
+                    _ => None,
+                };
+                (self.judge(proof), token)
+            }
+            _ => return Access::Anonymous { may_read: false },
+        };
+        match judged {
+            Ok(standing) => Access::Known(standing),
+            Err(unknown @ Stranger::Token(TokenFlaw::Unknown)) => {
+                Access::Later(unknown.to_string())
+            }
+            // The log of this node may still be closed.
+            Err(stranger) if !self.state().is_secured() => Access::Later(stranger.to_string()),
+            Err(stranger) => {
+                let state = self.state();
+                let known = token.and_then(|id| state.security().token(&id));
+                let name = known.map_or_else(String::new, |it| format!(" `{}`", it.name));
+                let reason = stranger.to_string();
+                Access::Unproven(reason.replacen("the token", &format!("the token{name}"), 1))
+            }
+        }
+    }
+}
+
+impl Authenticator for Credentials {
+    fn anchors(&self) -> Anchors {
+        let (state, known) = (self.state(), self.known.load());
+        let mut authorities = state.security().authorities.clone();
+        let is_new =
+            |it: &&Authority| !authorities.contains(it) && !state.security().is_former(&it.key);
+        let learned: Vec<_> = known
+            .kept
+            .authorities
+            .iter()
+            .filter(is_new)
+            .cloned()
+            .collect();
+        authorities.extend(learned);
+        // A token that has ended is recognised, too: its holder learns why it does not count.
+        let tokens = state.security().tokens.iter();
+        let mut tokens: Vec<TokenId> = tokens.map(|token| token.id).collect();
+        match state.is_secured() {
+            true => tokens.push(self.operator_id),
+            false => tokens.extend(known.token.as_ref().map(|(_, id)| *id)),
+        }
+        Anchors {
+            authorities,
+            tokens,
+        }
+    }
+
+    fn now(&self) -> UnixMillis {
+        self.clock.wall()
+    }
+
+    fn refresh(&self) {
+        if **self.shown.load() != *self.state().security()
+            && let Err(error) = self.show()
+        {
+            tracing::warn!(%error, "new certificates cannot be shown");
+        }
+    }
+
+    fn introduced(&self, authority: Authority) {
+        // A member learns its authorities from the log alone.
+        if !self.is_certified() {
+            let mut kept = self.known.load().kept.clone();
+            kept.authorities = vec![authority];
+            self.known.store(Arc::new(Known::new(kept)));
+        }
+    }
+
+    fn accept(&self, proof: &KeyProof, expect: Expect) -> Result<(), String> {
+        let found = match self.judge(proof) {
+            Ok(found) => found,
+            Err(_) if !self.is_certified() => {
+                let text = "the node at this address does not know the token: it is a wrong address, another cluster, or a \
+                    machine in between";
+                return Err(String::from(text));
+            }
+            Err(stranger) => return Err(stranger.to_string()),
+        };
+        match (expect, found) {
+            (Expect::Holder(key), _) if key != proof.key => Err(String::from(
+                "the node at this address has another key than the one that it announced",
+            )),
+            (
+                Expect::Member(wanted),
+                Standing::Member(found) | Standing::Newer(found) | Standing::Former(found),
+            ) => match found == wanted {
+                true => Ok(()),
+                false => Err(format!(
+                    "member {found} answers in place of member {wanted}"
+                )),
+            },
+            (
+                Expect::Any | Expect::Holder(_),
+                Standing::Member(_) | Standing::Newer(_) | Standing::Joining(_),
+            ) => Ok(()),
+            _ => Err(String::from("the other end is not the expected member")),
+        }
+    }
+}
