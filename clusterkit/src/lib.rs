@@ -29,8 +29,6 @@ mod error;
 mod hooks;
 mod lifecycle;
 mod member;
-#[doc(hidden)]
-pub mod metrics;
 mod node;
 mod ownership;
 mod rt;
@@ -39,6 +37,13 @@ mod service;
 mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
+
+/// The metric types for [`ClusterKit::register_metrics`].
+#[doc(hidden)]
+pub mod metrics {
+    pub use clusterkit_http::Durations;
+    pub use clusterkit_http::metrics::{Counters, Gauges};
+}
 
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue};

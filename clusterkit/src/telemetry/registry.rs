@@ -1,10 +1,8 @@
-//! Lets a layer above the node, such as `clusterkit-replica`, add metrics to `GET /metrics`. `measured.rs` has those of the
-//! node itself.
+//! Lets a layer above the node, such as `clusterkit-replica`, add metrics to `GET /metrics`.
+//!
+//! The node's own metrics are in `metrics.rs`.
 
 use std::sync::PoisonError;
-
-pub use clusterkit_http::Durations;
-pub use clusterkit_http::metrics::{Counters, Gauges};
 
 use clusterkit_http::metrics::Metric;
 
