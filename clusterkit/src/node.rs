@@ -358,7 +358,7 @@ impl ClusterKit {
     /// ```
     pub async fn report_lost(&self, partitions: &[PartitionId]) -> Result<(), NodeError> {
         let reported = self.inner.ownership.report_lost(partitions).await?;
-        self.see(reported).await;
+        self.wait_applied(reported).await;
         Ok(())
     }
 
@@ -380,7 +380,7 @@ impl ClusterKit {
         copies: Vec<(PartitionId, Epoch, RaftId)>,
     ) -> Result<(), NodeError> {
         let reported = self.inner.ownership.report_unreached(copies).await?;
-        self.see(reported).await;
+        self.wait_applied(reported).await;
         Ok(())
     }
 

@@ -54,7 +54,7 @@ impl Admin<'_> {
         if !applied.refused.is_empty() {
             return Err(unknown());
         }
-        self.node.see(applied.index).await;
+        self.node.wait_applied(applied.index).await;
         Ok(())
     }
 
@@ -253,7 +253,7 @@ impl Admin<'_> {
     /// Carries out `adjustment`, and waits until this node has applied it.
     async fn switch(self, adjustment: &Adjustment) -> Result<(), NodeError> {
         let applied = self.node.inner().adjust(adjustment, self.operator).await?;
-        self.node.see(applied.index).await;
+        self.node.wait_applied(applied.index).await;
         Ok(())
     }
 }
@@ -292,13 +292,13 @@ impl ClusterKit {
     pub fn set_health(&self, health: Health, reason: &str) -> Result<(), ConfigError> {
         let report = HealthReport::new(health, reason)?;
         self.inner().health.send_if_modified(|known| {
-            let changed = known.said != report;
+            let changed = known.reported != report;
             let is_down = report.health == Health::Down;
             self.inner()
                 .ownership
                 .is_down
                 .store(is_down, Ordering::SeqCst);
-            known.said = report;
+            known.reported = report;
             changed
         });
         Ok(())
@@ -307,11 +307,11 @@ impl ClusterKit {
     /// Returns the health that the program reported last.
     #[must_use]
     pub fn own_health(&self) -> HealthReport {
-        self.inner().health.borrow().said.clone()
+        self.inner().health.borrow().reported.clone()
     }
 
     /// Waits until this node has applied the log up to `index`.
-    pub(crate) async fn see(&self, index: LogIndex) {
+    pub(crate) async fn wait_applied(&self, index: LogIndex) {
         let control = self.inner().raft.control();
         let mut view = self.inner().view();
         while view.applied < index {

@@ -282,8 +282,10 @@ impl Inner {
             };
             members.push(node.ok_or_else(unknown)?.raft_id);
         }
-        let silent = members.iter().map(|&member| self.is_silent(&state, member));
-        futures_util::future::try_join_all(silent).await?;
+        let checks = members
+            .iter()
+            .map(|&member| self.check_unreachable(&state, member));
+        futures_util::future::try_join_all(checks).await?;
         let without = state.without_complete_copy(|node| !members.contains(&node));
         if dry_run {
             return Ok(without);
@@ -296,7 +298,7 @@ impl Inner {
         ordered
             .map_err(|panic| failed(panic.into()))?
             .map_err(|error| failed(Box::new(error)))?;
-        self.gives_up.store(true, Ordering::Relaxed);
+        self.recovery_ordered.store(true, Ordering::Relaxed);
         if lost.is_empty() {
             // The restored nodes wait for this one, and a supervisor can do the rest.
             self.local.fail(String::from(
@@ -307,7 +309,7 @@ impl Inner {
     }
 
     /// Withdraws the order of [`Self::give_up`], because the cluster has a majority again.
-    pub(crate) async fn withdraw_order(&self) {
+    pub(crate) async fn cancel_recovery(&self) {
         let storage = Arc::clone(&self.local.storage);
         let withdrawing = move || withdraw_recovery(&*storage);
         let withdrawn = self.settings.environment.execution.run(withdrawing).await;
@@ -316,12 +318,16 @@ impl Inner {
                 "the cluster has a majority again: the order to go on without it is dropped"
             ),
             // The storage reports its failures itself. The next start checks the order, too.
-            _ => self.gives_up.store(true, Ordering::Relaxed),
+            _ => self.recovery_ordered.store(true, Ordering::Relaxed),
         }
     }
 
     /// Fails if `member` answers where it was found last.
-    async fn is_silent(&self, state: &ClusterState, member: RaftId) -> Result<(), NodeError> {
+    async fn check_unreachable(
+        &self,
+        state: &ClusterState,
+        member: RaftId,
+    ) -> Result<(), NodeError> {
         let Some(node) = state.node(member) else {
             return Ok(());
         };
@@ -384,7 +390,7 @@ impl Inner {
                 recorded_after: plans.after(),
             })
         });
-        settle(answered.await)
+        flatten(answered.await)
     }
 
     pub(crate) async fn plans(&self) -> Result<Vec<PlanRecord>, NodeError> {
@@ -398,7 +404,7 @@ impl Inner {
                 .collect::<Result<_, _>>()
                 .map_err(ExplainError::Input)
         });
-        settle(proven.await)
+        flatten(proven.await)
     }
 }
 
@@ -430,7 +436,7 @@ fn successions(record: &PlanRecord, now: &ClusterState, then: &ClusterState) -> 
 /// Returns the report on the plan `record`.
 async fn report(execution: Execution, record: Arc<PlanRecord>) -> Result<Rebalance, NodeError> {
     let shared = Arc::clone(&record);
-    let preview = settle(execution.run(move || shared.preview()).await)?;
+    let preview = flatten(execution.run(move || shared.preview()).await)?;
     let report = RebalanceReport {
         epoch: preview.epoch,
         moves: preview.moves,
@@ -445,7 +451,7 @@ async fn report(execution: Execution, record: Arc<PlanRecord>) -> Result<Rebalan
 }
 
 /// Converts the result of work on another thread into a result of this crate.
-fn settle<T>(answered: Result<Result<T, ExplainError>, String>) -> Result<T, NodeError> {
+fn flatten<T>(answered: Result<Result<T, ExplainError>, String>) -> Result<T, NodeError> {
     match answered {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(ExplainError::UnknownNode { node })) => Err(NodeError::UnknownNode {

@@ -17,7 +17,7 @@ use crate::hooks::{HookRunner, Host};
 use crate::member::inner::Inner;
 
 /// How often the cursor is saved. After a crash, the hooks since the last time may run again.
-const REMEMBER_EVERY: Duration = Duration::from_millis(500);
+const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The file in the data directory that holds the cursor.
 const CURSOR_FILE: &str = "hooks.cursor";
 
@@ -52,7 +52,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     // Runs beside the feeding: a proposal may wait for a leader, but hooks must not.
     let answering = async {
         while let Some(acks) = answers.recv().await {
-            answer(&inner, me, acks).await;
+            propose_results(&inner, me, acks).await;
         }
         std::future::pending::<()>().await;
     };
@@ -60,8 +60,8 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     let feeding_ends = CancellationToken::new();
     let mut written = {
         // Runs beside the feeding too, because the disk may be slow.
-        let remembering = cursor_file.follow(&runner, start, &feeding_ends);
-        tokio::pin!(remembering);
+        let saving = cursor_file.follow(&runner, start, &feeding_ends);
+        tokio::pin!(saving);
         loop {
             runner.feed(Arc::clone(&view));
             if inner.local.was_removed(&view) {
@@ -70,12 +70,12 @@ pub(crate) async fn run(inner: Arc<Inner>) {
             tokio::select! {
                 newer = control.changed(view.version) => view = newer,
                 () = &mut answering => {}
-                _ = &mut remembering => {}
+                _ = &mut saving => {}
                 () = inner.local.handed_over.cancelled() => break,
             }
         }
         feeding_ends.cancel();
-        remembering.await
+        saving.await
     };
     let ending = runner.shutdown();
     tokio::pin!(ending);
@@ -86,11 +86,11 @@ pub(crate) async fn run(inner: Arc<Inner>) {
             () = &mut answering => {}
         }
     };
-    cursor_file.remember(&mut written, last).await;
+    cursor_file.save(&mut written, last).await;
 }
 
 /// Proposes the answers of hooks. If a proposal fails, the runner sends the answers again.
-async fn answer(inner: &Inner, node: RaftId, answers: Answers) {
+async fn propose_results(inner: &Inner, node: RaftId, answers: Answers) {
     for command in answers.commands(node, inner.clock.wall()) {
         let proposed = tokio::select! {
             proposed = inner.raft.propose(command) => proposed,
@@ -157,18 +157,18 @@ impl CursorFile {
         end: &CancellationToken,
     ) -> EventSeq {
         let mut written = start;
-        let mut ticks = tokio::time::interval(REMEMBER_EVERY);
+        let mut ticks = tokio::time::interval(SAVE_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {}
                 () = end.cancelled() => return written,
             }
-            self.remember(&mut written, runner.cursor()).await;
+            self.save(&mut written, runner.cursor()).await;
         }
     }
 
-    async fn remember(&self, written: &mut EventSeq, cursor: EventSeq) {
+    async fn save(&self, written: &mut EventSeq, cursor: EventSeq) {
         if cursor == *written {
             return;
         }
@@ -205,7 +205,7 @@ mod tests {
         );
         assert_eq!(file.read().await, None);
         let mut written = EventSeq(0);
-        file.remember(&mut written, EventSeq(41)).await;
+        file.save(&mut written, EventSeq(41)).await;
         assert_eq!(written, EventSeq(41));
         assert_eq!(file.read().await, Some(EventSeq(41)));
         let other = CursorFile::new(

@@ -24,7 +24,7 @@ use futures_util::future::join_all;
 
 use crate::config::address::HostPort;
 use crate::config::options::Settings;
-use crate::lifecycle::rejoin::Returning;
+use crate::lifecycle::rejoin::RejoinState;
 use crate::member::codec::{decode, encode};
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
@@ -34,7 +34,7 @@ use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
 
 /// The minimum pause between two updates of the list of members.
-const REST: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// How often the name of each member is resolved, if the cluster is small enough for [`NAMES_PER_TICK`].
 const REFRESH_NAMES_EVERY: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ const NAMES_PER_TICK: usize = 4;
 /// Finds the other members, and tracks their addresses.
 pub(crate) struct Discovery {
     search: Mutex<ClusterSearch>,
-    pub(super) returning: Mutex<Returning>,
+    pub(super) rejoin_state: Mutex<RejoinState>,
     pub(super) settings: Arc<Settings>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) local: Arc<LocalNode>,
@@ -62,7 +62,7 @@ pub(crate) struct Discovery {
 /// Keeps in touch with the other members until the node stops.
 pub(crate) async fn run(discovery: Arc<Discovery>) {
     tokio::select! {
-        () = discovery.keep_in_touch() => {}
+        () = discovery.maintain_contact() => {}
         () = discovery.refresh_names() => {}
         () = discovery.local.stop.cancelled() => {}
     }
@@ -70,7 +70,7 @@ pub(crate) async fn run(discovery: Arc<Discovery>) {
 
 /// Why it is not known which node answers at an address.
 #[derive(Debug)]
-pub(crate) struct NoGreeting {
+pub(crate) struct IdentifyError {
     pub(crate) reason: String,
     /// Whether a node answers there, and one of the two does not accept the other.
     is_refusal: bool,
@@ -100,7 +100,7 @@ impl Discovery {
     ) -> Self {
         Self {
             search: Mutex::new(search),
-            returning: Mutex::new(Returning::new(&local)),
+            rejoin_state: Mutex::new(RejoinState::new(&local)),
             clock: Arc::clone(&settings.environment.clock),
             settings,
             local,
@@ -116,24 +116,24 @@ impl Discovery {
         self.search.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks which node `peer` is. `question` describes this node, and may be empty.
+    /// Asks which node `peer` is. `request` describes this node, and may be empty.
     pub(crate) async fn identify_with(
         &self,
         peer: &PeerAddress,
-        question: Bytes,
+        request: Bytes,
         limit: Duration,
-    ) -> Result<Greeting, NoGreeting> {
+    ) -> Result<Greeting, IdentifyError> {
         let kind = RpcKind::Identify;
-        match tokio::time::timeout(limit, self.transport.send(peer, kind, question)).await {
-            Ok(Ok(answer)) => decode(kind, &answer).map_err(|error| NoGreeting {
+        match tokio::time::timeout(limit, self.transport.send(peer, kind, request)).await {
+            Ok(Ok(response)) => decode(kind, &response).map_err(|error| IdentifyError {
                 reason: error.to_string(),
                 is_refusal: false,
             }),
-            Ok(Err(error)) => Err(NoGreeting {
+            Ok(Err(error)) => Err(IdentifyError {
                 reason: describe(&error),
                 is_refusal: is_refusal(&error),
             }),
-            Err(_) => Err(NoGreeting {
+            Err(_) => Err(IdentifyError {
                 reason: format!("{} did not answer within {limit:?}", peer.address),
                 is_refusal: false,
             }),
@@ -143,19 +143,19 @@ impl Discovery {
     /// Asks which node answers at `address`, without describing this node.
     pub(crate) async fn identify(&self, address: &str) -> Result<Greeting, String> {
         let peer = PeerAddress::seed(address);
-        let answer = self.identify_with(&peer, Bytes::new(), IDENTIFY_LIMIT);
-        answer.await.map_err(|it| it.reason)
+        let response = self.identify_with(&peer, Bytes::new(), IDENTIFY_LIMIT);
+        response.await.map_err(|it| it.reason)
     }
 
     /// Records the node that asks who this node is.
-    pub(crate) async fn hear(&self, question: &Greeting) {
-        self.search().handle_question(question, self.clock.now());
-        self.learn(question).await;
+    pub(crate) async fn handle_greeting(&self, request: &Greeting) {
+        self.search().handle_question(request, self.clock.now());
+        self.learn(request).await;
     }
 
     /// Asks all seeds and all other known nodes who they are, each for at most `limit`, except
     /// those at the addresses `skip`. Returns the addresses that did not answer, with the reason.
-    pub(crate) async fn ask_around(
+    pub(crate) async fn greet_all(
         &self,
         limit: Duration,
         skip: &BTreeSet<Arc<str>>,
@@ -166,33 +166,33 @@ impl Discovery {
         targets.retain(|address| !skip.contains(address));
         let kind = RpcKind::Identify;
         let asked = targets.into_iter().map(|address| async move {
-            let question = encode(kind, &self.greeting(Some(&address), None));
+            let request = encode(kind, &self.greeting(Some(&address), None));
             // A process on the original of a copied directory gets more time to answer: both must
             // not run.
             let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
             let peer = PeerAddress::seed(&*address);
-            let answer = self.identify_with(&peer, question, limit).await;
-            (address, answer)
+            let response = self.identify_with(&peer, request, limit).await;
+            (address, response)
         });
-        let mut silent = BTreeMap::new();
-        for (address, answer) in join_all(asked).await {
-            match answer {
+        let mut unreachable = BTreeMap::new();
+        for (address, response) in join_all(asked).await {
+            match response {
                 Ok(greeting) => {
-                    let heard_at = self.clock.now();
+                    let received_at = self.clock.now();
                     self.search()
-                        .handle_answer(&address, &greeting, now, heard_at);
+                        .handle_answer(&address, &greeting, now, received_at);
                     self.learn(&greeting).await;
                 }
-                Err(NoGreeting { reason, is_refusal }) => {
+                Err(IdentifyError { reason, is_refusal }) => {
                     if is_refusal {
                         self.search().handle_refusal(reason.clone());
                     }
-                    silent.insert(address, reason);
+                    unreachable.insert(address, reason);
                 }
             }
         }
-        silent
+        unreachable
     }
 
     /// Returns the current addresses of the seeds, and whether one of the seeds is a host name that
@@ -228,15 +228,15 @@ impl Discovery {
 
     /// Describes this node and the members that it knows. The record of the node that asked comes
     /// first.
-    pub(crate) fn greeting(&self, to: Option<&str>, asked_by: Option<&Greeting>) -> Greeting {
+    pub(crate) fn greeting(&self, to: Option<&str>, request: Option<&Greeting>) -> Greeting {
         let mut greeting = self.search().greet(to, self.clock.now());
         greeting.is_stopping = self.local.stopping.is_cancelled();
         if let Some(control) = self.raft.try_control() {
             let view = control.view();
             greeting.generation = view.state.generation();
             let mut known = self.members(&view);
-            let asker = asked_by.map(|question| question.from.disk);
-            known.sort_by_key(|peer| Some(peer.disk) != asker);
+            let requester = request.map(|request| request.from.disk);
+            known.sort_by_key(|peer| Some(peer.disk) != requester);
             known.truncate(KNOWN_MAX);
             greeting.knows = known;
         }
@@ -269,23 +269,23 @@ impl Discovery {
 
     /// Looks for the other members while this node knows no leader. While it knows one, keeps the
     /// list of members up to date.
-    pub(crate) async fn keep_in_touch(&self) {
-        let mut pause = ROUND_PAUSE.0;
+    pub(crate) async fn maintain_contact(&self) {
+        let mut backoff = ROUND_PAUSE.0;
         let mut greets_at = self.clock.now() + GREET_EVERY;
         loop {
             let view = self.raft.view();
-            let is_in_touch =
+            let has_leader =
                 view.leadership.leader.is_some() && self.local.phase() >= Phase::Member;
-            if !is_in_touch {
-                self.ask_around(IDENTIFY_LIMIT, &BTreeSet::new()).await;
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(ROUND_PAUSE.1);
+            if !has_leader {
+                self.greet_all(IDENTIFY_LIMIT, &BTreeSet::new()).await;
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(ROUND_PAUSE.1);
                 continue;
             }
-            pause = ROUND_PAUSE.0;
+            backoff = ROUND_PAUSE.0;
             self.transport.catch_up(&view.state);
-            self.remember_members(&view).await;
-            tokio::time::sleep(REST).await;
+            self.save_members(&view).await;
+            tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
             let changed = self.raft.control().changed(view.version);
             let left = greets_at.saturating_since(self.clock.now());
             // The state may change all the time.
@@ -297,7 +297,7 @@ impl Discovery {
                 let known = members.iter().copied().take(KNOWN_MAX).map(address);
                 self.search().look_at(known.collect());
                 let live = members.into_iter().filter(|node| node.status.is_live());
-                self.ask_around(IDENTIFY_LIMIT, &live.map(address).collect())
+                self.greet_all(IDENTIFY_LIMIT, &live.map(address).collect())
                     .await;
                 greets_at = self.clock.now() + GREET_EVERY;
             }
@@ -337,7 +337,7 @@ impl Discovery {
     }
 
     /// Saves the list of members, so that the next process on this directory finds them.
-    async fn remember_members(&self, view: &View) {
+    async fn save_members(&self, view: &View) {
         let mut members = self.members(view);
         members.sort_by_key(|peer| peer.disk != self.local.spec.disk);
         members.truncate(KNOWN_MAX);

@@ -8,7 +8,7 @@ use clusterkit_core::health::{HEALTH_REASON_MAX_BYTES, Health, HealthReport};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnHealth {
     /// The last status that the program reported.
-    pub(crate) said: HealthReport,
+    pub(crate) reported: HealthReport,
     /// Whether the program's runtime has been blocked for longer than the limit.
     pub(crate) blocked: bool,
     /// The fault that the application's storage reported.
@@ -31,10 +31,10 @@ impl OwnHealth {
 
     /// Returns the status that decides whether the node is ready. A full disk still serves reads and deletes.
     pub(crate) fn readiness(&self) -> HealthReport {
-        let reason = match (self.said.health, self.disk_fault()) {
+        let reason = match (self.reported.health, self.disk_fault()) {
             (Health::Healthy | Health::Unhealthy, Some(fault)) => fault,
             (Health::Healthy, None) if self.blocked => "the program's async runtime is blocked",
-            _ => return self.said.clone(),
+            _ => return self.reported.clone(),
         };
         let mut end = reason.len().min(HEALTH_REASON_MAX_BYTES);
         while !reason.is_char_boundary(end) {
@@ -64,14 +64,14 @@ mod tests {
         assert_eq!(health.report(), HealthReport::default());
         health.blocked = true;
         assert_eq!(health.report().health, Health::Unhealthy);
-        health.said = HealthReport::new(Health::Down, "no disk").unwrap();
-        assert_eq!(health.report(), health.said);
+        health.reported = HealthReport::new(Health::Down, "no disk").unwrap();
+        assert_eq!(health.report(), health.reported);
     }
 
     #[test]
     fn a_storage_fault_does_not_wait_for_work_and_its_reason_is_cut_to_the_limit() {
         let health = OwnHealth {
-            said: HealthReport::new(Health::Unhealthy, "warming up").unwrap(),
+            reported: HealthReport::new(Health::Unhealthy, "warming up").unwrap(),
             storage_fault: Some(Arc::from("€".repeat(100))),
             ..OwnHealth::default()
         };

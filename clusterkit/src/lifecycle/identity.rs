@@ -23,7 +23,7 @@ pub(super) enum Forget {
 }
 
 /// Records in the data directory that it belongs to the member `raft_id` of `cluster`.
-pub(super) fn remember(
+pub(super) fn record_member(
     local: &LocalNode,
     cluster: ClusterId,
     raft_id: RaftId,
@@ -81,6 +81,6 @@ pub(super) fn forget_member(
 
 /// Records in the data directory that this node has left. The directory keeps the cluster id and
 /// the members, so that the next process can join them as a new node.
-pub(super) fn note_departure(storage: &dyn Storage) -> Result<(), StorageError> {
+pub(super) fn record_departure(storage: &dyn Storage) -> Result<(), StorageError> {
     forget_member(storage, Forget::Member).map(|_| ())
 }

@@ -29,7 +29,7 @@ pub(crate) fn wanted(inner: &Inner) -> Wanted {
 
 /// Asks `seeds`, and the leader that they name, until this node is admitted or refused for
 /// good, or `limit` has passed.
-pub(crate) async fn ask_admission(
+pub(crate) async fn request_admission(
     inner: &Inner,
     seeds: Vec<Arc<str>>,
     limit: Duration,

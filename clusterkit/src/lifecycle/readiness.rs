@@ -18,7 +18,7 @@ use crate::node::ClusterKit;
 
 /// How long the start of a single node waits until the node is ready. An election, a placement and
 /// the end of the leases of an earlier process take a second or two.
-const READY_ALONE: Duration = Duration::from_secs(10);
+const READY_ALONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClusterKit {
     /// Returns whether this node can serve the partitions that it holds. It is then an active
@@ -45,7 +45,7 @@ impl ClusterKit {
         let inner = self.inner();
         let ready = inner.until_none(Inner::unready);
         let waited = inner.runtimes.timeout(limit, ready).await;
-        waited.map_err(|_| too_late("the node to become ready", inner.unready(), limit))
+        waited.map_err(|_| timeout_error("the node to become ready", inner.unready(), limit))
     }
 
     /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary
@@ -74,7 +74,13 @@ impl ClusterKit {
             Ok(())
         };
         let waited = inner.runtimes.timeout(limit, settling).await;
-        waited.unwrap_or_else(|_| Err(too_late("the cluster to settle", inner.unsettled(), limit)))
+        waited.unwrap_or_else(|_| {
+            Err(timeout_error(
+                "the cluster to settle",
+                inner.unsettled(),
+                limit,
+            ))
+        })
     }
 }
 
@@ -87,7 +93,7 @@ impl Inner {
     }
 
     /// Waits until this node is ready, if that depends on no other node: it is the only member, and
-    /// no other one is expected. Gives up after [`READY_ALONE`].
+    /// no other one is expected. Gives up after [`READY_ALONE_TIMEOUT`].
     pub(crate) async fn ready_alone(&self) {
         let is_alone = || {
             let (me, view) = (self.local.raft_id(), self.view());
@@ -97,7 +103,10 @@ impl Inner {
             is_me && nodes.next().is_none() && self.settings.expect <= 1
         };
         let ready = self.until_none(|inner| inner.unready().filter(|_| is_alone()));
-        if tokio::time::timeout(READY_ALONE, ready).await.is_err() {
+        if tokio::time::timeout(READY_ALONE_TIMEOUT, ready)
+            .await
+            .is_err()
+        {
             let missing = self.unready().unwrap_or_default();
             tracing::warn!(%missing, "the node has started, but is not ready yet");
         }
@@ -195,7 +204,7 @@ impl Inner {
     }
 }
 
-fn too_late(what: &str, missing: Option<String>, after: Duration) -> NodeError {
+fn timeout_error(what: &str, missing: Option<String>, after: Duration) -> NodeError {
     let what = match missing {
         Some(missing) => format!("{what} ({missing})"),
         None => what.to_owned(),

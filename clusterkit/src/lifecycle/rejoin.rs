@@ -27,7 +27,7 @@ const WARN_EVERY: Duration = Duration::from_secs(5);
 
 /// What a process needs in order to detect a stale data directory, and to rejoin.
 #[derive(Debug)]
-pub(super) struct Returning {
+pub(super) struct RejoinState {
     /// The last process that was a member on this data directory, `None` if this process joins.
     last: Option<Incarnation>,
     /// The addresses of the running members that were heard from since the last decision.
@@ -35,7 +35,7 @@ pub(super) struct Returning {
     warned_at: Instant,
 }
 
-impl Returning {
+impl RejoinState {
     pub(super) fn new(local: &LocalNode) -> Self {
         let identity = local.identity();
         Self {
@@ -56,7 +56,7 @@ impl Discovery {
         }
         let Some(control) = self.raft.try_control() else {
             let address = Arc::clone(&greeting.from.address);
-            self.returning().members.insert(address);
+            self.rejoin_state().members.insert(address);
             return;
         };
         let me = (self.local.spec.disk, Some(control.raft_id()));
@@ -68,7 +68,7 @@ impl Discovery {
 
     /// Stops Raft if `known`, a process of this member that the cluster knows, did not run on this data directory.
     pub(crate) fn check_incarnation(&self, known: Incarnation) {
-        let (last, this) = (self.returning().last, self.local.spec.incarnation);
+        let (last, this) = (self.rejoin_state().last, self.local.spec.incarnation);
         // A later process that follows a member has superseded it, which the driver handles.
         let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
         if is_other && last.is_some_and(|last| known > last) {
@@ -78,14 +78,14 @@ impl Discovery {
         }
     }
 
-    /// Makes `response` name the process of `asker` that the log has. If it named the asking process, which this node has
+    /// Makes `response` name the process of `requester` that the log has. If it named the asking process, which this node has
     /// just found, that one could not tell whether it runs on an old copy.
-    pub(crate) fn name_logged_process(&self, response: &mut Greeting, asker: &Peer) {
-        let Some((control, id)) = self.raft.try_control().zip(asker.raft_id) else {
+    pub(crate) fn name_logged_process(&self, response: &mut Greeting, requester: &Peer) {
+        let Some((control, id)) = self.raft.try_control().zip(requester.raft_id) else {
             return;
         };
         let logged = control.read_view(|view| Some(view.state.node(id)?.incarnation));
-        let named = response.knows.iter_mut().find(|it| *it == asker);
+        let named = response.knows.iter_mut().find(|it| *it == requester);
         if let Some((named, logged)) = named.zip(logged) {
             named.incarnation = logged;
         }
@@ -109,7 +109,7 @@ impl Discovery {
             false if *next == Next::Outdated => mark_reverted(storage, me).map_err(failed)?,
             false => return Ok(None),
         }
-        let members = std::mem::take(&mut self.returning().members);
+        let members = std::mem::take(&mut self.rejoin_state().members);
         let mut options = RaftOptions::new(
             cluster,
             me,
@@ -157,8 +157,8 @@ impl Discovery {
             let attempts = vec![why];
             return Err(StartError::Join(JoinError::Timeout { after, attempts }));
         }
-        if now >= self.returning().warned_at + WARN_EVERY {
-            self.returning().warned_at = now;
+        if now >= self.rejoin_state().warned_at + WARN_EVERY {
+            self.rejoin_state().warned_at = now;
             tracing::warn!("{why}");
         }
         *self
@@ -182,8 +182,8 @@ impl Discovery {
         }
     }
 
-    fn returning(&self) -> MutexGuard<'_, Returning> {
-        self.returning
+    fn rejoin_state(&self) -> MutexGuard<'_, RejoinState> {
+        self.rejoin_state
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }

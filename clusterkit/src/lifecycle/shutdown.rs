@@ -27,16 +27,16 @@ use crate::node::{ClusterKit, Running};
 use crate::rt::tasks::Ended;
 
 /// How long a removed node keeps running while the log still needs its vote.
-const RELIEF: Duration = Duration::from_secs(5);
+const VOTE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before a failed proposal is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The pause before the other members are asked again whether they keep running.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The maximum number of members that are asked. Voters are asked first.
-const ASKED_MAX: usize = 16;
+const POLLED_MAX: usize = 16;
 
 /// The reason why [`ClusterKit::run_until_signal`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,12 +170,15 @@ impl Inner {
         if phase == Phase::Left && self.local.was_removed(&self.view()) {
             tracing::info!("waiting until the cluster does not need the vote of this node");
             let vote_removed = self.raft.control().vote_removed();
-            if tokio::time::timeout(RELIEF, vote_removed).await.is_err() {
+            if tokio::time::timeout(VOTE_REMOVAL_TIMEOUT, vote_removed)
+                .await
+                .is_err()
+            {
                 tracing::warn!("stopping although the cluster still needs the vote of this node");
             }
         }
         self.ownership.end_lease().await;
-        if let Err(error) = self.ownership.leave_farewell() {
+        if let Err(error) = self.ownership.save_farewell() {
             tracing::warn!(
                 %error,
                 "could not save the farewell: the next leader waits until the lease expires"
@@ -202,7 +205,7 @@ impl Inner {
         // Closing the files may exceed the limit: it takes as long as the disk needs.
         self.raft.control().shutdown().await;
         if phase == Phase::Left
-            && let Err(error) = identity::note_departure(&*self.local.storage)
+            && let Err(error) = identity::record_departure(&*self.local.storage)
         {
             tracing::warn!(
                 %error,
@@ -252,7 +255,7 @@ impl Inner {
         tokio::select! {
             biased;
             done = work => done,
-            () = self.others_go() => {
+            () = self.until_others_stop() => {
                 tracing::info!(
                     "the other members have stopped or are stopping: not waiting for them"
                 );
@@ -290,7 +293,7 @@ impl Inner {
                         ),
                         at,
                     };
-                    if !self.tell_cluster(command).await {
+                    if !self.propose_departure(command).await {
                         return false;
                     }
                 }
@@ -322,7 +325,7 @@ impl Inner {
                 promotions: promotions_without(&*self.settings.strategy, &view.state, me, at),
                 at,
             };
-            if !self.tell_cluster(command).await {
+            if !self.propose_departure(command).await {
                 return false;
             }
         }
@@ -335,7 +338,7 @@ impl Inner {
 
     /// Proposes `command`. Returns false if the cluster refuses it, because a newer process of this
     /// node runs or the node was removed.
-    async fn tell_cluster(&self, command: Command) -> bool {
+    async fn propose_departure(&self, command: Command) -> bool {
         match self.raft.propose(command).await {
             Ok(_) => true,
             Err(ProposeError::Rejected(rejected)) => {
@@ -358,12 +361,12 @@ impl Inner {
 
     /// Returns when no other member keeps running, or too few for a majority of the voters. Needs
     /// two such results in a row, because a single connection may fail.
-    async fn others_go(&self) {
+    async fn until_others_stop(&self) {
         let (mut gone, mut stopping) = (0, BTreeSet::new());
         while gone < 2 {
             let stay = self.others_stay(&mut stopping).await;
             gone = if stay { 0 } else { gone + 1 };
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -378,20 +381,20 @@ impl Inner {
         let others = view.state.nodes().filter(|node| Some(node.raft_id) != me);
         let mut others: Vec<_> = others.filter(|node| votes(node) || runs(node)).collect();
         others.sort_by_key(|node| !votes(node));
-        others.truncate(ASKED_MAX);
+        others.truncate(POLLED_MAX);
         // The same limit as for the answer to a report.
         let limit = self.settings.timing.leases.heartbeat * 3;
-        let asked = others.iter().map(|node| {
+        let requests = others.iter().map(|node| {
             let address = self.transport.peer(node).address;
             async move {
-                let answer = tokio::time::timeout(limit, self.discovery.identify(&address)).await;
-                (*node, answer)
+                let response = tokio::time::timeout(limit, self.discovery.identify(&address)).await;
+                (*node, response)
             }
         });
         let (mut running, mut stays) = (Vec::from_iter(me), false);
-        for (node, answer) in join_all(asked).await {
+        for (node, response) in join_all(requests).await {
             let id = node.raft_id;
-            match answer {
+            match response {
                 Ok(Ok(who)) if who.from.raft_id == Some(id) => {
                     if who.is_stopping {
                         stopping.insert(id);

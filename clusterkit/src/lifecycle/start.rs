@@ -37,8 +37,8 @@ use crate::security::credentials::Credentials;
 use crate::security::external_cert;
 use crate::service::{bind, server};
 
-use membership::{come_back, enter};
-use outcome::Ended;
+use membership::{bootstrap_or_join, resume};
+use outcome::Aborted;
 use settle::settle;
 
 /// A node that has started: its state, its server, and the task that drives its part in the cluster.
@@ -72,9 +72,9 @@ async fn start_on(
         .await;
         let forget = match opened {
             Ok(started) => return Ok(started),
-            Err(Ended::Failed(error)) => return Err(error),
-            Err(Ended::Anew(forget)) => forget,
-            Err(Ended::Again) => {
+            Err(Aborted::Failed(error)) => return Err(error),
+            Err(Aborted::JoinAsNew(forget)) => forget,
+            Err(Aborted::Retry) => {
                 known = Vec::new();
                 continue;
             }
@@ -92,7 +92,7 @@ async fn open(
     runtimes: Runtimes,
     storage: Arc<dyn Storage>,
     mut known: Vec<Arc<str>>,
-) -> Result<Started, Ended> {
+) -> Result<Started, Aborted> {
     let at_storage = |source: StorageError| StartError::Storage {
         path: storage.location(),
         source: Box::new(source),
@@ -111,7 +111,7 @@ async fn open(
             .map_err(at_storage)?;
     }
     let credentials = Credentials::of(&settings, &storage, identity.as_ref())?;
-    external_cert::show(&settings, credentials.as_deref()).map_err(StartError::Config)?;
+    external_cert::load(&settings, credentials.as_deref()).map_err(StartError::Config)?;
     if let Some(credentials) = &credentials {
         settings.environment.network = credentials.over(&settings.environment.network);
     }
@@ -154,8 +154,8 @@ async fn open(
     let server = server::serve(server, &inner);
     let mut steps = Steps::begin(&inner.clock);
     let became = match (identity.cluster, identity.raft_id) {
-        (Some(cluster), Some(raft_id)) => come_back(&inner, cluster, raft_id, &mut steps).await,
-        _ => enter(&inner, &mut steps).await,
+        (Some(cluster), Some(raft_id)) => resume(&inner, cluster, raft_id, &mut steps).await,
+        _ => bootstrap_or_join(&inner, &mut steps).await,
     };
     let (became, driver) = match became {
         Ok(driver) => (settle(&inner, &mut steps).await, Some(driver)),

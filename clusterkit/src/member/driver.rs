@@ -37,7 +37,7 @@ use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
 use crate::rt::tasks::{Ended, TaskSet};
-use crate::telemetry::metrics::Signs;
+use crate::telemetry::metrics::LastHeartbeats;
 
 /// How many waiting messages are read before the next decision.
 const MESSAGES_PER_TURN: usize = 64;
@@ -70,12 +70,12 @@ struct Driver<'a> {
     version: u64,
     work: TaskSet<Option<Input>>,
     /// Requests of other nodes that have no answer yet.
-    asked: BTreeMap<RequestId, oneshot::Sender<PeerReply>>,
+    pending_requests: BTreeMap<RequestId, oneshot::Sender<PeerReply>>,
     next_request: u64,
     /// Senders of facts that have not taken effect yet.
-    told: Vec<oneshot::Sender<()>>,
+    pending_acks: Vec<oneshot::Sender<()>>,
     wakes_at: Instant,
-    signs: Signs,
+    heartbeats: LastHeartbeats,
 }
 
 impl<'a> Driver<'a> {
@@ -86,11 +86,11 @@ impl<'a> Driver<'a> {
             inbox,
             version: 0,
             work: TaskSet::new(),
-            asked: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             next_request: 0,
-            told: Vec::new(),
+            pending_acks: Vec::new(),
             wakes_at: Instant::ZERO,
-            signs: Signs::default(),
+            heartbeats: LastHeartbeats::default(),
         }
     }
 
@@ -127,7 +127,7 @@ impl<'a> Driver<'a> {
                     && matches!(reply, Ok(PeerReply::Report(ReportReply::Counted { .. })))
                     && let Some(leader) = control.view().leadership.leader
                 {
-                    self.signs.note(leader, time.now);
+                    self.heartbeats.note(leader, time.now);
                 }
                 self.member.handle(input, time);
             }
@@ -140,12 +140,14 @@ impl<'a> Driver<'a> {
                     message = self.inbox.try_recv().ok();
                 }
             }
-            self.go_on(time);
-            if self.inner.gives_up.load(Ordering::Relaxed) && self.inner.ownership.has_lease() {
-                self.inner.gives_up.store(false, Ordering::Relaxed);
+            self.poll_outputs(time);
+            if self.inner.recovery_ordered.load(Ordering::Relaxed)
+                && self.inner.ownership.has_lease()
+            {
+                self.inner.recovery_ordered.store(false, Ordering::Relaxed);
                 let inner = Arc::clone(self.inner);
                 self.work.spawn(async move {
-                    inner.withdraw_order().await;
+                    inner.cancel_recovery().await;
                     None
                 });
             }
@@ -173,24 +175,24 @@ impl<'a> Driver<'a> {
 
     fn take(&mut self, message: Message, time: Time) {
         match message {
-            Message::Tell(input, done) => {
+            Message::Input(input, done) => {
                 self.member.handle(*input, time);
-                self.told.push(done);
+                self.pending_acks.push(done);
             }
-            Message::Ask(body, answer) => {
+            Message::Request(body, response) => {
                 if let PeerRequest::Report(report) = &body {
-                    self.signs.note(report.node, time.now);
+                    self.heartbeats.note(report.node, time.now);
                 }
                 self.next_request += 1;
                 let id = RequestId(self.next_request);
-                self.asked.insert(id, answer);
+                self.pending_requests.insert(id, response);
                 self.member.handle(Input::Request { id, body }, time);
             }
         }
     }
 
     /// Carries out what the member asks for, until it has nothing to do.
-    fn go_on(&mut self, time: Time) {
+    fn poll_outputs(&mut self, time: Time) {
         let view = self.inner.view();
         let copies = self.inner.copies.take();
         if !copies.is_empty() {
@@ -202,23 +204,23 @@ impl<'a> Driver<'a> {
                     self.wakes_at = at;
                     break;
                 }
-                output => self.carry_out(output, &view),
+                output => self.execute(output, &view),
             }
         }
-        for done in self.told.drain(..) {
+        for done in self.pending_acks.drain(..) {
             // The sender may have stopped waiting.
             let _ = done.send(());
         }
     }
 
-    fn carry_out(&mut self, output: Output, view: &View) {
+    fn execute(&mut self, output: Output, view: &View) {
         let inner = Arc::clone(self.inner);
         match output {
             Output::Publish => inner.publish(self.member.view()),
             Output::Answer { id, body } => {
-                if let Some(answer) = self.asked.remove(&id) {
+                if let Some(response) = self.pending_requests.remove(&id) {
                     // The node that asked may have given up.
-                    let _ = answer.send(body);
+                    let _ = response.send(body);
                 }
             }
             Output::Send {
@@ -274,7 +276,7 @@ impl<'a> Driver<'a> {
             }
             Output::Note(note) => {
                 if note == Note::LeadsNoMore {
-                    self.signs.clear();
+                    self.heartbeats.clear();
                 }
                 log(&note, view, self.inner);
             }
@@ -285,7 +287,7 @@ impl<'a> Driver<'a> {
     /// Proposes a decision that this leader took in the term `term`.
     fn propose(&mut self, ticket: Ticket, command: Command, term: u64, view: &View) {
         let inner = Arc::clone(self.inner);
-        let failed = self.signs.of_failed(&command, &view.state);
+        let failed = self.heartbeats.of_failed(&command, &view.state);
         let span = match &command {
             Command::MarkDown { nodes, .. } => {
                 tracing::info_span!("failover", nodes = names(view, nodes))
@@ -428,7 +430,8 @@ impl Inner {
                 let reply = sent.await?;
                 let took = self.clock.now().saturating_since(begun_at);
                 let peer = to.raft_id.map(|id| self.view().state.name_of(id));
-                self.measured.answered(&peer.unwrap_or_default(), took);
+                self.measured
+                    .heartbeat_acked(&peer.unwrap_or_default(), took);
                 Ok(PeerReply::Report(reply))
             }
             PeerRequest::Probe(probe) => {
@@ -456,8 +459,8 @@ impl Inner {
     ) -> Result<R, NoReply> {
         let sent = self.transport.send(to, kind, encode(kind, message));
         match tokio::time::timeout(limit, sent).await {
-            Ok(Ok(answer)) => {
-                decode(kind, &answer).map_err(|error| NoReply::Silent(error.to_string()))
+            Ok(Ok(response)) => {
+                decode(kind, &response).map_err(|error| NoReply::Silent(error.to_string()))
             }
             Ok(Err(TransportError::Refused { reason, .. })) if kind == RpcKind::Join => {
                 let cluster = self.local.cluster().map(|id| id.to_string());

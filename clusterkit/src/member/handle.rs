@@ -25,9 +25,9 @@ pub(crate) struct MemberHandle {
 #[derive(Debug)]
 pub(crate) enum Message {
     /// A fact. The sender learns when it has taken effect.
-    Tell(Box<Input>, oneshot::Sender<()>),
+    Input(Box<Input>, oneshot::Sender<()>),
     /// A request of another node.
-    Ask(PeerRequest, oneshot::Sender<PeerReply>),
+    Request(PeerRequest, oneshot::Sender<PeerReply>),
 }
 
 impl MemberHandle {
@@ -38,17 +38,17 @@ impl MemberHandle {
             return false;
         };
         let (done, taken) = oneshot::channel();
-        let told = Message::Tell(Box::new(input), done);
-        inbox.send(told).await.is_ok() && taken.await.is_ok()
+        let message = Message::Input(Box::new(input), done);
+        inbox.send(message).await.is_ok() && taken.await.is_ok()
     }
 
     /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
     /// wait already.
     pub(crate) async fn request(&self, request: PeerRequest) -> Option<PeerReply> {
-        let (answer, answered) = oneshot::channel();
-        let asked = Message::Ask(request, answer);
-        self.inbox.get()?.try_send(asked).ok()?;
-        answered.await.ok()
+        let (reply_to, reply) = oneshot::channel();
+        let message = Message::Request(request, reply_to);
+        self.inbox.get()?.try_send(message).ok()?;
+        reply.await.ok()
     }
 
     /// Handles a node that asks to become a member, or announces that it runs again.

@@ -49,7 +49,7 @@ pub(crate) struct Inner {
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
     /// Whether this node has the order to go on without a majority when it starts the next time.
-    pub(crate) gives_up: AtomicBool,
+    pub(crate) recovery_ordered: AtomicBool,
     /// How often the systematic layout was used instead of a computed placement.
     pub(crate) fallbacks: AtomicU64,
     pub(crate) signals: SignalGate,
@@ -126,7 +126,7 @@ impl Inner {
             hook_counters: Arc::default(),
             copies: Arc::default(),
             health: watch::Sender::default(),
-            gives_up: AtomicBool::new(false),
+            recovery_ordered: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),
             signals: SignalGate::default(),
             measured,

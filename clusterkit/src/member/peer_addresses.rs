@@ -44,11 +44,11 @@ impl Routes {
     /// this is news.
     pub(crate) fn find(&self, peer: &Peer, state: &ClusterState) -> bool {
         let mut found = self.found.write().unwrap_or_else(PoisonError::into_inner);
-        let is_news = found.find(peer, state);
-        if is_news {
+        let is_new = found.find(peer, state);
+        if is_new {
             tracing::debug!(node = %peer.node, address = %peer.address, "found a member");
         }
-        is_news
+        is_new
     }
 
     /// Returns the members that were found and are not in the log yet.

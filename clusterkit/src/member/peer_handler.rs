@@ -26,19 +26,19 @@ impl PeerHandler for Peers {
     async fn handle(&self, proof: &Proof, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
         match kind {
             RpcKind::Identify => {
-                let question = match body.is_empty() {
+                let request = match body.is_empty() {
                     true => None,
                     false => Some(decode(kind, &body)?),
                 };
-                let believed = question.as_ref().filter(|it| self.believes(proof, it));
-                if let Some(question) = believed {
-                    self.0.discovery.hear(question).await;
+                let trusted = request.as_ref().filter(|it| self.trusts(proof, it));
+                if let Some(request) = trusted {
+                    self.0.discovery.handle_greeting(request).await;
                 }
-                let mut response = self.0.discovery.greeting(None, question.as_ref());
-                if let Some(question) = &question {
+                let mut response = self.0.discovery.greeting(None, request.as_ref());
+                if let Some(request) = &request {
                     self.0
                         .discovery
-                        .name_logged_process(&mut response, &question.from);
+                        .name_logged_process(&mut response, &request.from);
                 }
                 Ok(encode(kind, &response))
             }
@@ -75,13 +75,13 @@ impl PeerHandler for Peers {
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
                 self.check_sender(proof, from)?;
-                answer_program(&self.0, from, protocol, message).await
+                handle_app_message(&self.0, from, protocol, message).await
             }
             RpcKind::Certificate | RpcKind::Authority => {
-                let heard_at = self.0.ownership.heard_at();
+                let last_contact = self.0.ownership.last_contact();
                 self.0
                     .security
-                    .answer_secured(proof, kind, &body, heard_at)
+                    .handle_request(proof, kind, &body, last_contact)
                     .await
             }
             raft => match self.0.raft.try_control() {
@@ -89,7 +89,7 @@ impl PeerHandler for Peers {
                 Some(control) if raft == RpcKind::Follow => tokio::select! {
                     biased;
                     () = self.0.local.stop.cancelled() => Err(unavailable("stopping")),
-                    answer = control.handle(proof, raft, body) => answer,
+                    response = control.handle(proof, raft, body) => response,
                 },
                 Some(control) => control.handle(proof, raft, body).await,
                 None => Err(unavailable("not a member yet")),
@@ -101,13 +101,13 @@ impl PeerHandler for Peers {
 impl Peers {
     /// Returns whether the sender of `greeting` is the node that it describes. A removed node may ask who this node is, but
     /// what it says does not count.
-    fn believes(&self, proof: &Proof, greeting: &Greeting) -> bool {
+    fn trusts(&self, proof: &Proof, greeting: &Greeting) -> bool {
         let (Some(credentials), Proof::Key(proof)) = (&self.0.security.credentials, proof) else {
             return true;
         };
         let claimed = greeting.from.raft_id;
         let looks = matches!(greeting.standing, SearchState::Looking { .. });
-        match credentials.judge(proof) {
+        match credentials.authenticate(proof) {
             Ok(Standing::Member(known) | Standing::Newer(known)) => {
                 claimed.is_none_or(|claimed| claimed == known)
             }
@@ -131,7 +131,7 @@ impl Peers {
 }
 
 /// Passes a message of the program on another member to the [`Answerer`](crate::Answerer) of its protocol.
-async fn answer_program(
+async fn handle_app_message(
     inner: &Inner,
     from: RaftId,
     protocol: &str,
@@ -144,6 +144,6 @@ async fn answer_program(
     if inner.local.phase() != Phase::Member {
         return Err(unavailable("this node is not a member"));
     }
-    let answer = answerer.answer(from, message).await;
-    answer.map_err(|reason| unavailable(&reason))
+    let response = answerer.answer(from, message).await;
+    response.map_err(|reason| unavailable(&reason))
 }

@@ -69,7 +69,7 @@ impl OwnershipManager {
     }
 
     /// Saves for the next process that this one has ended its lease.
-    pub(crate) fn leave_farewell(&self) -> Result<(), StorageError> {
+    pub(crate) fn save_farewell(&self) -> Result<(), StorageError> {
         let member = self.member.published.load();
         let farewell = member.as_ref().and_then(|member| member.lease.farewell());
         let Some(left) = self.local.cluster().zip(farewell) else {
@@ -85,7 +85,7 @@ impl OwnershipManager {
 
     /// Returns the farewell that an earlier process left in this cluster. If it cannot be read, the
     /// cluster waits until the lease of that process has expired.
-    pub(crate) fn found_farewell(&self) -> Option<Farewell> {
+    pub(crate) fn load_farewell(&self) -> Option<Farewell> {
         let bytes = self.local.storage.meta(FAREWELL_KEY).ok()??;
         let (cluster, farewell): (ClusterId, Farewell) =
             codec::decode(FAREWELL_KEY, &bytes).ok()?;
@@ -106,7 +106,7 @@ impl OwnershipManager {
 
     /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
     /// last lease.
-    pub(crate) fn heard_at(&self) -> Instant {
+    pub(crate) fn last_contact(&self) -> Instant {
         let member = self.member.published.load();
         let until = member.as_ref().and_then(|it| it.lease.until());
         until.map_or(self.local.started, |until| {
@@ -133,7 +133,7 @@ impl OwnershipManager {
                 continue;
             }
             let member = member.as_ref().ok_or(NoToken::LeaseOver)?;
-            planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.heard_at()));
+            planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.last_contact()));
             // The clock last: the lease must be live after everything was read.
             let now = self.lease_clock(&member.lease);
             return proof(&member.lease, &view.state, now);
@@ -151,10 +151,10 @@ impl OwnershipManager {
         &self,
         partition: PartitionId,
     ) -> Result<OwnershipToken, NoToken> {
-        let ask = |view: &View| self.ownership_of_new_work(view, partition);
+        let try_token = |view: &View| self.ownership_of_new_work(view, partition);
         // A node that stops waits for guarded writes, so they must not wait for a token.
         let stopping = self.local.stopping.cancelled();
-        self.await_token(partition, ask, stopping).await
+        self.await_token(partition, try_token, stopping).await
     }
 
     /// Returns a newer token for work that began with `token`. If the lease has run out and this node is still the
@@ -163,40 +163,41 @@ impl OwnershipManager {
         &self,
         token: &OwnershipToken,
     ) -> Result<OwnershipToken, NoToken> {
-        let ask = |_: &View| self.renew_ownership(token);
-        self.await_token(token.partition(), ask, pending()).await
+        let try_token = |_: &View| self.renew_ownership(token);
+        self.await_token(token.partition(), try_token, pending())
+            .await
     }
 
     async fn await_token(
         &self,
         partition: PartitionId,
-        ask: impl Fn(&View) -> Result<OwnershipToken, NoToken>,
-        no_time: impl Future<Output = ()>,
+        try_token: impl Fn(&View) -> Result<OwnershipToken, NoToken>,
+        cancelled: impl Future<Output = ()>,
     ) -> Result<OwnershipToken, NoToken> {
-        if let Ok(token) = ask(&self.raft.view()) {
+        if let Ok(token) = try_token(&self.raft.view()) {
             return Ok(token);
         }
         let limit = self.settings.timing.leases.wait() * 2;
-        let asking = async {
-            let mut no_time = pin!(no_time);
+        let waiting = async {
+            let mut cancelled = pin!(cancelled);
             let mut member = self.member.changes.subscribe();
             loop {
                 let view = self.raft.view();
-                let answer = ask(&view);
-                let is_final = matches!(answer, Ok(_) | Err(NoToken::Superseded { .. }));
+                let result = try_token(&view);
+                let is_final = matches!(result, Ok(_) | Err(NoToken::Superseded { .. }));
                 if is_final || !self.may_own(&view, partition) {
-                    return answer;
+                    return result;
                 }
                 tokio::select! {
                     _ = self.raft.control().changed(view.version) => {}
                     Ok(()) = member.changed() => {}
-                    () = &mut no_time => return answer,
+                    () = &mut cancelled => return result,
                 }
             }
         };
         // The box keeps the future of each write small.
-        let asked = Box::pin(self.runtimes.timeout(limit, asking)).await;
-        asked.unwrap_or_else(|_| ask(&self.raft.view()))
+        let waited = Box::pin(self.runtimes.timeout(limit, waiting)).await;
+        waited.unwrap_or_else(|_| try_token(&self.raft.view()))
     }
 
     /// Returns the token of `partition`, unless another node is about to take over.

@@ -17,30 +17,27 @@ use crate::rt::tasks::Task;
 const TICK: Duration = Duration::from_millis(250);
 
 /// A block of at least this length is logged.
-const WORTH_A_WARNING: Duration = Duration::from_secs(1);
+const WARN_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the program's runtime has been blocked, in ticks of the node's own runtime. If the
 /// whole machine is frozen, both stop.
 #[derive(Debug, Default)]
-struct Silence {
-    answers: u64,
+struct BlockTimer {
+    pongs: u64,
     ticks: u32,
 }
 
-impl Silence {
-    /// Handles the end of a tick, with the number of `answers` so far. Returns how long the runtime
+impl BlockTimer {
+    /// Handles the end of a tick, with the number of `pongs` so far. Returns how long the runtime
     /// has been blocked, and, if it has just answered again, how long the block lasted.
-    fn tick(&mut self, answers: u64) -> (Duration, Option<Duration>) {
-        if answers == self.answers {
+    fn tick(&mut self, pongs: u64) -> (Duration, Option<Duration>) {
+        if pongs == self.pongs {
             self.ticks += 1;
             return (TICK * self.ticks, None);
         }
-        self.answers = answers;
+        self.pongs = pongs;
         let lasted = TICK * std::mem::take(&mut self.ticks);
-        (
-            Duration::ZERO,
-            (lasted >= WORTH_A_WARNING).then_some(lasted),
-        )
+        (Duration::ZERO, (lasted >= WARN_AFTER).then_some(lasted))
     }
 }
 
@@ -49,29 +46,29 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
     if inner.runtimes.is_shared() {
         return;
     }
-    let (asked, answers) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
+    let (ping, pongs) = (Arc::new(Notify::new()), Arc::new(AtomicU64::new(0)));
     let gone = CancellationToken::new();
-    let answering = {
-        let (asked, answers, gone) = (Arc::clone(&asked), Arc::clone(&answers), gone.clone());
+    let responder = {
+        let (ping, pongs, gone) = (Arc::clone(&ping), Arc::clone(&pongs), gone.clone());
         async move {
             // Dropped with the runtime, or with the owner of the task.
             let _gone = gone.drop_guard();
             loop {
-                asked.notified().await;
-                answers.fetch_add(1, Ordering::Relaxed);
+                ping.notified().await;
+                pongs.fetch_add(1, Ordering::Relaxed);
             }
         }
     };
-    let _answering = Task::<()>::spawn_on(&inner.runtimes.program, answering);
-    let mut silence = Silence::default();
+    let _responder = Task::<()>::spawn_on(&inner.runtimes.program, responder);
+    let mut timer = BlockTimer::default();
     loop {
-        asked.notify_one();
+        ping.notify_one();
         tokio::select! {
             () = inner.local.stop.cancelled() => return,
             () = gone.cancelled() => break,
             () = tokio::time::sleep(TICK) => {}
         }
-        let (blocked_for, was_blocked_for) = silence.tick(answers.load(Ordering::Relaxed));
+        let (blocked_for, was_blocked_for) = timer.tick(pongs.load(Ordering::Relaxed));
         if let Some(blocked_for) = was_blocked_for {
             tracing::warn!(
                 ?blocked_for,
@@ -106,21 +103,21 @@ mod tests {
 
     #[test]
     fn a_runtime_that_does_not_answer_counts_as_blocked() {
-        let mut silence = Silence::default();
+        let mut timer = BlockTimer::default();
         let second = Duration::from_secs(1);
-        assert_eq!(silence.tick(1), (Duration::ZERO, None));
+        assert_eq!(timer.tick(1), (Duration::ZERO, None));
         for tick in 1..=3 {
-            assert_eq!(silence.tick(1), (TICK * tick, None));
+            assert_eq!(timer.tick(1), (TICK * tick, None));
         }
         assert_eq!(
-            silence.tick(2),
+            timer.tick(2),
             (Duration::ZERO, None),
             "too short for a log line"
         );
         for _ in 0..7 {
-            silence.tick(2);
+            timer.tick(2);
         }
-        assert_eq!(silence.tick(2), (2 * second, None));
-        assert_eq!(silence.tick(3), (Duration::ZERO, Some(2 * second)));
+        assert_eq!(timer.tick(2), (2 * second, None));
+        assert_eq!(timer.tick(3), (Duration::ZERO, Some(2 * second)));
     }
 }

@@ -24,16 +24,16 @@ use crate::error::NodeError;
 use crate::member::codec::{decode, encode, unavailable};
 use crate::security::credentials::Credentials;
 use crate::security::keygen::new_key;
-use crate::security::manager::{ANSWER_LIMIT, SecurityManager};
+use crate::security::manager::{REQUEST_TIMEOUT, SecurityManager};
 
 /// How often the leader counts the copies of the key.
-const COUNT_EVERY: Duration = Duration::from_secs(60);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long the leader may take to replace the authority.
-const REPLACE_LIMIT: Duration = Duration::from_secs(10);
+const ROTATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of copies below which the leader warns, if there are as many nodes to keep them.
-const COPIES_WANTED: usize = 3;
+const HOLDERS_WANTED: usize = 3;
 
 /// How long the former authority counts besides a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub(crate) struct Replaced {
 
 /// What the leader knows about the copies of the authority's key.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
+pub(crate) struct KeyAudit {
     counted_at: Option<Instant>,
     /// Whether there were too few at the last count. A node that has just become a voter gets the key within a second.
     were_few: bool,
@@ -94,10 +94,10 @@ pub(crate) struct Copies {
 
 /// The nodes that should have a copy of the authority's key.
 #[derive(Debug, Default)]
-struct Keepers {
+struct KeyHolders {
     having: usize,
     lacking: usize,
-    silent: Vec<String>,
+    unreachable: Vec<String>,
 }
 
 impl SecurityManager {
@@ -113,9 +113,9 @@ impl SecurityManager {
         if current < needed {
             return Err(ProposeError::NeedsLevel { needed, current }.into());
         }
-        let replaced = match self.keeps_authority(control.raft_id()) {
-            true => self.replace_authority(credentials, overlap).await?,
-            false => self.ask_leader_to_replace(overlap).await?,
+        let replaced = match self.should_hold_ca_key(control.raft_id()) {
+            true => self.rotate_locally(credentials, overlap).await?,
+            false => self.rotate_on_leader(overlap).await?,
         };
         // A token that this node makes next must name the new authority.
         let mut view = control.view();
@@ -139,7 +139,7 @@ impl SecurityManager {
         Ok(replaced.former_until)
     }
 
-    async fn replace_authority(
+    async fn rotate_locally(
         &self,
         credentials: &Credentials,
         overlap: Overlap,
@@ -159,7 +159,7 @@ impl SecurityManager {
         let former = match overlap {
             Overlap::None => None,
             Overlap::For(time) => {
-                let found = self.find_authority(credentials, &view).await?;
+                let found = self.current_ca(credentials, &view).await?;
                 found.map(|former| (former, time))
             }
         };
@@ -176,7 +176,7 @@ impl SecurityManager {
         let former_until = succession.as_ref().map(|it| it.until);
         // First, because the log may have the authority although this node does not hear of it.
         let secret = new.key().secret();
-        let kept = credentials.add_authority_secret(&secret);
+        let kept = credentials.add_ca_secret(&secret);
         kept.map_err(|source| NodeError::Storage {
             source: Box::new(source),
         })?;
@@ -190,7 +190,7 @@ impl SecurityManager {
             Ok(_) => Ok(Replaced { key, former_until }),
             Err(error) => {
                 if !matches!(error, ProposeError::Unknown { .. }) {
-                    credentials.forget_authority_secret(&secret);
+                    credentials.remove_ca_secret(&secret);
                 }
                 Err(error.into())
             }
@@ -198,19 +198,19 @@ impl SecurityManager {
     }
 
     /// Returns the present authority with its key. Returns `None` if every copy of the key was lost.
-    async fn find_authority(
+    async fn current_ca(
         &self,
         credentials: &Credentials,
         view: &View,
     ) -> Result<Option<(Authority, AuthorityKey)>, NodeError> {
         if credentials.authority().is_none() {
-            let keepers = self.ask_keepers(credentials, view).await;
-            if keepers.having > 0 {
-                let shared = self.share_authority(credentials, view).await;
+            let holders = self.poll_key_holders(credentials, view).await;
+            if holders.having > 0 {
+                let shared = self.sync_ca_key(credentials, view).await;
                 shared.map_err(|reason| NodeError::Authority { reason })?;
-            } else if let Some(silent) = keepers.silent.first() {
+            } else if let Some(unreachable) = holders.unreachable.first() {
                 let reason = format!(
-                    "no node that answers has the key of the present one, but {silent} may have it: start that node, or distrust the \
+                    "no node that answers has the key of the present one, but {unreachable} may have it: start that node, or distrust the \
                      present authority"
                 );
                 return Err(NodeError::Authority { reason });
@@ -219,7 +219,7 @@ impl SecurityManager {
         Ok(credentials.authority())
     }
 
-    async fn ask_leader_to_replace(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
+    async fn rotate_on_leader(&self, overlap: Overlap) -> Result<Replaced, NodeError> {
         let (view, kind) = (self.raft.view(), RpcKind::Authority);
         let leader = view.leadership.leader.and_then(|it| view.state.node(it));
         let leader = leader.ok_or_else(|| ProposeError::NoLeader {
@@ -232,18 +232,18 @@ impl SecurityManager {
         };
         let request = encode(kind, &AboutAuthority::Replace { overlap_ms });
         let unknown = |reason: String| ProposeError::Unknown { reason };
-        let asked = tokio::time::timeout(REPLACE_LIMIT, self.transport.send(&to, kind, request));
-        let answer = asked
+        let sent = tokio::time::timeout(ROTATE_TIMEOUT, self.transport.send(&to, kind, request));
+        let response = sent
             .await
-            .map_err(|_| unknown(format!("{to} did not answer within {REPLACE_LIMIT:?}")))?
+            .map_err(|_| unknown(format!("{to} did not answer within {ROTATE_TIMEOUT:?}")))?
             .map_err(|error| unknown(describe(&error)))?;
-        let answer: Result<Replaced, String> =
-            decode(kind, &answer).map_err(|error| unknown(error.to_string()))?;
-        answer.map_err(|reason| NodeError::Authority { reason })
+        let response: Result<Replaced, String> =
+            decode(kind, &response).map_err(|error| unknown(error.to_string()))?;
+        response.map_err(|reason| NodeError::Authority { reason })
     }
 
     /// Answers a member that asks about the authority.
-    pub(crate) async fn answer_about_authority(
+    pub(crate) async fn handle_ca_request(
         &self,
         credentials: &Credentials,
         body: &Bytes,
@@ -256,11 +256,11 @@ impl SecurityManager {
                 overlap_ms: Some(time),
             } => Overlap::For(Duration::from_millis(time)),
         };
-        if !self.keeps_authority(self.raft.control().raft_id()) {
+        if !self.should_hold_ca_key(self.raft.control().raft_id()) {
             return Err(unavailable("this node does not keep the authority"));
         }
         let replaced = match overlap.check() {
-            Ok(()) => self.replace_authority(credentials, overlap).await,
+            Ok(()) => self.rotate_locally(credentials, overlap).await,
             Err(error) => Err(error),
         };
         match replaced {
@@ -272,7 +272,7 @@ impl SecurityManager {
     }
 
     /// Drops the former authority when its time has ended.
-    pub(crate) async fn end_succession(&self, view: &View) -> Result<(), String> {
+    pub(crate) async fn end_ca_overlap(&self, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
         let Some(succession) = &view.state.security().succession else {
             return Ok(());
@@ -289,55 +289,56 @@ impl SecurityManager {
     }
 
     /// Asks every voter and standby whether it has the key of the authority.
-    async fn ask_keepers(&self, credentials: &Credentials, view: &View) -> Keepers {
+    async fn poll_key_holders(&self, credentials: &Credentials, view: &View) -> KeyHolders {
         let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let others = view.state.nodes();
-        let others = others.filter(|it| it.raft_id != me && self.keeps_authority(it.raft_id));
-        let asked = others.map(async |node| {
+        let others = others.filter(|it| it.raft_id != me && self.should_hold_ca_key(it.raft_id));
+        let sent = others.map(async |node| {
             let to = PeerAddress::member(node.raft_id, node.peer_address());
             let request = encode(kind, &AboutAuthority::Held);
-            let sent = tokio::time::timeout(ANSWER_LIMIT, self.transport.send(&to, kind, request));
-            let answer = sent.await.ok().and_then(Result::ok);
-            let answer = answer.and_then(|it| decode::<bool>(kind, &it).ok());
-            (node.id.to_string(), answer)
+            let sent =
+                tokio::time::timeout(REQUEST_TIMEOUT, self.transport.send(&to, kind, request));
+            let response = sent.await.ok().and_then(Result::ok);
+            let response = response.and_then(|it| decode::<bool>(kind, &it).ok());
+            (node.id.to_string(), response)
         });
-        let mut keepers = Keepers::default();
+        let mut holders = KeyHolders::default();
         let own = (String::new(), Some(credentials.authority().is_some()));
-        for (node, answer) in join_all(asked).await.into_iter().chain([own]) {
-            match answer {
-                Some(true) => keepers.having += 1,
-                Some(false) => keepers.lacking += 1,
-                None => keepers.silent.push(node),
+        for (node, response) in join_all(sent).await.into_iter().chain([own]) {
+            match response {
+                Some(true) => holders.having += 1,
+                Some(false) => holders.lacking += 1,
+                None => holders.unreachable.push(node),
             }
         }
-        keepers
+        holders
     }
 
     /// Warns if too few nodes have the key of the authority. The leader counts.
-    pub(crate) async fn count_copies(
+    pub(crate) async fn audit_ca_key_holders(
         &self,
         credentials: &Credentials,
         view: &View,
-        copies: &mut Copies,
+        audit: &mut KeyAudit,
     ) {
         let now = self.clock.now();
-        let is_recent = |at: Instant| now.saturating_since(at) < COUNT_EVERY;
+        let is_recent = |at: Instant| now.saturating_since(at) < AUDIT_INTERVAL;
         let may_ask = view.state.feature_level() >= AUTHORITY_CHANGES;
-        if !view.leadership.is_leader || !may_ask || copies.counted_at.is_some_and(is_recent) {
+        if !view.leadership.is_leader || !may_ask || audit.counted_at.is_some_and(is_recent) {
             return;
         }
-        copies.counted_at = Some(now);
-        let found = self.ask_keepers(credentials, view).await;
-        match copies.judge(&found) {
-            Some(News::Lost) => tracing::warn!(
+        audit.counted_at = Some(now);
+        let found = self.poll_key_holders(credentials, view).await;
+        match audit.evaluate(&found) {
+            Some(Alert::Lost) => tracing::warn!(
                 "no node that answers has the key of the cluster's authority, so no certificate is renewed and no node can join: make a new \
                  authority with `clusterkit authority rotate`"
             ),
-            Some(News::Few) => tracing::warn!(
+            Some(Alert::Few) => tracing::warn!(
                 copies = found.having,
                 "too few nodes have the key of the cluster's authority"
             ),
-            Some(News::Enough) => tracing::info!(
+            Some(Alert::Enough) => tracing::info!(
                 copies = found.having,
                 "enough nodes have the key of the cluster's authority again"
             ),
@@ -348,28 +349,28 @@ impl SecurityManager {
 
 /// What has changed about the copies of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum News {
+enum Alert {
     Lost,
     Few,
     Enough,
 }
 
-impl Copies {
+impl KeyAudit {
     /// Returns what the operator should hear after this count.
-    fn judge(&mut self, found: &Keepers) -> Option<News> {
-        let silent = found.silent.len();
-        let all = found.having + found.lacking + silent;
+    fn evaluate(&mut self, found: &KeyHolders) -> Option<Alert> {
+        let unreachable = found.unreachable.len();
+        let all = found.having + found.lacking + unreachable;
         // A node that is down may come back with its copy.
-        let are_few = found.having == 0 || found.having + silent < COPIES_WANTED.min(all);
-        let news = match (are_few, self.were_few, self.is_warned) {
-            (true, true, false) if found.having == 0 => Some(News::Lost),
-            (true, true, false) => Some(News::Few),
-            (false, _, true) => Some(News::Enough),
+        let are_few = found.having == 0 || found.having + unreachable < HOLDERS_WANTED.min(all);
+        let alert = match (are_few, self.were_few, self.is_warned) {
+            (true, true, false) if found.having == 0 => Some(Alert::Lost),
+            (true, true, false) => Some(Alert::Few),
+            (false, _, true) => Some(Alert::Enough),
             _ => None,
         };
         self.were_few = are_few;
-        self.is_warned = are_few && (self.is_warned || news.is_some());
-        news
+        self.is_warned = are_few && (self.is_warned || alert.is_some());
+        alert
     }
 }
 
@@ -379,24 +380,28 @@ mod tests {
 
     #[test]
     fn two_counts_with_too_few_copies_are_worth_a_warning_and_a_silent_node_is_not() {
-        let mut copies = Copies::default();
-        let mut judge = |having, lacking, silent: usize| {
-            copies.judge(&Keepers {
+        let mut audit = KeyAudit::default();
+        let mut evaluate = |having, lacking, unreachable: usize| {
+            audit.evaluate(&KeyHolders {
                 having,
                 lacking,
-                silent: vec![String::from("node-3"); silent],
+                unreachable: vec![String::from("node-3"); unreachable],
             })
         };
-        assert_eq!(judge(1, 2, 0), None, "the others get it within a second");
-        assert_eq!(judge(3, 0, 0), None);
-        assert_eq!(judge(2, 0, 1), None);
-        assert_eq!(judge(2, 0, 1), None);
-        assert_eq!(judge(1, 1, 1), None);
-        assert_eq!(judge(1, 1, 1), Some(News::Few));
-        assert_eq!(judge(1, 1, 1), None, "once");
-        assert_eq!(judge(3, 0, 0), Some(News::Enough));
-        assert_eq!(judge(0, 2, 1), None);
-        assert_eq!(judge(0, 2, 1), Some(News::Lost));
-        assert_eq!(judge(1, 0, 0), Some(News::Enough), "a cluster of one node");
+        assert_eq!(evaluate(1, 2, 0), None, "the others get it within a second");
+        assert_eq!(evaluate(3, 0, 0), None);
+        assert_eq!(evaluate(2, 0, 1), None);
+        assert_eq!(evaluate(2, 0, 1), None);
+        assert_eq!(evaluate(1, 1, 1), None);
+        assert_eq!(evaluate(1, 1, 1), Some(Alert::Few));
+        assert_eq!(evaluate(1, 1, 1), None, "once");
+        assert_eq!(evaluate(3, 0, 0), Some(Alert::Enough));
+        assert_eq!(evaluate(0, 2, 1), None);
+        assert_eq!(evaluate(0, 2, 1), Some(Alert::Lost));
+        assert_eq!(
+            evaluate(1, 0, 0),
+            Some(Alert::Enough),
+            "a cluster of one node"
+        );
     }
 }

@@ -51,10 +51,10 @@ const AUTHORITY_FILE: &str = "ca.pem";
 const RENEW_AFTER: Duration = Duration::from_secs(15 * 86_400);
 
 /// How much later the last ones are renewed.
-const RENEW_WITHIN: Duration = Duration::from_secs(9 * 86_400);
+const RENEW_JITTER: Duration = Duration::from_secs(9 * 86_400);
 
 /// The longest time until all nodes have a certificate of a new authority.
-const CHANGE_WITHIN: Duration = Duration::from_secs(3_600);
+const ROTATION_JITTER: Duration = Duration::from_secs(3_600);
 
 /// What the data directory keeps.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ pub(crate) struct Credentials {
     shown: ArcSwap<Security>,
     known: ArcSwap<Known>,
     /// The private halves of the keys of authorities: the newest, and those about which the log has not decided yet.
-    authority_secrets: ArcSwap<Vec<Vec<u8>>>,
+    ca_secrets: ArcSwap<Vec<Vec<u8>>>,
     /// The keys of the members when the node last ran. They count until it has opened its log.
     members: Vec<(RaftId, KeyId)>,
     /// Lets programs on this machine operate the cluster, if they can read the data directory.
@@ -240,7 +240,7 @@ impl Credentials {
             keyring: Arc::new(keyring),
             shown: ArcSwap::default(),
             known: ArcSwap::from_pointee(known),
-            authority_secrets: ArcSwap::from_pointee(secrets),
+            ca_secrets: ArcSwap::from_pointee(secrets),
             members,
             operator_id: operator.id(),
             operator,
@@ -251,7 +251,7 @@ impl Credentials {
             control: OnceLock::new(),
         };
         credentials.save()?;
-        credentials.save_authority()?;
+        credentials.save_ca_secrets()?;
         Ok(credentials)
     }
 
@@ -297,12 +297,12 @@ impl Credentials {
         let (token, now) = (self.token()?, self.clock.wall());
         let state = self.state();
         let security = state.security();
-        let counts = security.token(&token.id()).is_none_or(|it| {
+        let is_valid = security.token(&token.id()).is_none_or(|it| {
             let introduced = certified_key(&it.introduction);
             let is_former = |key: &KeyId| security.dropped.contains(key);
             it.flaw(now).is_none() && !introduced.as_ref().is_some_and(is_former)
         });
-        counts.then_some(token)
+        is_valid.then_some(token)
     }
 
     pub(crate) fn state(&self) -> Arc<ClusterState> {
@@ -315,7 +315,7 @@ impl Credentials {
         change(&mut kept);
         self.known.store(Arc::new(Known::new(kept)));
         self.save()?;
-        self.show()
+        self.update_keyring()
     }
 
     fn save(&self) -> Result<(), StorageError> {
@@ -335,12 +335,12 @@ impl Credentials {
         token.map(|(token, _)| token.clone())
     }
 
-    pub(crate) fn token_is_recorded(&self) -> Result<(), CredentialsError> {
+    pub(crate) fn mark_token_recorded(&self) -> Result<(), CredentialsError> {
         self.change(|kept| kept.is_recorded = true)
     }
 
     /// Shows the present certificates from now on, also to holders of new tokens.
-    fn show(&self) -> Result<(), CredentialsError> {
+    fn update_keyring(&self) -> Result<(), CredentialsError> {
         let (state, now) = (self.state(), self.clock.wall());
         let known = self.known.load();
         let mut shown = shown(&self.key, &known, &state, now)?;
@@ -374,7 +374,7 @@ impl Credentials {
         authorities.map(|it| pem(&it.certificate)).collect()
     }
 
-    pub(crate) fn keep_certificate(&self, certified: Certified) -> Result<(), CredentialsError> {
+    pub(crate) fn store_certificate(&self, certified: Certified) -> Result<(), CredentialsError> {
         self.change(|kept| {
             kept.authorities.clone_from(&certified.authorities);
             kept.certified = Some(certified);
@@ -386,7 +386,7 @@ impl Credentials {
     }
 
     /// Returns when the certificate of this node ends.
-    pub(crate) fn certificate_ends(&self) -> Option<UnixMillis> {
+    pub(crate) fn certificate_expiry(&self) -> Option<UnixMillis> {
         let known = self.known.load();
         let certified = known.kept.certified.as_ref()?;
         Some(certified.at + MEMBER_LIFETIME)
@@ -406,16 +406,16 @@ impl Credentials {
             return UnixMillis(0);
         };
         let [first, second, ..] = *self.key.id().as_bytes();
-        let share = |of: Duration| of * u32::from(u16::from_be_bytes([first, second])) / (1 << 16);
+        let jitter = |of: Duration| of * u32::from(u16::from_be_bytes([first, second])) / (1 << 16);
         let signer = certified.authorities.last().map(|it| it.key);
         let newest = authorities(&known, &state).last().map(|it| it.key);
         if signer == newest {
-            return certified.at + RENEW_AFTER + share(RENEW_WITHIN);
+            return certified.at + RENEW_AFTER + jitter(RENEW_JITTER);
         }
         match &state.security().succession {
             Some(succession) if signer == Some(succession.former) => {
                 let overlap = succession.until.saturating_since(succession.since);
-                succession.since + share(CHANGE_WITHIN.min(overlap / 4))
+                succession.since + jitter(ROTATION_JITTER.min(overlap / 4))
             }
             _ => UnixMillis(0),
         }

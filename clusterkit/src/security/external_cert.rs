@@ -12,14 +12,14 @@ use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
 
 /// How often the node reads the files.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The files with the certificate and its key, and what was found in them last.
 #[derive(Debug)]
 struct Files {
     certificate: PathBuf,
     key: PathBuf,
-    good: Option<(Vec<u8>, Vec<u8>)>,
+    last_good: Option<(Vec<u8>, Vec<u8>)>,
     /// Why they cannot be used now.
     reason: Option<String>,
 }
@@ -30,13 +30,13 @@ impl Files {
         Some(Self {
             certificate,
             key,
-            good: None,
+            last_good: None,
             reason: None,
         })
     }
 
     /// Reads the files. Returns `None` if there is nothing new to say about them.
-    fn look(&mut self) -> Option<Result<OwnCertificate, String>> {
+    fn reload(&mut self) -> Option<Result<OwnCertificate, String>> {
         let read = |file: &Path| {
             read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
         };
@@ -44,7 +44,7 @@ impl Files {
         if found
             .as_ref()
             .ok()
-            .is_some_and(|it| Some(it) == self.good.as_ref())
+            .is_some_and(|it| Some(it) == self.last_good.as_ref())
         {
             self.reason = None;
             return None;
@@ -55,24 +55,24 @@ impl Files {
                 let (certificate, key) = (self.certificate.display(), self.key.display());
                 format!("{error} (certificate {certificate}, key {key})")
             })?;
-            self.good = Some(found);
+            self.last_good = Some(found);
             Ok(read)
         });
         let before = std::mem::replace(&mut self.reason, read.as_ref().err().cloned());
-        let is_news = read.is_ok() || before != self.reason;
-        is_news.then_some(read)
+        let has_changed = read.is_ok() || before != self.reason;
+        has_changed.then_some(read)
     }
 }
 
 /// Shows the certificate in the options from the start of the node on.
-pub(crate) fn show(
+pub(crate) fn load(
     settings: &Settings,
     credentials: Option<&Credentials>,
 ) -> Result<(), ConfigError> {
     let Some(mut files) = Files::of(settings) else {
         return Ok(());
     };
-    let found = files.look();
+    let found = files.reload();
     let refused = |limit: &str| {
         let file = files.certificate.display();
         Err(ConfigError::new("certificate", file, limit))
@@ -95,22 +95,22 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
         return;
     };
     // The start has shown what they had then.
-    if let Some(Ok(certificate)) = files.look() {
+    if let Some(Ok(certificate)) = files.reload() {
         credentials.keyring().show_to_clients(certificate);
     }
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
             () = manager.stop.cancelled() => return,
         }
-        let looking = manager.settings.environment.execution.run(move || {
-            let found = files.look();
+        let reloading = manager.settings.environment.execution.run(move || {
+            let found = files.reload();
             (files, found)
         });
-        let Ok((present, found)) = looking.await else {
+        let Ok((returned, found)) = reloading.await else {
             return;
         };
-        files = present;
+        files = returned;
         match found {
             Some(Ok(certificate)) => {
                 tracing::info!("clients see a new certificate");
@@ -160,26 +160,26 @@ mod tests {
         let mut files = Files {
             certificate: certificate.clone(),
             key: key.clone(),
-            good: None,
+            last_good: None,
             reason: None,
         };
-        assert!(matches!(files.look(), Some(Err(_))), "no files");
-        assert!(files.look().is_none());
+        assert!(matches!(files.reload(), Some(Err(_))), "no files");
+        assert!(files.reload().is_none());
         let (first, second) = (pair(), pair());
         std::fs::write(&certificate, &first.0).unwrap();
         std::fs::write(&key, &first.1).unwrap();
-        assert!(matches!(files.look(), Some(Ok(_))));
-        assert!(files.look().is_none());
+        assert!(matches!(files.reload(), Some(Ok(_))));
+        assert!(files.reload().is_none());
         // Only one of the files has been replaced.
         std::fs::write(&certificate, &second.0).unwrap();
-        let reason = files.look().unwrap().unwrap_err();
+        let reason = files.reload().unwrap().unwrap_err();
         assert!(reason.starts_with("the pair cannot be used"), "{reason}");
         assert!(
             reason.contains("tls.crt") && reason.contains("tls.key"),
             "{reason}"
         );
-        assert!(files.look().is_none());
+        assert!(files.reload().is_none());
         std::fs::write(&key, &second.1).unwrap();
-        assert!(matches!(files.look(), Some(Ok(_))));
+        assert!(matches!(files.reload(), Some(Ok(_))));
     }
 }

@@ -19,7 +19,7 @@ use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
 
 /// The timeout of a request to another member.
-pub(super) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Manages the certificate of this node, the cluster's CA and its tokens.
 pub(crate) struct SecurityManager {
@@ -52,7 +52,7 @@ impl SecurityManager {
     }
 
     /// Asks the other members one after the other, the leader first. Returns the first answer.
-    pub(crate) async fn ask_members(
+    pub(crate) async fn send_to_any_member(
         &self,
         view: &View,
         kind: RpcKind,
@@ -65,10 +65,10 @@ impl SecurityManager {
         members.sort_by_key(|node| Some(node.raft_id) != leader);
         let members = members.into_iter();
         let peers = members.map(|node| PeerAddress::member(node.raft_id, node.peer_address()));
-        self.ask_peers(peers.collect(), kind, body).await
+        self.send_to_any(peers.collect(), kind, body).await
     }
 
-    pub(crate) async fn ask_peers(
+    pub(crate) async fn send_to_any(
         &self,
         peers: Vec<PeerAddress>,
         kind: RpcKind,
@@ -76,18 +76,18 @@ impl SecurityManager {
     ) -> Result<Bytes, String> {
         let mut last = String::from("no other member is known");
         for peer in peers {
-            let asked = self.transport.send(&peer, kind, body.clone());
-            match tokio::time::timeout(ANSWER_LIMIT, asked).await {
-                Ok(Ok(answer)) => return Ok(answer),
+            let sent = self.transport.send(&peer, kind, body.clone());
+            match tokio::time::timeout(REQUEST_TIMEOUT, sent).await {
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(error)) => last = describe(&error),
-                Err(_) => last = format!("{peer} did not answer within {ANSWER_LIMIT:?}"),
+                Err(_) => last = format!("{peer} did not answer within {REQUEST_TIMEOUT:?}"),
             }
         }
         Err(last)
     }
 
     /// Returns whether `member` keeps the key of the authority: voters and standbys do.
-    pub(crate) fn keeps_authority(&self, member: RaftId) -> bool {
+    pub(crate) fn should_hold_ca_key(&self, member: RaftId) -> bool {
         let stats = self.raft.control().stats();
         stats.voters.contains(&member) || stats.learners.contains(&member)
     }

@@ -17,19 +17,19 @@ use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind};
 use clusterkit_tls::{MEMBER_LIFETIME, key_id};
 
 use crate::member::codec::{decode, encode, unavailable};
-use crate::security::ca::Copies;
+use crate::security::ca::KeyAudit;
 use crate::security::credentials::{Certified, Credentials};
 use crate::security::manager::SecurityManager;
 use crate::security::tokens::JOIN_LIFETIME;
 
 /// How often the node looks whether something is due although the log has not changed.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the node checks whether its wall clock was stepped.
 const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The pause after something has failed.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Keeps the certificate, the keys and the authority of this node current until it stops.
 pub(crate) async fn run(manager: Arc<SecurityManager>) {
@@ -39,18 +39,18 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
     let control = Arc::clone(manager.raft.control());
     let mut view = control.view();
     let (mut written, mut failures) = (None, 0_u32);
-    let mut copies = Copies::default();
+    let mut audit = KeyAudit::default();
     loop {
-        let looked_at = manager.clock.wall();
-        let pause = match manager.secure(&credentials, &view, &mut copies).await {
+        let checked_at = manager.clock.wall();
+        let pause = match manager.reconcile(&credentials, &view, &mut audit).await {
             Ok(()) => {
                 failures = 0;
-                manager.next_look(&credentials)
+                manager.next_check(&credentials)
             }
             Err(reason) => {
                 tracing::debug!(%reason, "a step to secure this node will be repeated");
                 failures += 1;
-                LOOK_EVERY.min(PAUSE * (1 << failures.min(8)) / 2)
+                CHECK_INTERVAL.min(RETRY_DELAY * (1 << failures.min(8)) / 2)
             }
         };
         let security = view.state.security();
@@ -73,7 +73,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
         tokio::select! {
             () = changed => {}
             () = tokio::time::sleep(pause) => view = control.view(),
-            () = manager.clock_step(looked_at) => view = control.view(),
+            () = manager.clock_step(checked_at) => view = control.view(),
             () = manager.stop.cancelled() => return,
         }
     }
@@ -99,10 +99,10 @@ fn log_authority(former: Option<&Security>, now: &Security) {
     }
 }
 
-fn keep_certificate(credentials: &Credentials, answer: &Bytes) -> Result<(), String> {
-    let certified: Result<Certified, _> = decode(RpcKind::Certificate, answer);
+fn store_certificate(credentials: &Credentials, response: &Bytes) -> Result<(), String> {
+    let certified: Result<Certified, _> = decode(RpcKind::Certificate, response);
     let certified = certified.map_err(|error| error.to_string())?;
-    let kept = credentials.keep_certificate(certified);
+    let kept = credentials.store_certificate(certified);
     kept.map_err(|error| describe(&error))
 }
 
@@ -112,7 +112,7 @@ impl SecurityManager {
         loop {
             tokio::time::sleep(CLOCK_CHECK_EVERY).await;
             let now = self.clock.wall();
-            if now.saturating_since(last).max(last.saturating_since(now)) > LOOK_EVERY {
+            if now.saturating_since(last).max(last.saturating_since(now)) > CHECK_INTERVAL {
                 return;
             }
             last = now;
@@ -120,44 +120,44 @@ impl SecurityManager {
     }
 
     /// Returns after which time something may be due although the log has not changed.
-    fn next_look(&self, credentials: &Credentials) -> Duration {
+    fn next_check(&self, credentials: &Credentials) -> Duration {
         let (now, view) = (self.clock.wall(), self.raft.view());
         let succession = view.state.security().succession.as_ref();
         let ends = succession.map(|it| it.until).into_iter();
         let next = ends.chain([credentials.renews_at()]).min();
-        let left = next.map_or(LOOK_EVERY, |next| next.saturating_since(now));
-        left.clamp(PAUSE, LOOK_EVERY)
+        let left = next.map_or(CHECK_INTERVAL, |next| next.saturating_since(now));
+        left.clamp(RETRY_DELAY, CHECK_INTERVAL)
     }
 
     /// Does everything that is due.
-    async fn secure(
+    async fn reconcile(
         &self,
         credentials: &Credentials,
         view: &View,
-        copies: &mut Copies,
+        audit: &mut KeyAudit,
     ) -> Result<(), String> {
         if !self.record(credentials, view).await? {
             return Ok(());
         }
         // One of these steps can fail for long. It must not hold up the others.
         let renewed = self.renew(credentials, view).await;
-        let shared = self.share_authority(credentials, view).await;
-        let ended = self.end_succession(view).await;
-        self.count_copies(credentials, view, copies).await;
+        let shared = self.sync_ca_key(credentials, view).await;
+        let ended = self.end_ca_overlap(view).await;
+        self.audit_ca_key_holders(credentials, view, audit).await;
         renewed.and(shared).and(ended)
     }
 
     /// Records the authority and the token of this node in the log, if they are new. Returns whether the cluster is
     /// secured.
     async fn record(&self, credentials: &Credentials, view: &View) -> Result<bool, String> {
-        let told = |error: ProposeError| describe(&error);
+        let to_text = |error: ProposeError| describe(&error);
         let at = self.clock.wall();
         if !view.state.is_secured() {
             let Some((authority, _)) = credentials.authority() else {
                 return Ok(false);
             };
             let command = Command::AddAuthority { authority, at };
-            self.raft.propose(command).await.map_err(told)?;
+            self.raft.propose(command).await.map_err(to_text)?;
         }
         if let Some(token) = credentials.new_token()
             && credentials.authority().is_some()
@@ -168,7 +168,7 @@ impl SecurityManager {
                 let added = self.add_token(&token, &name, ends, None, None).await;
                 added.map_err(|error| describe(&error))?;
             }
-            let recorded = credentials.token_is_recorded();
+            let recorded = credentials.mark_token_recorded();
             recorded.map_err(|error| describe(&error))?;
         }
         Ok(true)
@@ -182,11 +182,11 @@ impl SecurityManager {
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let (kind, public) = (RpcKind::Certificate, credentials.key().public());
             if credentials.authority().is_some() {
-                let kept = credentials.keep_certificate(credentials.certify(&public)?);
+                let kept = credentials.store_certificate(credentials.certify(&public)?);
                 kept.map_err(|error| describe(&error))?;
             } else {
-                let answer = self.ask_members(view, kind, public.into()).await?;
-                keep_certificate(credentials, &answer)?;
+                let response = self.send_to_any_member(view, kind, public.into()).await?;
+                store_certificate(credentials, &response)?;
             }
         }
         if credentials.renews_at() > at
@@ -205,19 +205,19 @@ impl SecurityManager {
     }
 
     /// Gets the key of the authority if this node should have it, and forgets the keys of former authorities.
-    pub(crate) async fn share_authority(
+    pub(crate) async fn sync_ca_key(
         &self,
         credentials: &Credentials,
         view: &View,
     ) -> Result<(), String> {
-        let keeps = self.keeps_authority(self.raft.control().raft_id());
+        let keeps = self.should_hold_ca_key(self.raft.control().raft_id());
         if keeps && credentials.authority().is_none() {
             let kind = RpcKind::Authority;
-            let secret = self.ask_members(view, kind, Bytes::new()).await?;
-            let kept = credentials.keep_authority(&secret);
+            let secret = self.send_to_any_member(view, kind, Bytes::new()).await?;
+            let kept = credentials.store_ca_key(&secret);
             kept.map_err(|error| describe(&error))?;
         }
-        let forgotten = credentials.forget_former_authorities();
+        let forgotten = credentials.remove_retired_ca_keys();
         forgotten.map_err(|error| describe(&error))
     }
 
@@ -230,19 +230,19 @@ impl SecurityManager {
             .iter()
             .map(|address| PeerAddress::seed(&**address));
         let (kind, public) = (RpcKind::Certificate, credentials.key().public());
-        let answer = self.ask_peers(peers.collect(), kind, public.into());
-        keep_certificate(credentials, &answer.await?)?;
+        let response = self.send_to_any(peers.collect(), kind, public.into());
+        store_certificate(credentials, &response.await?)?;
         self.transport.reconnect();
         Ok(())
     }
 
     /// Answers a member that asks for a certificate, or for the key of the authority.
-    pub(crate) async fn answer_secured(
+    pub(crate) async fn handle_request(
         &self,
         proof: &Proof,
         kind: RpcKind,
         body: &Bytes,
-        heard_at: Instant,
+        last_contact: Instant,
     ) -> Result<Bytes, PeerError> {
         let refused = |reason: &str| PeerError::Refused {
             reason: reason.to_owned(),
@@ -252,14 +252,14 @@ impl SecurityManager {
         };
         if kind == RpcKind::Certificate {
             // A certificate is of use only to the holder of the key, so every node may ask for it.
-            let is_passed_on = proof.key != key_id(body);
-            if credentials.authority().is_none() && !is_passed_on {
+            let is_forwarded = proof.key != key_id(body);
+            if credentials.authority().is_none() && !is_forwarded {
                 let view = self.raft.view();
-                let answer = self.ask_members(&view, kind, body.clone()).await;
-                return answer.map_err(|reason| unavailable(&reason));
+                let response = self.send_to_any_member(&view, kind, body.clone()).await;
+                return response.map_err(|reason| unavailable(&reason));
             }
-            let silent = self.clock.now().saturating_since(heard_at);
-            if silent > MEMBER_LIFETIME {
+            let since_contact = self.clock.now().saturating_since(last_contact);
+            if since_contact > MEMBER_LIFETIME {
                 return Err(unavailable(
                     "this node has not heard from a leader for 30 days",
                 ));
@@ -268,13 +268,13 @@ impl SecurityManager {
             let certified = certified.map_err(|reason| unavailable(&reason))?;
             return Ok(encode(kind, &certified));
         }
-        let Ok(Standing::Member(member)) = credentials.judge(proof) else {
+        let Ok(Standing::Member(member)) = credentials.authenticate(proof) else {
             return Err(refused("only members may ask for the authority"));
         };
         if !body.is_empty() {
-            return self.answer_about_authority(credentials, body).await;
+            return self.handle_ca_request(credentials, body).await;
         }
-        if !self.keeps_authority(member) {
+        if !self.should_hold_ca_key(member) {
             let reason = "only voters and standbys keep the key of the authority";
             return Err(refused(reason));
         }
@@ -284,7 +284,7 @@ impl SecurityManager {
     }
 
     /// Records the authority and the token of the cluster that this node has just formed: other nodes can join only then.
-    pub(crate) async fn secure_founded(&self) -> Result<(), String> {
+    pub(crate) async fn record_bootstrap(&self) -> Result<(), String> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
         };
@@ -311,11 +311,11 @@ impl SecurityManager {
         let Proof::Key(proof) = proof else {
             return Err(refused(String::from("a node must have a key")));
         };
-        let known = match credentials.judge(proof) {
+        let known = match credentials.authenticate(proof) {
             Ok(Standing::Member(known) | Standing::Former(known)) => Some(known),
             Ok(Standing::Joining(_)) => None,
             Ok(_) => return Err(refused(String::from("this key is not for joining"))),
-            Err(stranger) => return Err(refused(stranger.to_string())),
+            Err(error) => return Err(refused(error.to_string())),
         };
         if member.is_some() && member != known {
             return Err(refused(String::from(

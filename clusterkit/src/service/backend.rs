@@ -45,7 +45,7 @@ pub(crate) struct NodeBackend {
     inner: Arc<Inner>,
     peers: Arc<Peers>,
     /// Whether paths that are not the cluster's go to the program.
-    has_program: bool,
+    has_app: bool,
 }
 
 impl NodeBackend {
@@ -54,14 +54,14 @@ impl NodeBackend {
         Self {
             inner,
             peers,
-            has_program: true,
+            has_app: true,
         }
     }
 
     /// Answers only the paths of the cluster: for a server of the program, which has its own.
     #[cfg(feature = "tower")]
-    pub(crate) fn without_program(mut self) -> Self {
-        self.has_program = false;
+    pub(crate) fn without_app(mut self) -> Self {
+        self.has_app = false;
         self
     }
 }
@@ -69,7 +69,7 @@ impl NodeBackend {
 #[async_trait]
 impl Backend for NodeBackend {
     fn program(&self) -> Option<Arc<dyn Handler>> {
-        if !self.has_program {
+        if !self.has_app {
             return None;
         }
         let program = self.inner.program.load();
@@ -163,14 +163,16 @@ impl Backend for NodeBackend {
 
     fn info(&self) -> NodeInfo {
         let time = self.inner.time();
-        let silent = time.now.saturating_since(self.inner.ownership.heard_at());
-        let silent = u64::try_from(silent.as_millis()).unwrap_or(u64::MAX);
+        let since_contact = time
+            .now
+            .saturating_since(self.inner.ownership.last_contact());
+        let since_contact = u64::try_from(since_contact.as_millis()).unwrap_or(u64::MAX);
         NodeInfo {
             id: self.inner.local.spec.id.clone(),
             name: Arc::clone(&self.inner.local.spec.name),
             uptime: time.now.saturating_since(self.inner.local.started),
             now: time.wall,
-            last_sync: UnixMillis(time.wall.0.saturating_sub(silent)),
+            last_sync: UnixMillis(time.wall.0.saturating_sub(since_contact)),
         }
     }
 
@@ -216,7 +218,7 @@ impl Backend for NodeBackend {
         let credentials = self.inner.security.credentials.as_ref();
         let has_key = credentials.is_some_and(|it| it.authority().is_some());
         let ends = credentials
-            .and_then(|it| it.certificate_ends())
+            .and_then(|it| it.certificate_expiry())
             .map(|at| Figure {
                 name: "certificate_ends_timestamp_seconds",
                 help: "When the certificate of this node ends, unless it is renewed",

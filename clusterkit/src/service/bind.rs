@@ -27,8 +27,10 @@ pub(crate) async fn bind(
         Err(error) => Box::new(error),
     };
     let here = settings.listen.clone().or_loopback().to_string();
-    Err(match who_has(transport, &here).await {
-        Some(original) if Some(original.disk) == disk => copy_of(storage, &original),
+    Err(match identify_listener(transport, &here).await {
+        Some(original) if Some(original.disk) == disk => {
+            duplicate_directory_error(storage, &original)
+        }
         _ => StartError::Bind { address, source },
     })
 }
@@ -66,7 +68,7 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
 }
 
 /// Returns the node that answers at `address`, if there is one.
-async fn who_has(transport: &HttpTransport, address: &str) -> Option<Peer> {
+async fn identify_listener(transport: &HttpTransport, address: &str) -> Option<Peer> {
     let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
     let asked = transport.send(&peer, kind, Bytes::new());
     let answer = tokio::time::timeout(IDENTIFY_LIMIT, asked)
@@ -77,7 +79,7 @@ async fn who_has(transport: &HttpTransport, address: &str) -> Option<Peer> {
     Some(greeting.from)
 }
 
-pub(crate) fn copy_of(storage: &dyn Storage, original: &Peer) -> StartError {
+pub(crate) fn duplicate_directory_error(storage: &dyn Storage, original: &Peer) -> StartError {
     StartError::Copy {
         path: storage.location(),
         node: original.node.clone(),

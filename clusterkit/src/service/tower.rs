@@ -42,10 +42,10 @@ use crate::service::backend::NodeBackend;
 const BODY_MAX_BYTES: usize = 16 << 20;
 
 /// How long a request may take that is passed on.
-const FORWARD_LIMIT: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request waits for an owner that can be reached.
-const OWNER_LIMIT: Duration = Duration::from_secs(5);
+const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before the owner is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -217,11 +217,12 @@ impl OwnerLayer {
         let (begun, wait) = (self.node.now(), inner.settings.timing.leases.wait());
         loop {
             let view = inner.view();
-            let silent = self
+            let since_contact = self
                 .node
                 .now()
-                .saturating_since(inner.ownership.heard_at().max(begun));
-            let is_cut_off = view.state.config().strict_lease && silent > wait * CUT_OFF_LEASES;
+                .saturating_since(inner.ownership.last_contact().max(begun));
+            let is_cut_off =
+                view.state.config().strict_lease && since_contact > wait * CUT_OFF_LEASES;
             if is_cut_off || self.owning_process(partition) != process {
                 return;
             }
@@ -231,14 +232,14 @@ impl OwnerLayer {
     }
 
     /// Forwards a request to the owner of `partition`. Looks for another owner while nothing was sent.
-    async fn pass_on(
+    async fn forward(
         &self,
         partition: PartitionId,
         head: &Parts,
         body: Bytes,
     ) -> Response<WholeBody> {
-        let marks = [(FORWARDED, self.node.node_id().to_string())];
-        let mut deadline = pin!(sleep(OWNER_LIMIT));
+        let headers = [(FORWARDED, self.node.node_id().to_string())];
+        let mut deadline = pin!(sleep(OWNER_TIMEOUT));
         loop {
             let process = self.owning_process(partition);
             if let Some((_, address)) = self.owner(partition) {
@@ -247,13 +248,13 @@ impl OwnerLayer {
                     &self.client,
                     &address,
                     request,
-                    &marks,
-                    FORWARD_LIMIT,
+                    &headers,
+                    FORWARD_TIMEOUT,
                     rerouted,
                 )
                 .await
                 {
-                    Ok(answer) if !answer.headers().contains_key(UNSEEN) => return answer,
+                    Ok(response) if !response.headers().contains_key(UNSEEN) => return response,
                     Err(error) if !matches!(error, HttpError::Unreachable { .. }) => {
                         let is_grpc = is_grpc(&head.headers);
                         return self.refuse(is_grpc, ProblemCode::OutcomeUnknown, &error);
@@ -262,7 +263,7 @@ impl OwnerLayer {
                 }
                 if self.owning_process(partition) != process {
                     // The time went to the former owner.
-                    deadline.set(sleep(OWNER_LIMIT));
+                    deadline.set(sleep(OWNER_TIMEOUT));
                 }
             }
             tokio::select! {
@@ -283,15 +284,15 @@ impl OwnerLayer {
             Some(_) => ProblemCode::StaleRoute,
             None => ProblemCode::NotReady,
         };
-        let mut answer = self.refuse(is_grpc, code, &message);
+        let mut response = self.refuse(is_grpc, code, &message);
         if let Some((_, address)) = owner
             && let Ok(address) = HeaderValue::try_from(address)
         {
-            answer.headers_mut().insert(OWNER, address);
+            response.headers_mut().insert(OWNER, address);
         }
         let unseen = HeaderValue::from_static("1");
-        answer.headers_mut().insert(UNSEEN, unseen);
-        answer
+        response.headers_mut().insert(UNSEEN, unseen);
+        response
     }
 
     fn refuse(
@@ -366,8 +367,8 @@ where
         async move {
             let (head, body) = request.into_parts();
             let Some(key) = (layer.key)(&head) else {
-                let answer = inner.call(Request::from_parts(head, body)).await?;
-                return Ok(answer.map(Either::Left));
+                let response = inner.call(Request::from_parts(head, body)).await?;
+                return Ok(response.map(Either::Left));
             };
             let partition = layer.node.partition(&key);
             let is_grpc = is_grpc(&head.headers);
@@ -378,8 +379,8 @@ where
                 Some(inner.call(Request::from_parts(head, body)).await)
             });
             let guarded = guarded.await;
-            let answer = match (guarded, waiting) {
-                (Ok(Some(answer)), _) => return Ok(answer?.map(Either::Left)),
+            let response = match (guarded, waiting) {
+                (Ok(Some(response)), _) => return Ok(response?.map(Either::Left)),
                 (_, None) => {
                     let message = "this node lost the partition while it handled the request";
                     layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message)
@@ -394,13 +395,13 @@ where
                 (_, Some((head, body))) => {
                     match Limited::new(body, BODY_MAX_BYTES).collect().await {
                         Ok(body) => {
-                            Box::pin(layer.pass_on(partition, &head, body.to_bytes())).await
+                            Box::pin(layer.forward(partition, &head, body.to_bytes())).await
                         }
                         Err(error) => layer.refuse(is_grpc, ProblemCode::BodyTooLarge, &error),
                     }
                 }
             };
-            Ok(answer.map(Either::Right))
+            Ok(response.map(Either::Right))
         }
         .instrument(span)
         .boxed()
@@ -422,7 +423,7 @@ impl Options {
         let handler = Arc::new(TowerHandler::new(service, BODY_MAX_BYTES));
         self.program = Some(Arc::new(move |runtimes| {
             let (handler, runtimes) = (Arc::clone(&handler), runtimes.clone());
-            Arc::new(OnProgram { handler, runtimes })
+            Arc::new(OnAppRuntime { handler, runtimes })
         }));
         self
     }
@@ -454,7 +455,7 @@ impl ClusterKit {
     {
         let handler = Arc::new(TowerHandler::new(service, BODY_MAX_BYTES));
         let runtimes = self.inner().runtimes.clone();
-        let program: Arc<dyn Handler> = Arc::new(OnProgram { handler, runtimes });
+        let program: Arc<dyn Handler> = Arc::new(OnAppRuntime { handler, runtimes });
         self.inner().program.store(Some(Arc::new(program)));
     }
 
@@ -467,20 +468,20 @@ impl ClusterKit {
     /// a token: give the other server TLS, or the token crosses the network in the clear.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
-        let backend = NodeBackend::new(Arc::clone(self.inner())).without_program();
+        let backend = NodeBackend::new(Arc::clone(self.inner())).without_app();
         let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
         Endpoints::new(api, self.inner().local.stop.clone())
     }
 }
 
 /// Runs requests on the runtime of the program, so that they cannot block that of the node.
-struct OnProgram<H> {
+struct OnAppRuntime<H> {
     handler: Arc<H>,
     runtimes: Runtimes,
 }
 
 #[async_trait]
-impl<H: Handler> Handler for OnProgram<H> {
+impl<H: Handler> Handler for OnAppRuntime<H> {
     fn accept(&self, head: &ServerRequest) -> Result<usize, Box<ServerResponse>> {
         self.handler.accept(head)
     }
@@ -490,12 +491,12 @@ impl<H: Handler> Handler for OnProgram<H> {
             return self.handler.handle(request).await;
         }
         let handler = Arc::clone(&self.handler);
-        let answering = async move { handler.handle(request).await }.in_current_span();
-        match Task::spawn_on(&self.runtimes.program, answering)
+        let handling = async move { handler.handle(request).await }.in_current_span();
+        match Task::spawn_on(&self.runtimes.program, handling)
             .join()
             .await
         {
-            Ended::Done(answer) => answer,
+            Ended::Done(response) => response,
             Ended::Panicked(panic) => {
                 tracing::error!(%panic, "the service of the program panicked");
                 self.refuse(500, "the service panicked")

@@ -104,7 +104,7 @@ impl Measured {
     }
 
     /// Records that `peer` answered a heartbeat after `took`.
-    pub(crate) fn answered(&self, peer: &str, took: Duration) {
+    pub(crate) fn heartbeat_acked(&self, peer: &str, took: Duration) {
         self.heartbeats.record(&[("peer", peer)], took);
     }
 
@@ -123,9 +123,9 @@ impl Measured {
 
 /// When the leader last heard from each member, to measure failovers.
 #[derive(Debug, Default)]
-pub(crate) struct Signs(BTreeMap<RaftId, Instant>);
+pub(crate) struct LastHeartbeats(BTreeMap<RaftId, Instant>);
 
-impl Signs {
+impl LastHeartbeats {
     pub(crate) fn note(&mut self, node: RaftId, now: Instant) {
         self.0.insert(node, now);
     }
@@ -151,11 +151,11 @@ impl Signs {
 
 impl Measured {
     /// Records that other nodes have taken over from nodes whose last signs came at these times.
-    pub(crate) fn failed_over(self: &Arc<Self>, signs: &[Instant], now: Instant) {
-        let replaced = u64::try_from(signs.len()).unwrap_or(u64::MAX);
+    pub(crate) fn failed_over(self: &Arc<Self>, heartbeats: &[Instant], now: Instant) {
+        let replaced = u64::try_from(heartbeats.len()).unwrap_or(u64::MAX);
         self.replaced.fetch_add(replaced, Ordering::Relaxed);
-        for sign in signs {
-            self.failovers.record(&[], now.saturating_since(*sign));
+        for heartbeat in heartbeats {
+            self.failovers.record(&[], now.saturating_since(*heartbeat));
         }
     }
 }

@@ -18,13 +18,13 @@ use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
-use super::outcome::{Ended, abandon};
+use super::outcome::{Aborted, abandon};
 use super::reminder::Reminder;
 use crate::config::address::HostPort;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
-use crate::lifecycle::identity::{Forget, remember};
-use crate::lifecycle::join::{ask_admission, is_transient, wanted};
+use crate::lifecycle::identity::{Forget, record_member};
+use crate::lifecycle::join::{is_transient, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::driver;
 use crate::member::handle::INBOX;
@@ -32,33 +32,35 @@ use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::member::peer_addresses::Routes;
 use crate::rt::tasks::Task;
-use crate::service::bind::copy_of;
+use crate::service::bind::duplicate_directory_error;
 
 /// How long a node asks one cluster for admission before it looks for other clusters again.
-const ADMISSION_LIMIT: Duration = Duration::from_secs(8);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long other nodes have at least for their answers, also when the time to join is nearly over.
-const LEAST_ROUND: Duration = Duration::from_millis(300);
+const ROUND_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 /// Resumes the membership that this directory belongs to, unless another process runs on a copy of
 /// the directory.
-pub(super) async fn come_back(
+pub(super) async fn resume(
     inner: &Arc<Inner>,
     cluster: ClusterId,
     raft_id: RaftId,
     steps: &mut Steps,
-) -> Result<Task<()>, Ended> {
+) -> Result<Task<()>, Aborted> {
     // A node that answers is not given up.
     let limit = match is_recovery_ordered(&*inner.local.storage) {
         Ok(true) => IDENTIFY_LIMIT,
         _ => RETURN_LIMIT,
     };
     loop {
-        inner.discovery.ask_around(limit, &BTreeSet::new()).await;
+        inner.discovery.greet_all(limit, &BTreeSet::new()).await;
         let now = inner.clock.now();
         let next = inner.discovery.search().decide(false, now);
         match next {
-            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
+            Next::Copy(original) => {
+                return Err(duplicate_directory_error(&*inner.local.storage, &original).into());
+            }
             Next::Abandon => return Err(abandon(inner)),
             Next::GivenUp(member) => {
                 let reason = format!(
@@ -71,10 +73,10 @@ pub(super) async fn come_back(
                 match inner.discovery.rejoin((cluster, raft_id), &next).await? {
                     None => break,
                     Some(Rejoin::NoQuorum) => {}
-                    Some(Rejoin::SameMember(_)) => return Err(Ended::Again),
+                    Some(Rejoin::SameMember(_)) => return Err(Aborted::Retry),
                     Some(Rejoin::NewMember) => {
                         let disk = DiskId::from_bytes(inner.settings.environment.entropy.id());
-                        return Err(Ended::Anew(Forget::Disk(disk)));
+                        return Err(Aborted::JoinAsNew(Forget::Disk(disk)));
                     }
                 }
             }
@@ -82,14 +84,14 @@ pub(super) async fn come_back(
         }
     }
     steps.ended("asking the known members");
-    remember(&inner.local, cluster, raft_id)?;
+    record_member(&inner.local, cluster, raft_id)?;
     begin_generation(inner, raft_id)?;
     open_control(inner, cluster, raft_id).await?;
     steps.ended("opening the log");
     let view = inner.view();
     if raft_id == RaftId::BOOTSTRAP && view.state.cluster().is_none() {
         // The previous process died while it formed the cluster, so no other node can have joined.
-        form(inner).await?;
+        bootstrap(inner).await?;
     }
     let (given, current) = (inner.local.spec.feature_level, view.state.feature_level());
     if given < current {
@@ -99,15 +101,15 @@ pub(super) async fn come_back(
         let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
         return Err(StartError::Join(JoinError::OlderFeatureLevel { reason }).into());
     }
-    Ok(take_part(inner, cluster, raft_id, false)?)
+    Ok(start_driver(inner, cluster, raft_id, false)?)
 }
 
 /// Goes on without the nodes that an operator has given up, if there are any.
 fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
     let now = inner.clock.now();
-    let answers = |node| inner.discovery.search().has_met(node, now);
+    let is_reachable = |node| inner.discovery.search().has_met(node, now);
     let recovered =
-        recover(&*inner.local.storage, me, answers).map_err(|source| StartError::Storage {
+        recover(&*inner.local.storage, me, is_reachable).map_err(|source| StartError::Storage {
             path: inner.local.storage.location(),
             source: Box::new(source),
         })?;
@@ -126,17 +128,20 @@ fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
 }
 
 /// Looks for a cluster, and forms or joins one.
-pub(super) async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<()>, Ended> {
+pub(super) async fn bootstrap_or_join(
+    inner: &Arc<Inner>,
+    steps: &mut Steps,
+) -> Result<Task<()>, Aborted> {
     let settings = &inner.settings;
-    let may_form = settings.bootstrap != Some(false) && inner.local.cluster().is_none();
-    if settings.seeds.is_empty() && !may_form && inner.local.identity().members.is_empty() {
-        return Err(Ended::Failed(StartError::NothingToJoin {
+    let may_bootstrap = settings.bootstrap != Some(false) && inner.local.cluster().is_none();
+    if settings.seeds.is_empty() && !may_bootstrap && inner.local.identity().members.is_empty() {
+        return Err(Aborted::Failed(StartError::NothingToJoin {
             node: settings.id.clone(),
         }));
     }
     let begun = inner.clock.now();
     let mut reminder = Reminder::default();
-    let mut pause = ROUND_PAUSE.0;
+    let mut backoff = ROUND_PAUSE.0;
     let (mut admission, mut unverified) = (None, None::<String>);
     loop {
         // A node that expects others waits for them without a limit.
@@ -145,10 +150,10 @@ pub(super) async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<
             _ => Duration::MAX,
         };
         // Also the last round tells why the node does not get in, not only that its time is over.
-        let round = left.max(LEAST_ROUND);
-        let silent = inner
+        let round = left.max(ROUND_TIMEOUT_MIN);
+        let unreachable = inner
             .discovery
-            .ask_around(IDENTIFY_LIMIT.min(round), &BTreeSet::new())
+            .greet_all(IDENTIFY_LIMIT.min(round), &BTreeSet::new())
             .await;
         let now = inner.clock.now();
         let next = inner.discovery.search().decide(false, now);
@@ -159,32 +164,34 @@ pub(super) async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<
                 if let Some(credentials) = &inner.security.credentials {
                     let address = HostPort::parse("address", &inner.local.spec.address);
                     let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
-                    let founded = credentials.found(cluster, &[&host, "localhost"]);
+                    let founded = credentials.bootstrap(cluster, &[&host, "localhost"]);
                     founded.map_err(|source| StartError::Keys {
                         source: Box::new(source),
                     })?;
                     inner.transport.reconnect();
                 }
-                remember(&inner.local, cluster, RaftId::BOOTSTRAP)?;
+                record_member(&inner.local, cluster, RaftId::BOOTSTRAP)?;
                 open_control(inner, cluster, RaftId::BOOTSTRAP).await?;
-                form(inner).await?;
+                bootstrap(inner).await?;
                 steps.ended("forming a new one");
-                return Ok(take_part(inner, cluster, RaftId::BOOTSTRAP, true)?);
+                return Ok(start_driver(inner, cluster, RaftId::BOOTSTRAP, true)?);
             }
-            Next::Copy(original) => return Err(copy_of(&*inner.local.storage, &original).into()),
+            Next::Copy(original) => {
+                return Err(duplicate_directory_error(&*inner.local.storage, &original).into());
+            }
             Next::Join(through) => {
-                let limit = ADMISSION_LIMIT.min(round);
+                let limit = ADMISSION_TIMEOUT.min(round);
                 // On new connections, a secured cluster introduces its authority. The leader is recognised by it.
                 inner.transport.reconnect();
-                match ask_admission(inner, through.clone(), limit).await {
+                match request_admission(inner, through.clone(), limit).await {
                     // Without a certificate, the node asks again: the cluster then returns the same member.
                     Ok((cluster, raft_id)) => {
                         match inner.security.first_certificate(&through).await {
                             Ok(()) => {
                                 steps.ended("looking for a cluster and being admitted");
-                                remember(&inner.local, cluster, raft_id)?;
+                                record_member(&inner.local, cluster, raft_id)?;
                                 open_control(inner, cluster, raft_id).await?;
-                                return Ok(take_part(inner, cluster, raft_id, false)?);
+                                return Ok(start_driver(inner, cluster, raft_id, false)?);
                             }
                             Err(reason) => reason,
                         }
@@ -205,30 +212,30 @@ pub(super) async fn enter(inner: &Arc<Inner>, steps: &mut Steps) -> Result<Task<
             next => format!("{next:?}"),
         };
         reminder.waits(inner, &why);
-        tokio::time::sleep(pause.min(left)).await;
-        if left <= pause {
+        tokio::time::sleep(backoff.min(left)).await;
+        if left <= backoff {
             if let Some(reason) = unverified {
                 return Err(StartError::Join(JoinError::Unverified { reason }).into());
             }
-            let silent = silent.into_iter();
-            let attempts = silent.map(|(address, reason)| format!("{address}: {reason}"));
+            let unreachable = unreachable.into_iter();
+            let attempts = unreachable.map(|(address, reason)| format!("{address}: {reason}"));
             let attempts = admission.unwrap_or_else(|| attempts.chain([why]).collect());
-            return Err(Ended::Failed(StartError::Join(JoinError::Timeout {
+            return Err(Aborted::Failed(StartError::Join(JoinError::Timeout {
                 after: settings.join_timeout,
                 attempts,
             })));
         }
-        pause = (pause * 2).min(ROUND_PAUSE.1);
+        backoff = (backoff * 2).min(ROUND_PAUSE.1);
     }
 }
 
-/// Starts the task that drives the part of this node in its cluster. `has_formed`: whether this
+/// Starts the task that drives the part of this node in its cluster. `has_bootstrapped`: whether this
 /// process has just formed the cluster, so that there is no earlier leader.
-fn take_part(
+fn start_driver(
     inner: &Arc<Inner>,
     cluster: ClusterId,
     me: RaftId,
-    has_formed: bool,
+    has_bootstrapped: bool,
 ) -> Result<Task<()>, StartError> {
     let settings = &inner.settings;
     let coordinator = Coordinator::new(settings.timing.detector).map_err(StartError::Config)?;
@@ -238,7 +245,7 @@ fn take_part(
     coordinator.expect(settings.expect);
     // Nodes that name each other as seeds are mostly started together.
     coordinator.expect_soon(settings.seeds.len());
-    if has_formed {
+    if has_bootstrapped {
         coordinator.leases().found();
     }
     let seeds = settings.seeds.iter();
@@ -247,7 +254,7 @@ fn take_part(
         me,
         spec: inner.local.spec.clone(),
         wanted: wanted(inner),
-        farewell: inner.ownership.found_farewell(),
+        farewell: inner.ownership.load_farewell(),
         timing: settings.timing.leases,
         seeds: seeds.map(|seed| Arc::from(seed.to_string())).collect(),
     };
@@ -300,7 +307,7 @@ async fn open_control(
 }
 
 /// Forms the cluster, with this node as its only member.
-async fn form(inner: &Inner) -> Result<(), StartError> {
+async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
     let config = inner.settings.config.clone();
     let formed = inner
         .raft
@@ -310,7 +317,7 @@ async fn form(inner: &Inner) -> Result<(), StartError> {
     formed.map_err(|source| StartError::Control {
         source: Box::new(source),
     })?;
-    let secured = inner.security.secure_founded().await;
+    let secured = inner.security.record_bootstrap().await;
     secured.map_err(|reason| StartError::Control {
         source: reason.into(),
     })

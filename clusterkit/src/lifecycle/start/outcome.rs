@@ -1,20 +1,20 @@
-//! [`Ended`]: how a start attempt can end without a running member.
+//! [`Aborted`]: how a start attempt can end without a running member.
 
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::Forget;
 use crate::member::inner::Inner;
 
 /// The reason why a start ended before the node was a member.
-pub(super) enum Ended {
+pub(super) enum Aborted {
     /// The node cannot start.
     Failed(StartError),
     /// The node starts again and joins, after its directory has forgotten a part of its identity.
-    Anew(Forget),
+    JoinAsNew(Forget),
     /// The node starts again on its directory as it is.
-    Again,
+    Retry,
 }
 
-impl From<StartError> for Ended {
+impl From<StartError> for Aborted {
     fn from(error: StartError) -> Self {
         match error {
             StartError::Join(JoinError::Dismissed { reason }) => {
@@ -22,7 +22,7 @@ impl From<StartError> for Ended {
                     %reason,
                     "the cluster does not have the member of this data directory any more: joining as a new node"
                 );
-                Self::Anew(Forget::Member)
+                Self::JoinAsNew(Forget::Member)
             }
             error => Self::Failed(error),
         }
@@ -30,12 +30,12 @@ impl From<StartError> for Ended {
 }
 
 /// Gives up the cluster that this node has bootstrapped, in favour of one that other nodes have.
-pub(super) fn abandon(inner: &Inner) -> Ended {
+pub(super) fn abandon(inner: &Inner) -> Aborted {
     let now = inner.clock.now();
     let others = inner.discovery.search().members_met(now);
     tracing::info!(
         ?others,
         "other nodes have formed another cluster: joining that one"
     );
-    Ended::Anew(Forget::Cluster(others))
+    Aborted::JoinAsNew(Forget::Cluster(others))
 }

@@ -13,19 +13,19 @@ const REMIND_EVERY: Duration = Duration::from_secs(10);
 /// Logs what a starting node waits for: when the reason changes, and every [`REMIND_EVERY`].
 #[derive(Default)]
 pub(super) struct Reminder {
-    said: Option<(String, Instant)>,
+    logged: Option<(String, Instant)>,
 }
 
 impl Reminder {
     pub(super) fn waits(&mut self, inner: &Inner, why: &str) {
         let now = inner.clock.now();
         let is_old =
-            |(said, at): &(String, _)| said != why || now.saturating_since(*at) >= REMIND_EVERY;
-        if !self.said.as_ref().is_none_or(is_old) {
+            |(logged, at): &(String, _)| logged != why || now.saturating_since(*at) >= REMIND_EVERY;
+        if !self.logged.as_ref().is_none_or(is_old) {
             return;
         }
         tracing::info!(%why, "waiting for other nodes");
-        self.said = Some((why.to_owned(), now));
+        self.logged = Some((why.to_owned(), now));
         let waits_for = inner.local.waits_for.lock();
         *waits_for.unwrap_or_else(PoisonError::into_inner) =
             format!("this node has not joined a cluster yet: {why}");

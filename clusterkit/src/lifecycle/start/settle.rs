@@ -8,7 +8,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};
 
-use super::outcome::{Ended, abandon};
+use super::outcome::{Aborted, abandon};
 use super::reminder::Reminder;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::save;
@@ -18,11 +18,11 @@ use crate::member::inner::Inner;
 
 /// How long a restarted node tries to announce itself during its start. After that, it tries in the
 /// background.
-const ANNOUNCE_AT_START: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until this process takes part in a settled cluster, and until the log shows it. Gives up the
 /// latter when no leader answers: then the node announces itself later.
-pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended> {
+pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Aborted> {
     agree(inner).await?;
     steps.ended("agreeing on one cluster");
     inner.member.tell(Input::Settled).await;
@@ -35,16 +35,16 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Ended
     };
     tokio::select! {
         biased;
-        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Ended::Failed, |()| Ended::Again)),
+        reverted = inner.discovery.until_reverted() => Err(reverted.map_or_else(Aborted::Failed, |()| Aborted::Retry)),
         taken_part = taking_part => taken_part,
-        () = inner.discovery.keep_in_touch() => Ok(()),
+        () = inner.discovery.maintain_contact() => Ok(()),
     }
 }
 
-/// Waits until the log shows this process, or refuses it. Returns after [`ANNOUNCE_AT_START`] in any
+/// Waits until the log shows this process, or refuses it. Returns after [`ANNOUNCE_TIMEOUT`] in any
 /// case.
 async fn announced(inner: &Inner) -> Result<(), StartError> {
-    let mut news = inner.member.changes.subscribe();
+    let mut changes = inner.member.changes.subscribe();
     let announcing = async {
         loop {
             if let Some(member) = &*inner.member.published.load() {
@@ -68,10 +68,10 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
                 }
             }
             // The sender lives as long as `inner`.
-            let _ = news.changed().await;
+            let _ = changes.changed().await;
         }
     };
-    let announced = tokio::time::timeout(ANNOUNCE_AT_START, announcing).await;
+    let announced = tokio::time::timeout(ANNOUNCE_TIMEOUT, announcing).await;
     announced.unwrap_or_else(|_| {
         tracing::info!("no leader has accepted this start yet: it will be announced later");
         Ok(())
@@ -80,9 +80,9 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
 
 /// Waits until the new cluster is final, which means that its nodes will not abandon it for another
 /// one. Returns at once unless a number of nodes is expected.
-async fn agree(inner: &Inner) -> Result<(), Ended> {
+async fn agree(inner: &Inner) -> Result<(), Aborted> {
     let mut reminder = Reminder::default();
-    let mut pause = ROUND_PAUSE.0;
+    let mut backoff = ROUND_PAUSE.0;
     while !inner.local.identity().settled {
         let is_alone = || {
             let founded = inner.local.raft_id() == Some(RaftId::BOOTSTRAP);
@@ -110,11 +110,11 @@ async fn agree(inner: &Inner) -> Result<(), Ended> {
             Next::Wait(why) => reminder.waits(inner, &why),
             next => tracing::debug!(?next, "waiting for the cluster to settle"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(ROUND_PAUSE.1);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(ROUND_PAUSE.1);
         inner
             .discovery
-            .ask_around(IDENTIFY_LIMIT, &BTreeSet::new())
+            .greet_all(IDENTIFY_LIMIT, &BTreeSet::new())
             .await;
     }
     Ok(())

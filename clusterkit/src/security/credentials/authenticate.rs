@@ -18,11 +18,11 @@ use super::{Credentials, Known};
 
 impl Credentials {
     /// Decides who has the key in `proof`.
-    pub(crate) fn judge(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
-        self.ask(|trust, now| trust.judge(proof, now))
+    pub(crate) fn authenticate(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
+        self.with_trust(|trust, now| trust.judge(proof, now))
     }
 
-    fn ask<T>(&self, question: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
+    fn with_trust<T>(&self, check: impl FnOnce(&Trust<'_>, UnixMillis) -> T) -> T {
         let (state, known) = (self.state(), self.known.load());
         let trust = Trust {
             state: &state,
@@ -32,7 +32,7 @@ impl Credentials {
             authorities: &known.authorities,
             members: &self.members,
         };
-        question(&trust, self.clock.wall())
+        check(&trust, self.clock.wall())
     }
 
     /// Returns who sends the request with this head.
@@ -41,7 +41,7 @@ impl Credentials {
         let given = head.header("authorization");
         let given = given.and_then(clusterkit_http::input::bearer);
         let given = given.filter(|text| text.starts_with("ck1_"));
-        let (judged, token) = match (&head.caller().proof, given) {
+        let (result, token) = match (&head.caller().proof, given) {
             (Proof::Plain, Some(_)) => {
                 let advice = "this token has crossed the network without encryption: revoke it, and use https";
                 return Access::Unproven(String::from(advice));
@@ -54,8 +54,8 @@ impl Credentials {
                 }
                 Ok(token) => {
                     let id = token.id();
-                    let judged = self.ask(|trust, now| trust.judge_token(id, now));
-                    (judged, Some(id))
+                    let result = self.with_trust(|trust, now| trust.judge_token(id, now));
+                    (result, Some(id))
                 }
                 Err(error) => return Access::Unproven(error.to_string()),
             },
@@ -64,22 +64,22 @@ impl Credentials {
                     Some(Signer::Token(token)) => Some(token),
                     _ => None,
                 };
-                (self.judge(proof), token)
+                (self.authenticate(proof), token)
             }
             _ => return Access::Anonymous { may_read: false },
         };
-        match judged {
+        match result {
             Ok(standing) => Access::Known(standing),
             Err(unknown @ Stranger::Token(TokenFlaw::Unknown)) => {
                 Access::Later(unknown.to_string())
             }
             // The log of this node may still be closed.
-            Err(stranger) if !self.state().is_secured() => Access::Later(stranger.to_string()),
-            Err(stranger) => {
+            Err(error) if !self.state().is_secured() => Access::Later(error.to_string()),
+            Err(error) => {
                 let state = self.state();
                 let known = token.and_then(|id| state.security().token(&id));
                 let name = known.map_or_else(String::new, |it| format!(" `{}`", it.name));
-                let reason = stranger.to_string();
+                let reason = error.to_string();
                 Access::Unproven(reason.replacen("the token", &format!("the token{name}"), 1))
             }
         }
@@ -119,7 +119,7 @@ impl Authenticator for Credentials {
 
     fn refresh(&self) {
         if **self.shown.load() != *self.state().security()
-            && let Err(error) = self.show()
+            && let Err(error) = self.update_keyring()
         {
             tracing::warn!(%error, "new certificates cannot be shown");
         }
@@ -135,14 +135,14 @@ impl Authenticator for Credentials {
     }
 
     fn accept(&self, proof: &KeyProof, expect: Expect) -> Result<(), String> {
-        let found = match self.judge(proof) {
+        let found = match self.authenticate(proof) {
             Ok(found) => found,
             Err(_) if !self.is_certified() => {
                 let text = "the node at this address does not know the token: it is a wrong address, another cluster, or a \
                     machine in between";
                 return Err(String::from(text));
             }
-            Err(stranger) => return Err(stranger.to_string()),
+            Err(error) => return Err(error.to_string()),
         };
         match (expect, found) {
             (Expect::Holder(key), _) if key != proof.key => Err(String::from(

@@ -11,11 +11,15 @@ use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, sa
 use crate::security::keygen::new_key;
 
 /// The most keys of authorities that a node keeps.
-const AUTHORITIES_MAX: usize = 8;
+const CA_KEYS_MAX: usize = 8;
 
 impl Credentials {
     /// Makes the authority of the new cluster `cluster`, and a certificate for this node, its first member.
-    pub(crate) fn found(&self, cluster: ClusterId, hosts: &[&str]) -> Result<(), CredentialsError> {
+    pub(crate) fn bootstrap(
+        &self,
+        cluster: ClusterId,
+        hosts: &[&str],
+    ) -> Result<(), CredentialsError> {
         let authority = AuthorityKey::new(new_key(&*self.entropy)?, cluster);
         let now = self.clock.wall();
         let record = Authority {
@@ -33,7 +37,7 @@ impl Credentials {
             hosts,
         };
         let certificate = authority.issue(&member, now)?;
-        self.add_authority_secret(&authority.key().secret())?;
+        self.add_ca_secret(&authority.key().secret())?;
         self.change(|kept| {
             kept.authorities.clone_from(&authorities);
             kept.certified = Some(Certified {
@@ -48,7 +52,7 @@ impl Credentials {
     pub(crate) fn authority(&self) -> Option<(Authority, AuthorityKey)> {
         let (known, state) = (self.known.load(), self.state());
         let newest = authorities(&known, &state).last()?;
-        let secrets = self.authority_secrets.load();
+        let secrets = self.ca_secrets.load();
         let mut keys = secrets
             .iter()
             .filter_map(|secret| AuthorityKey::read(secret, &newest.certificate).ok());
@@ -57,7 +61,7 @@ impl Credentials {
     }
 
     /// Keeps the key of the newest authority, which another node has sent.
-    pub(crate) fn keep_authority(&self, secret: &[u8]) -> Result<(), CredentialsError> {
+    pub(crate) fn store_ca_key(&self, secret: &[u8]) -> Result<(), CredentialsError> {
         let (known, state) = (self.known.load(), self.state());
         let key = NodeKey::read(secret)?.id();
         let newest = authorities(&known, &state).last();
@@ -65,50 +69,50 @@ impl Credentials {
             let text = String::from("it is not that of the newest authority");
             return Err(KeyError::Damaged(text).into());
         }
-        self.add_authority_secret(secret)
+        self.add_ca_secret(secret)
     }
 
     /// Keeps the key of an authority, before the log has the authority: otherwise a crash could lose it.
-    pub(crate) fn add_authority_secret(&self, secret: &[u8]) -> Result<(), CredentialsError> {
-        let present = self.authority().map(|(_, key)| key.key().secret());
-        self.authority_secrets.rcu(|known| {
+    pub(crate) fn add_ca_secret(&self, secret: &[u8]) -> Result<(), CredentialsError> {
+        let current = self.authority().map(|(_, key)| key.key().secret());
+        self.ca_secrets.rcu(|known| {
             let mut known = Vec::clone(known);
-            if known.len() >= AUTHORITIES_MAX
-                && let Some(unused) = known.iter().position(|it| Some(it) != present.as_ref())
+            if known.len() >= CA_KEYS_MAX
+                && let Some(unused) = known.iter().position(|it| Some(it) != current.as_ref())
             {
                 known.remove(unused);
             }
             known.push(secret.to_vec());
             known
         });
-        Ok(self.save_authority()?)
+        Ok(self.save_ca_secrets()?)
     }
 
     /// Forgets the key of an authority that the log has refused. Later saves remove it from the disk.
-    pub(crate) fn forget_authority_secret(&self, secret: &[u8]) {
-        self.authority_secrets.rcu(|known| {
+    pub(crate) fn remove_ca_secret(&self, secret: &[u8]) {
+        self.ca_secrets.rcu(|known| {
             let left = known.iter().filter(|it| **it != secret);
             left.cloned().collect::<Vec<_>>()
         });
     }
 
     /// Forgets the keys of authorities that were replaced.
-    pub(crate) fn forget_former_authorities(&self) -> Result<(), CredentialsError> {
+    pub(crate) fn remove_retired_ca_keys(&self) -> Result<(), CredentialsError> {
         let state = self.state();
-        let counts = |secret: &&Vec<u8>| {
+        let is_current = |secret: &&Vec<u8>| {
             let key = NodeKey::read(secret).map(|key| key.id());
             key.is_ok_and(|key| !state.security().is_former(&key))
         };
-        let known = self.authority_secrets.load();
-        let left: Vec<_> = known.iter().filter(counts).cloned().collect();
+        let known = self.ca_secrets.load();
+        let left: Vec<_> = known.iter().filter(is_current).cloned().collect();
         if left.len() == known.len() {
             return Ok(());
         }
-        self.authority_secrets.store(Arc::new(left));
-        Ok(self.save_authority()?)
+        self.ca_secrets.store(Arc::new(left));
+        Ok(self.save_ca_secrets()?)
     }
 
-    pub(super) fn save_authority(&self) -> Result<(), StorageError> {
-        save(&*self.storage, AUTHORITY, &**self.authority_secrets.load())
+    pub(super) fn save_ca_secrets(&self) -> Result<(), StorageError> {
+        save(&*self.storage, AUTHORITY, &**self.ca_secrets.load())
     }
 }

@@ -12,7 +12,7 @@ use super::{Certified, Credentials, authorities};
 use crate::config::address::HostPort;
 
 /// Times in the log that are further away do not count. Some clients refuse certificates that are valid for years.
-const UNSURE_MAX: Duration = Duration::from_secs(365 * 86_400);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 impl Credentials {
     /// Signs a certificate for the member whose key stands in the log with this public half.
@@ -45,10 +45,10 @@ impl Credentials {
         };
         let at = self.clock.wall();
         // Clients go by dates. So that a node with a wrong clock does not shut them out, the time in the log counts, too.
-        let away = |it: UnixMillis| it.saturating_since(at).max(at.saturating_since(it));
+        let skew = |it: UnixMillis| it.saturating_since(at).max(at.saturating_since(it));
         let times = || {
             let in_log = state.events().map(|event| event.at);
-            in_log.filter(|it| away(*it) < UNSURE_MAX).chain([at])
+            in_log.filter(|it| skew(*it) < CLOCK_SKEW_MAX).chain([at])
         };
         let earliest = times().min().unwrap_or(at);
         let latest = times().max().unwrap_or(at);
