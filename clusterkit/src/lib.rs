@@ -1,9 +1,15 @@
-//! Embeddable cluster coordination: N copies of a program become one cluster.
+//! Embeddable cluster coordination: membership, partitioning, failover and rebalancing for your application.
 //!
-//! ClusterKit tells a program where data goes (key, partition, primary and replicas), keeps that
-//! answer agreed and balanced while nodes come, go and fail, and tells the program when data has to
-//! move. The primary type is [`ClusterKit`]. [`Options`] configures a node. [`Hooks`] are the
-//! functions that the node calls when the cluster changes.
+//! Each instance of the application starts a [`ClusterKit`] node, configured by [`Options`]. The nodes form a cluster
+//! without an external coordinator.
+//!
+//! - **Raft** replicates the cluster's metadata: the members, and the placement of partitions. The Raft leader detects
+//!   failed nodes from their heartbeats, and plans failovers and rebalances.
+//! - **Partitions.** A key hashes to one of a fixed number of partitions, each with a primary and replicas. Every node
+//!   has the whole [`Topology`], so [`locate`](ClusterKit::locate) is a local lookup.
+//! - **Leases** ensure that at most one process acts as the primary of a partition. [`guard`](ClusterKit::guard) runs a
+//!   write under the lease, and supplies a fencing token for shared storage.
+//! - **Hooks** ([`Hooks`]) tell the application when the cluster changes, and when to copy or delete a partition.
 //!
 //! ```no_run
 //! use clusterkit::{ClusterKit, Options};
@@ -18,9 +24,13 @@
 //! }
 //! ```
 //!
-//! ClusterKit does not store the program's data, replicate it, or carry its requests. The rules are
-//! in `clusterkit-core`, the replicated log in `clusterkit-raft`, the HTTP endpoints in
-//! `clusterkit-http`, and the client for programs outside the cluster in `clusterkit-client`.
+//! This crate does not store or replicate the application's data: the application does, or `clusterkit-replica`.
+//! Routing is optional. [`client`](ClusterKit::client) sends each call to the node that serves its key, `OwnerLayer`
+//! (feature `tower`) forwards HTTP and gRPC requests to that node, and [`ask`](ClusterKit::ask) sends a request to
+//! another member over the cluster's connections.
+//!
+//! The protocol is in `clusterkit-core`, Raft in `clusterkit-raft`, the HTTP endpoints in `clusterkit-http`, and the
+//! client for applications outside the cluster in `clusterkit-client`.
 
 mod admin;
 mod config;
