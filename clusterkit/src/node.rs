@@ -1,8 +1,7 @@
 //! The running embedded node: [`ClusterKit`].
 //!
-//! A thin handle: lookups read one snapshot, changes are proposed to the log as commands. The start
-//! of a node is in `start.rs`, readiness in `ready.rs`, placement and settings in `operate.rs`, and
-//! the background loops are in `driver.rs`, `feed.rs` and `seeds.rs`.
+//! A thin handle over `member/inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
+//! are in `admin/`, `lifecycle/`, `ownership/` and `service/`.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -85,7 +84,7 @@ pub struct Located {
     pub primary: Arc<Node>,
     /// The replicas, in order of preference.
     pub replicas: Vec<Arc<Node>>,
-    /// The partition's epoch: the fencing value of its ownership.
+    /// The partition's epoch, for use as a fencing token.
     pub epoch: Epoch,
 }
 
@@ -105,7 +104,7 @@ pub struct ClusterInfo {
     pub leader: Option<Arc<Node>>,
     /// The number of partitions.
     pub partition_count: u32,
-    /// The target number of copies of each partition.
+    /// The target number of replicas of each partition, including the primary.
     pub replication_factor: u32,
 }
 
@@ -113,7 +112,7 @@ pub struct ClusterInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeMetrics {
-    /// Statistics of the log on this node.
+    /// Raft statistics of this node.
     pub log: ControlStats,
     /// Counters of the hooks on this node.
     pub hooks: HookFigures,
@@ -129,33 +128,32 @@ impl fmt::Debug for ClusterKit {
 }
 
 impl ClusterKit {
-    /// Starts a node: forms a cluster, joins one, or resumes as the member its directory belongs
-    /// to.
+    /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data directory belongs to.
     ///
-    /// A node that forms a cluster, or is its only member, is ready when this function returns:
+    /// A node that bootstraps a cluster, or is its only member, is ready when this function returns:
     /// [`locate`](Self::locate) finds every key, and [`guard`](Self::guard) runs writes. With
-    /// [`expect`](Options::expect), the function returns before the other nodes have arrived. For a
-    /// node that joins, it returns when the node is a member. For a node that resumes, it also
-    /// returns when no leader answers, so that the node can route by the last topology that it
-    /// knows. In all cases, [`wait_ready`](Self::wait_ready) waits until the node is ready.
+    /// [`expect`](Options::expect), the function returns before the other nodes have arrived. For a node that joins, it
+    /// returns when the node is a member. For a node that resumes, it also returns when no leader is reachable, so that
+    /// the node can route by the last topology that it knows. In all cases, [`wait_ready`](Self::wait_ready) waits
+    /// until the node is ready.
     ///
     /// The node runs on two threads of its own. Hooks run on the async runtime that calls this
     /// function; the node stops when that runtime ends. See `docs/runtime.md`.
     ///
     /// # Errors
     /// [`StartError`]; the node then holds neither port nor files. It is also not a member, except
-    /// after [`JoinError::Timeout`](crate::JoinError::Timeout), where an answer may have been lost.
+    /// after [`JoinError::Timeout`](crate::JoinError::Timeout), where a response may have been lost.
     /// The next start on the same directory then takes over the membership.
     ///
     /// # Cancel safety
-    /// Dropping the future may leave a member in the cluster that never reports. The next start on
-    /// the same directory takes over its membership.
+    /// Dropping the future may leave a member in the cluster that never sends heartbeats. The next start on the same
+    /// directory takes over its membership.
     pub async fn start(options: Options) -> Result<Self, StartError> {
         Self::start_boxed(options).await
     }
 
-    /// The body of an `async fn` is compiled in each crate that awaits it, and this one leads to the whole node. Behind a
-    /// box it is compiled once, here.
+    /// The body of an `async fn` is compiled in each crate that awaits it, and this one leads to the whole node. Behind
+    /// a box it is compiled once, here.
     #[inline(never)]
     fn start_boxed(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
         Self::start_node(options).boxed()
@@ -168,7 +166,7 @@ impl ClusterKit {
         let starting = Box::pin(start::start(settings, runtimes.clone()));
         let (inner, server, driver) = runtimes.run(starting).await?;
         if let Some(credentials) = &inner.security.credentials {
-            // Each process has its own token for operators. A program may read it as soon as the node has started.
+            // Each process has its own operator token. A tool may read it as soon as the node has started.
             renewal::write_files(credentials);
         }
         let life = Arc::new_cyclic(|life| {
@@ -176,7 +174,7 @@ impl ClusterKit {
             let life: Weak<Life> = Weak::clone(life);
             let stop = move || {
                 if let Some(life) = life.upgrade() {
-                    tracing::warn!("the program's async runtime has ended: stopping this node");
+                    tracing::warn!("the application's async runtime has ended: stopping this node");
                     drop(life.begin_stop());
                 }
             };
@@ -200,22 +198,22 @@ impl ClusterKit {
         Ok(Self { inner, life })
     }
 
-    /// Returns whether the cluster is secured: connections to its port are encrypted, and callers prove who they are.
+    /// Returns whether the cluster is secured: connections to its port are encrypted, and callers are authenticated.
     #[must_use]
     pub fn is_secured(&self) -> bool {
         self.inner.security.credentials.is_some()
     }
 
     /// Returns the token with which other nodes can join this secured cluster: see
-    /// [`Options::join_with`](crate::Options::join_with). The file `join-token` in the data directory has it, too. A token
-    /// that the cluster has made itself ends after one day: then [`Admin::create_token`](crate::Admin::create_token) makes
-    /// another one. Returns `None` if the token has ended, or if the cluster is not secured.
+    /// [`Options::join_with`](crate::Options::join_with). It is also in the file `join-token` in the data directory. A
+    /// token that the cluster has generated expires after one day; [`Admin::create_token`](crate::Admin::create_token)
+    /// creates another. Returns `None` if the token is no longer valid, or if the cluster is not secured.
     #[must_use]
     pub fn join_token(&self) -> Option<Token> {
         self.inner.security.credentials.as_ref()?.join_token()
     }
 
-    /// Returns the current snapshot. Use one snapshot where several answers must agree.
+    /// Returns the current snapshot of the topology. Use one snapshot where several lookups must be consistent.
     #[must_use]
     pub fn topology(&self) -> Arc<Topology> {
         let control = self.inner.raft.control();
@@ -223,7 +221,7 @@ impl ClusterKit {
         if !self.inner.local.is_over() || topology.node_id().is_none() {
             return topology;
         }
-        // A node that is no member any more holds no role, whatever its last snapshot says.
+        // A node that is no longer a member holds no role, whatever its last snapshot says.
         Arc::new(Topology::clone(&topology).seen_by(RaftId::default()))
     }
 
@@ -237,7 +235,7 @@ impl ClusterKit {
     /// Returns the location of `key`: partition, primary, replicas and epoch from one snapshot.
     ///
     /// # Errors
-    /// [`LookupError::NoPrimary`] while no node with an in-sync copy of the partition is up.
+    /// [`LookupError::NoPrimary`] while no in-sync replica of the partition is up.
     pub fn locate(&self, key: &[u8]) -> Result<Located, LookupError> {
         let topology = self.topology();
         let found = topology.locate(key)?;
@@ -274,11 +272,11 @@ impl ClusterKit {
     }
 
     /// Returns whether this node may serve writes of `partition` now. This is a convenience, not a
-    /// proof: the answer can change a moment later. [`Self::ownership`] returns a proof.
+    /// proof: the result can change a moment later. [`Self::ownership`] returns a proof.
     ///
     /// Returns false as soon as the lease of this node has expired. On a new primary, returns false
-    /// until the previous primary has released the partition. In a cluster formed with
-    /// [`strict_lease(false)`](Options::strict_lease), the answer comes from the last known
+    /// until the previous primary has released the partition. In a cluster bootstrapped with
+    /// [`strict_lease(false)`](Options::strict_lease), the result comes from the last known
     /// topology, as in [`Topology::is_primary`].
     #[must_use]
     pub fn is_primary(&self, partition: PartitionId) -> bool {
@@ -289,7 +287,7 @@ impl ClusterKit {
 
     /// Returns a proof that this node is the only one that may act as primary of `partition`. The
     /// token expires at [`OwnershipToken::valid_until`] (compare it with [`Self::now`]). It can
-    /// become invalid earlier; [`Self::check_ownership`] tells.
+    /// become invalid earlier, which [`Self::check_ownership`] detects.
     ///
     /// Get a token before a write and check it after the write, or let [`Self::guard`] do both. An
     /// acknowledged write was then made by the only primary. If other nodes can reach the same
@@ -331,19 +329,18 @@ impl ClusterKit {
         self.topology().is_replica(partition)
     }
 
-    /// Reports that this node's copies of `partitions` are damaged or lost. The cluster stops using
-    /// them: in-sync replicas on other nodes take over where this node was primary, and the program
-    /// is asked to copy these partitions again. If no other node has a complete copy, the event
-    /// [`PartitionLost`](crate::PartitionLost) follows. Does nothing for partitions that are not on
-    /// this node.
+    /// Reports that this node's replicas of `partitions` are damaged or lost. The cluster stops using them: in-sync
+    /// replicas on other nodes take over where this node was primary, and the application is told to copy these
+    /// partitions again. If no other node has an in-sync replica, the event [`PartitionLost`](crate::PartitionLost)
+    /// follows. Does nothing for partitions that are not on this node.
     ///
-    /// From this call on, this node gets no ownership token for these partitions until another node is
-    /// primary. The program must not serve copies of them to other nodes either.
+    /// From this call on, this node gets no ownership token for these partitions until another node is primary. The
+    /// application must not serve their data to other nodes either.
     ///
     /// If the whole store is lost, see [`ProgramStore`](crate::ProgramStore).
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when the log cannot be reached: call it again.
+    /// [`NodeError::Propose`] when Raft is unavailable: call it again.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -362,16 +359,17 @@ impl ClusterKit {
         Ok(())
     }
 
-    /// Reports copies on other members that this node does not reach: each with the epoch in which this
-    /// node is the primary of the partition. The cluster then counts them as behind, and asks these
-    /// members to copy again. From then on, the program may acknowledge writes without them.
+    /// Reports replicas that this node cannot reach, each with the epoch in which this node is the primary of the
+    /// partition. The cluster removes them from the in-sync replica set (ISR), and tells their nodes to catch up. From
+    /// then on, the application may acknowledge writes without them.
     ///
-    /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is needed for
-    /// [`min_in_sync`](Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the report while
-    /// the link is broken. After 3 s, a replica of the partition on a node that is down is replaced without the repair delay.
+    /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is
+    /// needed for [`min_in_sync`](Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the
+    /// report while the link is broken. After 3 s, a replica of the partition on a node that is down is replaced
+    /// without the repair delay.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when the log cannot be reached: call it again.
+    /// [`NodeError::Propose`] when Raft is unavailable: call it again.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -387,9 +385,10 @@ impl ClusterKit {
     /// Reports that the application's storage cannot complete writes, for example because an fsync hangs. `None` clears
     /// the fault.
     ///
-    /// While the fault lasts, this node is unhealthy and not ready, and shows `reason`, cut to 256 bytes. In-sync replicas
-    /// on other nodes take over its primaries without waiting for running work, and it gives up Raft leadership. The call
-    /// does not block, and needs no disk. It does not change what [`set_health`](Self::set_health) has set.
+    /// While the fault lasts, this node is unhealthy and not ready, and shows `reason`, cut to 256 bytes. In-sync
+    /// replicas on other nodes take over its primaries without waiting for running work, and it gives up Raft
+    /// leadership. The call does not block, and needs no disk. It does not change what [`set_health`](Self::set_health)
+    /// has set.
     pub fn set_storage_fault(&self, reason: Option<&str>) {
         self.inner.health.send_if_modified(|known| {
             let changed = known.storage_fault.as_deref() != reason;
@@ -398,8 +397,8 @@ impl ClusterKit {
         });
     }
 
-    /// Reports that the application's storage refuses writes for lack of space. The cluster counts this node as unhealthy,
-    /// with `reason`, but it stays ready. `None` clears the report.
+    /// Reports that the application's storage refuses writes for lack of space. The cluster counts this node as
+    /// unhealthy, with `reason`, but it stays ready. `None` clears the report.
     #[doc(hidden)]
     pub fn set_storage_full(&self, reason: Option<&str>) {
         let report = |reason| crate::HealthReport::new(crate::Health::Unhealthy, reason).ok();
@@ -446,7 +445,7 @@ impl ClusterKit {
         }
     }
 
-    /// Returns the health of the cluster according to the log.
+    /// Returns the health of the cluster according to the Raft log.
     #[must_use]
     pub fn health(&self) -> ClusterHealth {
         self.view().state.health().clone()
@@ -494,7 +493,7 @@ impl ClusterKit {
     /// Waits until this node has applied everything that was committed before the call.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when the leader cannot be asked.
+    /// [`NodeError::Propose`] when the leader is unreachable.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -519,21 +518,20 @@ impl ClusterKit {
         self.inner.runtimes.run(leaving).await
     }
 
-    /// Stops the node. The cluster expects it back: started again on its data directory, it is the
-    /// same member as before. To remove it from the cluster for good, call [`leave`](Self::leave)
-    /// first.
+    /// Shuts the node down gracefully. The cluster expects it back: restarted on its data directory, it is the same
+    /// member as before. To remove it permanently, call [`leave`](Self::leave) first.
     ///
     /// The node hands over its primaries and the Raft leadership, and lets writes under
     /// [`guard`](Self::guard), hooks and requests to this node finish. Then it issues no more
     /// ownership tokens and says goodbye, so that the other nodes need not detect that it is down.
     /// No data is copied elsewhere before [`repair_delay`](Options::repair_delay).
     ///
-    /// The stop takes at most [`STOP_LIMIT`](crate::STOP_LIMIT), or [`Options::stop_limit`] if it
+    /// The shutdown takes at most [`STOP_LIMIT`](crate::STOP_LIMIT), or [`Options::stop_limit`] if it
     /// is set. It takes much less when all nodes stop, because no node then waits for a successor.
-    /// The program's own server can be stopped before or after.
+    /// The application's own server can be stopped before or after.
     ///
     /// # Cancel safety
-    /// Dropping the future does not cancel the stop. Calling it again waits for the same one.
+    /// Dropping the future does not cancel the shutdown. Calling it again waits for the same one.
     pub async fn shutdown(&self) {
         if self.inner.settings.leave_on_shutdown
             && self.inner.local.phase() == Phase::Member
@@ -549,7 +547,7 @@ impl ClusterKit {
         self.life.begin_stop().await;
     }
 
-    /// Waits until this node is no member any more: it left, was removed, or was stopped.
+    /// Waits until this node is no longer a member: it left, was removed, or was stopped.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -559,8 +557,8 @@ impl ClusterKit {
         let _ = phase.wait_for(|phase| *phase >= Phase::Left).await;
     }
 
-    /// Returns everything that this node knows of the log. For simulations, which check it;
-    /// programs use [`topology`](Self::topology).
+    /// Returns the applied Raft state of this node. For the simulator's checkers; applications use
+    /// [`topology`](Self::topology).
     #[doc(hidden)]
     #[must_use]
     pub fn log_view(&self) -> Arc<View> {

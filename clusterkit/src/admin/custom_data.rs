@@ -1,7 +1,7 @@
 //! Custom data: small values on which all nodes of the cluster agree.
 //!
-//! Every node can write; the log orders the writes. Reads return what this node has applied. Custom
-//! data is for configuration and coordination, not for the program's own data: at most 1 MiB a
+//! Every node can write; the Raft log orders the writes. Reads return what this node has applied. Custom
+//! data is for configuration and coordination, not for the application's own data: at most 1 MiB a
 //! value, 4,096 keys, and 64 MiB in total.
 
 use std::sync::Arc;

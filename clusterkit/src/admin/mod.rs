@@ -1,4 +1,4 @@
-//! [`Admin`]: the operator commands of a node. `operate.rs` and `operations.rs` carry them out.
+//! [`Admin`]: the operator commands of a node. `placement.rs` and `operations.rs` implement them.
 
 pub(crate) mod custom_data;
 pub(crate) mod operations;
@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 /// Operator commands for a running cluster, returned by [`ClusterKit::admin`].
 ///
-/// Every node accepts every command, and passes changes on to the leader. The HTTP endpoints under `/v1`
-/// offer the same commands.
+/// Every node accepts every command, and forwards changes to the leader. The HTTP endpoints under `/v1` offer the same
+/// commands.
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'a> {
     pub(crate) node: &'a ClusterKit,
@@ -39,8 +39,8 @@ impl ClusterKit {
 }
 
 impl<'a> Admin<'a> {
-    /// Names the operator who asks for the changes that follow, at most 128 bytes. The log keeps the name, and events have
-    /// it in [`Event::by`](crate::Event::by).
+    /// Attributes the changes that follow to `operator`, at most 128 bytes. The Raft log keeps the name, and events
+    /// have it in [`Event::by`](crate::Event::by).
     ///
     /// # Examples
     /// ```
@@ -93,8 +93,8 @@ impl Admin<'_> {
             .map(|_| ())
     }
 
-    /// Removes a node from the cluster for good. Refused while the node holds data, unless `force`
-    /// is set. With `force`, the last copy of that data may be lost.
+    /// Removes a node from the cluster permanently. Refused while the node holds data, unless `force` is set. With
+    /// `force`, the last replica of that data may be lost.
     ///
     /// # Errors
     /// [`NodeError`] when there is no such node, or it still holds data.
@@ -197,8 +197,8 @@ impl Admin<'_> {
         adjusted.await.map(|_| ())
     }
 
-    /// Changes the number of copies of every partition, 1 to 7, including the primary. The cluster
-    /// then makes or removes copies.
+    /// Changes the number of replicas of every partition, 1 to 7, including the primary. The cluster then adds or
+    /// removes replicas.
     ///
     /// # Errors
     /// [`NodeError`] when the number is out of bounds.
@@ -226,11 +226,11 @@ impl Admin<'_> {
         adjusted.await.map(|_| ())
     }
 
-    /// Makes a token, records its public half in the log, and returns it. The cluster does not keep the secret. A token to
-    /// join ends after one day, others when they are revoked.
+    /// Creates a token, records its public part in the Raft log, and returns it. The cluster does not keep the secret.
+    /// A join token expires after one day; others are valid until they are revoked.
     ///
     /// # Errors
-    /// [`NodeError::NotSecured`], [`NodeError::NoAuthority`], or the reason why the log refuses the name.
+    /// [`NodeError::NotSecured`], [`NodeError::NoAuthority`], or the reason why the cluster rejects the name.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -255,33 +255,32 @@ impl Admin<'_> {
         revoked.await.map(|_| ())
     }
 
-    /// Replaces the authority of the cluster, which signs the certificates of its nodes. Running nodes get new certificates
-    /// without a restart, and no request fails. Returns until when clients accept the former authority, too.
+    /// Rotates the cluster's CA, which signs the certificates of its nodes. Running nodes get new certificates without
+    /// a restart, and no request fails. Returns until when clients also trust the previous CA.
     ///
-    /// Returns `None` if the former authority does not count any more: after [`Overlap::None`], or if every copy of its key
-    /// was lost. Then make new tokens for joining and for Rust clients.
+    /// Returns `None` if the previous CA is no longer trusted: after [`Overlap::None`], or if its key was lost on every
+    /// node. Then create new tokens for joining and for Rust clients.
     ///
     /// # Errors
-    /// [`NodeError::NotSecured`], [`NodeError::Invalid`] with the limits of an overlap, [`NodeError::Authority`] if a node
-    /// that may have the key of the former authority does not answer, or [`NodeError::Propose`] while an earlier change is
-    /// still in its overlap.
+    /// [`NodeError::NotSecured`], [`NodeError::Invalid`] with the limits of an overlap, [`NodeError::Authority`] if a
+    /// node that may hold the key of the previous CA is unreachable, or [`NodeError::Propose`] during the overlap of an
+    /// earlier rotation.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
+    #[doc(alias = "rotate_ca")]
     pub async fn rotate_authority(self, overlap: Overlap) -> Result<Option<UnixMillis>, NodeError> {
         self.node.inner().security.rotate_authority(overlap).await
     }
 
-    /// Returns whether `nodes` may be stopped together. If not, the answer says what would be lost:
-    /// the last live copy of a partition, copies below
-    /// [`min_in_sync`](crate::ClusterConfig::min_in_sync), or the majority of the voters.
+    /// Returns whether `nodes` may be stopped together. If not, the result says what would be lost: the last live
+    /// replica of a partition, [`min_in_sync`](crate::ClusterConfig::min_in_sync), or the quorum.
     ///
-    /// The answer includes everything that was committed before the call, but not nodes that stop
-    /// later.
+    /// The result reflects everything that was committed before the call, but not nodes that stop later.
     ///
     /// # Errors
     /// [`NodeError::UnknownNode`] with the first node that is not a member. [`NodeError::Propose`]
-    /// when the log cannot be reached: do not stop any node then.
+    /// when Raft is unavailable: do not stop any node then.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -298,7 +297,7 @@ impl Admin<'_> {
     /// # let node = ClusterKit::start(options).await?;
     /// # node.wait_ready(Duration::from_secs(10)).await?;
     /// let alone = node.admin().may_stop(&[node.node_id().clone()]).await?;
-    /// assert!(!alone.is_yes(), "it holds the only copies");
+    /// assert!(!alone.is_yes(), "it holds the only replicas");
     /// # node.shutdown().await;
     /// # Ok(())
     /// # }
@@ -337,7 +336,7 @@ impl Admin<'_> {
         self.node.inner().explain(None, Some(node)).await
     }
 
-    /// Returns the last plans in the log that changed something, newest first, as far as this node
+    /// Returns the last plans in the Raft log that changed something, newest first, as far as this node
     /// remembers them. Each has its proof, if the strategy of this node can compute one.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! Control of running operations: cancelling and pausing them, handovers and restarts, and the
-//! health that a program reports.
+//! health that an application reports.
 //!
 //! `clusterkit_core::operation` finds the operations in the state. `clusterkit_core::state` and the
 //! leader decide what a pause stops.
@@ -29,7 +29,7 @@ const LEADER_CHANGE: Duration = Duration::from_secs(10);
 impl Admin<'_> {
     /// Returns all operations that are running in the cluster, as this node knows them: each with
     /// its progress, its deadline and the conditions that it waits for. Copies have the progress
-    /// that their programs report ([`Copying`](crate::Copying)). Only the leader knows of protected
+    /// that their applications report ([`Copying`](crate::Copying)). Only the leader knows of protected
     /// mode, and lists it as a blocker.
     #[must_use]
     pub fn operations(self) -> Vec<Operation> {
@@ -58,9 +58,9 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// Moves all roles of `node` to other nodes until [`Self::cancel_intent`]. In-sync replicas
-    /// take over its primaries once its work on them has ended. The call returns after that. If `node` is the Raft leader, it transfers leadership soon
-    /// after. `node` keeps its copies, and no data moves. Replaces an earlier intent for `node`.
+    /// Moves all roles of `node` to other nodes until [`Self::cancel_intent`]. In-sync replicas take over its primaries
+    /// once its work on them has ended. The call returns after that. If `node` is the Raft leader, it transfers
+    /// leadership soon after. `node` keeps its replicas, and no data moves. Replaces an earlier intent for `node`.
     ///
     /// # Errors
     /// [`NodeError::Propose`] with the partitions that no other node could take over now; with
@@ -74,15 +74,15 @@ impl Admin<'_> {
     }
 
     /// Announces that the process of `node` will stop and start again within `ttl`, 1 second to 24
-    /// hours. `node` hands over its roles as with [`Self::handover`]. While it is down, no copies
-    /// of its partitions are made on other nodes. The intent ends when the node has started again,
+    /// hours. `node` hands over its roles as with [`Self::handover`]. While it is down, its replicas
+    /// are not rebuilt on other nodes. The intent ends when the node has started again,
     /// when `ttl` has passed, or with [`Self::cancel_intent`]. The node then gets its share of
     /// primaries back as soon as it is in sync.
     ///
-    /// As [`Self::handover`]. Also [`NodeError::Propose`] when `ttl` is out of bounds, and, unless
-    /// forced, when partitions would have no live in-sync copy without `node`, or fewer than
-    /// `min_in_sync`; the error names them. The majority of the voters is not checked:
-    /// [`Self::reserve_stop`] does that.
+    /// # Errors
+    /// As [`Self::handover`]. Also [`NodeError::Propose`] when `ttl` is out of bounds, and, unless forced, when
+    /// partitions would have no live in-sync replica without `node`, or fewer than `min_in_sync`; the error names them.
+    /// The quorum is not checked: [`Self::reserve_stop`] does that.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -97,8 +97,8 @@ impl Admin<'_> {
             .await
     }
 
-    /// Does what [`Self::restart_intent`] does if [`Self::may_stop`] finds no risk, in one step. While the reservation lasts,
-    /// `node` counts as stopped. So nodes that ask at the same time never take the quorum away together.
+    /// Does what [`Self::restart_intent`] does if [`Self::may_stop`] finds no risk, atomically. While the reservation
+    /// lasts, `node` counts as stopped. So concurrent reservations never cost the quorum.
     ///
     /// # Errors
     /// [`NodeError::Propose`] with the risks if the cluster cannot spare `node` now: try again later. Otherwise as
@@ -128,7 +128,7 @@ impl Admin<'_> {
     /// Cancels the intent for `node`: it may have roles again. Does nothing if there is no intent.
     ///
     /// # Errors
-    /// [`NodeError`] when there is no such node, or the log cannot be reached.
+    /// [`NodeError`] when there is no such node, or Raft is unavailable.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -192,8 +192,7 @@ impl Admin<'_> {
     /// placement are never paused. Pausing the same work again changes the `reason`.
     ///
     /// The leader still plans the work that is not paused. For example, while balance is paused,
-    /// lost copies are replaced and drains continue. After [`Self::resume`], the leader plans the
-    /// paused work anew.
+    /// lost replicas are replaced and drains continue. After [`Self::resume`], the leader replans the paused work.
     ///
     /// # Errors
     /// [`NodeError`] when `reason` is longer than 256 bytes; empty is allowed.
@@ -227,7 +226,7 @@ impl Admin<'_> {
     /// Resumes `work`. Does nothing if it is not paused.
     ///
     /// # Errors
-    /// [`NodeError::Propose`] when the log cannot be reached.
+    /// [`NodeError::Propose`] when Raft is unavailable.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
@@ -263,10 +262,9 @@ impl ClusterKit {
     /// leader learns of it at once. The status is valid until the next call, or until the process
     /// ends.
     ///
-    /// An [`Health::Unhealthy`] node hands its primaries over to in-sync replicas on other nodes,
-    /// where there are any, and gets no new ones. It keeps its copies, and no data moves. A node
-    /// that reports [`Health::Down`] issues no ownership tokens from this call on. It is marked
-    /// down as soon as its lease has ended, although it runs.
+    /// An [`Health::Unhealthy`] node hands its primaries over to in-sync replicas on other nodes, where there are any,
+    /// and gets no new ones. It keeps its replicas, and no data moves. A node that reports [`Health::Down`] issues no
+    /// ownership tokens from this call on. It is marked down as soon as its lease has expired, although it runs.
     ///
     /// # Errors
     /// [`ConfigError`] when `reason` is too long; nothing is changed.
@@ -304,13 +302,13 @@ impl ClusterKit {
         Ok(())
     }
 
-    /// Returns the health that the program reported last.
+    /// Returns the health that the application reported last.
     #[must_use]
     pub fn own_health(&self) -> HealthReport {
         self.inner().health.borrow().reported.clone()
     }
 
-    /// Waits until this node has applied the log up to `index`.
+    /// Waits until this node has applied the Raft log up to `index`.
     pub(crate) async fn wait_applied(&self, index: LogIndex) {
         let control = self.inner().raft.control();
         let mut view = self.inner().view();

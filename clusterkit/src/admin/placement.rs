@@ -2,7 +2,7 @@
 //! change.
 //!
 //! `clusterkit_core::explain` makes explanations and previews from a newly computed plan and from
-//! the plans in the log, which every node remembers. To apply a preview, this file computes the
+//! the plans in the Raft log, which every node remembers. To apply a preview, this file computes the
 //! plan again, compares its id, and proposes the plan against the epoch on which it was computed.
 
 use std::sync::Arc;
@@ -32,10 +32,10 @@ use crate::member::inner::Inner;
 pub struct RebalanceReport {
     /// The epoch on which the plan was computed.
     pub epoch: Epoch,
-    /// How many copies are made.
+    /// How many replicas are copied.
     pub moves: u32,
-    /// The fewest copies that any placement within the same bounds needs, proven by the
-    /// certificate. `None` for strategies that promise no minimum.
+    /// The fewest moves that any placement within the same bounds needs, proven by the certificate. `None` for
+    /// strategies that promise no minimum.
     pub minimum: Option<u32>,
     /// How many partitions change their primary.
     pub primary_changes: u32,
@@ -54,10 +54,10 @@ pub struct RebalanceReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Explained {
-    /// The explanation from a plan that was computed for this question: why data is where it is,
+    /// The explanation from a plan that was computed for this request: why data is where it is,
     /// and what a rebalance would move now.
     pub present: Explanation,
-    /// The explanation from the newest plan in the log that affected the partition or node: why
+    /// The explanation from the newest plan in the Raft log that affected the partition or node: why
     /// data moved. `None` if this node remembers no plan that did.
     pub recorded: Option<Explanation>,
     /// This node remembers the plans after this log index, up to
@@ -159,7 +159,7 @@ impl Inner {
     ) -> Result<Rebalance, NodeError> {
         let mut view = self.view();
         if view.state.epoch() < id.epoch {
-            // The preview may come from a node that has applied more of the log.
+            // The preview may come from a node that has applied more of the Raft log.
             self.raft.control().read_barrier().await?;
             view = self.view();
         }
@@ -262,7 +262,7 @@ impl Inner {
         Ok(command)
     }
 
-    /// Orders that this node goes on without the nodes `lost` when it starts the next time. Returns the partitions whose
+    /// Orders a recovery: at its next start, this node continues without the nodes `lost`. Returns the partitions whose
     /// last writes are lost then. With `dry_run`, orders nothing.
     pub(crate) async fn give_up(
         &self,
@@ -308,21 +308,21 @@ impl Inner {
         Ok(without)
     }
 
-    /// Withdraws the order of [`Self::give_up`], because the cluster has a majority again.
+    /// Cancels the recovery that [`Self::give_up`] has ordered, because the cluster has a quorum again.
     pub(crate) async fn cancel_recovery(&self) {
         let storage = Arc::clone(&self.local.storage);
         let withdrawing = move || withdraw_recovery(&*storage);
         let withdrawn = self.settings.environment.execution.run(withdrawing).await;
         match withdrawn {
-            Ok(Ok(())) => tracing::warn!(
-                "the cluster has a majority again: the order to go on without it is dropped"
-            ),
+            Ok(Ok(())) => {
+                tracing::warn!("the cluster has a quorum again: the recovery order is dropped")
+            }
             // The storage reports its failures itself. The next start checks the order, too.
             _ => self.recovery_ordered.store(true, Ordering::Relaxed),
         }
     }
 
-    /// Fails if `member` answers where it was found last.
+    /// Fails if `member` is reachable at its last known address.
     async fn check_unreachable(
         &self,
         state: &ClusterState,

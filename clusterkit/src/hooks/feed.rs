@@ -1,7 +1,6 @@
-//! Connects the hooks to the control plane: passes every view to the runner, and proposes the
-//! answers of the hooks.
+//! Connects the hooks to the control plane: passes every view to the runner, and proposes the results of the hooks.
 //!
-//! `hooks/` decides which hook is called when. This file also saves how far this node has got.
+//! `runner.rs` calls the hooks. This file also persists the cursor: the last event that this node has handled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 /// The file in the data directory that holds the cursor.
 const CURSOR_FILE: &str = "hooks.cursor";
 
-/// Feeds hooks until the node stops or is no member any more.
+/// Feeds hooks until the node stops or is no longer a member.
 pub(crate) async fn run(inner: Arc<Inner>) {
     let (Some(me), Some(cluster)) = (inner.local.raft_id(), inner.local.cluster()) else {
         return;
@@ -49,7 +48,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
         measured: Arc::clone(&inner.measured),
     };
     let (runner, mut answers) = HookRunner::start(subscriber, host, me, start, settings);
-    // Runs beside the feeding: a proposal may wait for a leader, but hooks must not.
+    // Concurrent with the feeding: a proposal may wait for a leader, but hooks must not.
     let answering = async {
         while let Some(acks) = answers.recv().await {
             propose_results(&inner, me, acks).await;
@@ -59,7 +58,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     tokio::pin!(answering);
     let feeding_ends = CancellationToken::new();
     let mut written = {
-        // Runs beside the feeding too, because the disk may be slow.
+        // Concurrent too, because the disk may be slow.
         let saving = cursor_file.follow(&runner, start, &feeding_ends);
         tokio::pin!(saving);
         loop {
@@ -82,14 +81,14 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     let last = loop {
         tokio::select! {
             last = &mut ending => break last,
-            // The answers of hooks that end in time are still proposed.
+            // The results of hooks that finish in time are still proposed.
             () = &mut answering => {}
         }
     };
     cursor_file.save(&mut written, last).await;
 }
 
-/// Proposes the answers of hooks. If a proposal fails, the runner sends the answers again.
+/// Proposes the results of hooks. If a proposal fails, the runner sends them again.
 async fn propose_results(inner: &Inner, node: RaftId, answers: Answers) {
     for command in answers.commands(node, inner.clock.wall()) {
         let proposed = tokio::select! {
@@ -97,7 +96,7 @@ async fn propose_results(inner: &Inner, node: RaftId, answers: Answers) {
             () = inner.local.stop.cancelled() => return,
         };
         if let Err(error) = proposed {
-            tracing::debug!(%error, "could not propose the answer of a hook yet");
+            tracing::debug!(%error, "could not propose the result of a hook yet");
         }
     }
 }

@@ -1,9 +1,8 @@
-//! Finding other nodes: this node asks its seeds, the members that its directory remembers, and the
-//! nodes that those name.
+//! [`Discovery`]: greets the seeds, the members saved in the data directory, and the nodes that those name.
 //!
-//! `clusterkit_core::member::joining` evaluates the answers; `start.rs` acts on its decisions. A
-//! running node asks again while it knows no leader, so that members find each other even if all
-//! their addresses have changed.
+//! `clusterkit_core::member::joining` evaluates the responses; `start/membership.rs` acts on its decisions. A running
+//! node repeats the search while it knows no leader, so that members find each other even if all their addresses have
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -33,16 +32,16 @@ use crate::member::raft::RaftHandle;
 use crate::rt::clock::Clock;
 use crate::security::credentials::Credentials;
 
-/// The minimum pause between two updates of the list of members.
+/// The minimum interval between two updates of the list of members.
 const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// How often the name of each member is resolved, if the cluster is small enough for [`NAMES_PER_TICK`].
 const REFRESH_NAMES_EVERY: Duration = Duration::from_secs(30);
 
-/// The pause between two rounds of lookups.
+/// The interval between two rounds of DNS lookups.
 const NAMES_TICK: Duration = Duration::from_secs(1);
 
-/// The most lookups in one round.
+/// The maximum number of lookups in one round.
 const NAMES_PER_TICK: usize = 4;
 
 /// Finds the other members, and tracks their addresses.
@@ -59,7 +58,7 @@ pub(crate) struct Discovery {
     credentials: Option<Arc<Credentials>>,
 }
 
-/// Keeps in touch with the other members until the node stops.
+/// Maintains contact with the other members until the node stops.
 pub(crate) async fn run(discovery: Arc<Discovery>) {
     tokio::select! {
         () = discovery.maintain_contact() => {}
@@ -68,11 +67,11 @@ pub(crate) async fn run(discovery: Arc<Discovery>) {
     }
 }
 
-/// Why it is not known which node answers at an address.
+/// The reason why an `Identify` request failed.
 #[derive(Debug)]
 pub(crate) struct IdentifyError {
     pub(crate) reason: String,
-    /// Whether a node answers there, and one of the two does not accept the other.
+    /// Whether a node is reachable there, but one side rejects the other.
     is_refusal: bool,
 }
 
@@ -116,7 +115,7 @@ impl Discovery {
         self.search.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks which node `peer` is. `request` describes this node, and may be empty.
+    /// Sends an `Identify` request to `peer`. `request` describes this node, and may be empty.
     pub(crate) async fn identify_with(
         &self,
         peer: &PeerAddress,
@@ -134,27 +133,27 @@ impl Discovery {
                 is_refusal: is_refusal(&error),
             }),
             Err(_) => Err(IdentifyError {
-                reason: format!("{} did not answer within {limit:?}", peer.address),
+                reason: format!("{} did not respond within {limit:?}", peer.address),
                 is_refusal: false,
             }),
         }
     }
 
-    /// Asks which node answers at `address`, without describing this node.
+    /// Identifies the node at `address`, without describing this node.
     pub(crate) async fn identify(&self, address: &str) -> Result<Greeting, String> {
         let peer = PeerAddress::seed(address);
         let response = self.identify_with(&peer, Bytes::new(), IDENTIFY_LIMIT);
         response.await.map_err(|it| it.reason)
     }
 
-    /// Records the node that asks who this node is.
+    /// Records the sender of an `Identify` request.
     pub(crate) async fn handle_greeting(&self, request: &Greeting) {
         self.search().handle_question(request, self.clock.now());
         self.learn(request).await;
     }
 
-    /// Asks all seeds and all other known nodes who they are, each for at most `limit`, except
-    /// those at the addresses `skip`. Returns the addresses that did not answer, with the reason.
+    /// Greets all seeds and other known nodes except those in `skip`, each with the timeout `limit`. Returns the
+    /// addresses that failed, with the reason.
     pub(crate) async fn greet_all(
         &self,
         limit: Duration,
@@ -167,8 +166,7 @@ impl Discovery {
         let kind = RpcKind::Identify;
         let asked = targets.into_iter().map(|address| async move {
             let request = encode(kind, &self.greeting(Some(&address), None));
-            // A process on the original of a copied directory gets more time to answer: both must
-            // not run.
+            // The process on the original of a copied directory gets a longer timeout: the two must never both run.
             let is_original = self.search().is_original(&address);
             let limit = if is_original { IDENTIFY_LIMIT } else { limit };
             let peer = PeerAddress::seed(&*address);
@@ -226,8 +224,7 @@ impl Discovery {
         (addresses, may_be_more)
     }
 
-    /// Describes this node and the members that it knows. The record of the node that asked comes
-    /// first.
+    /// Describes this node and the members that it knows. The record of the requester comes first.
     pub(crate) fn greeting(&self, to: Option<&str>, request: Option<&Greeting>) -> Greeting {
         let mut greeting = self.search().greet(to, self.clock.now());
         greeting.is_stopping = self.local.stopping.is_cancelled();
@@ -249,7 +246,7 @@ impl Discovery {
         nodes.map(|node| self.transport.peer(node)).collect()
     }
 
-    /// Records the addresses at which members of this cluster answer.
+    /// Records the addresses at which members of this cluster are reachable.
     async fn learn(&self, greeting: &Greeting) {
         self.check_greeting(greeting);
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
@@ -290,7 +287,7 @@ impl Discovery {
             let left = greets_at.saturating_since(self.clock.now());
             // The state may change all the time.
             if tokio::time::timeout(left, changed).await.is_err() || left.is_zero() {
-                // A node that has lost its disk may have no other seed than itself. It hears from the cluster here.
+                // A node that has lost its disk may have no seed but itself. This greeting is how it finds the cluster.
                 let mut members: Vec<_> = view.state.nodes().collect();
                 members.sort_by_key(|node| node.status.is_live());
                 let address = |node: &Arc<Node>| self.transport.peer(node).address;

@@ -7,9 +7,9 @@ use clusterkit_core::health::{HEALTH_REASON_MAX_BYTES, Health, HealthReport};
 /// The health of this node, from all its sources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OwnHealth {
-    /// The last status that the program reported.
+    /// The last status that the application reported.
     pub(crate) reported: HealthReport,
-    /// Whether the program's runtime has been blocked for longer than the limit.
+    /// Whether the application's runtime has been blocked for longer than the limit.
     pub(crate) blocked: bool,
     /// The fault that the application's storage reported.
     pub(crate) storage_fault: Option<Arc<str>>,
@@ -33,7 +33,7 @@ impl OwnHealth {
     pub(crate) fn readiness(&self) -> HealthReport {
         let reason = match (self.reported.health, self.disk_fault()) {
             (Health::Healthy | Health::Unhealthy, Some(fault)) => fault,
-            (Health::Healthy, None) if self.blocked => "the program's async runtime is blocked",
+            (Health::Healthy, None) if self.blocked => "the application's async runtime is blocked",
             _ => return self.reported.clone(),
         };
         let mut end = reason.len().min(HEALTH_REASON_MAX_BYTES);

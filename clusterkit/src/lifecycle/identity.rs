@@ -14,11 +14,11 @@ use crate::security::credentials::Credentials;
 pub(super) enum Forget {
     /// Nothing more: the node joins the same cluster again.
     Member,
-    /// The cluster that this node formed and then abandoned. The addresses belong to the cluster
-    /// that other nodes formed.
+    /// The cluster that this node bootstrapped and then abandoned. The addresses belong to the cluster that it joins
+    /// instead.
     Cluster(Vec<Arc<str>>),
-    /// Its disk id, which this new one replaces. The directory is an old copy, so its log lacks
-    /// entries that the member has acknowledged.
+    /// Its disk id, which this new one replaces. The directory is stale: its Raft log lacks entries that the member has
+    /// acknowledged.
     Disk(DiskId),
 }
 
@@ -55,7 +55,7 @@ pub(super) fn forget_member(
     let Some(mut identity) = Identity::load(storage)? else {
         return Ok(Vec::new());
     };
-    // The log first: after a crash in between, the identity still names the member, and the next
+    // The Raft log first: after a crash in between, the identity still names the member, and the next
     // start forgets it again.
     RaftControlPlane::forget_member(storage)?;
     if let Forget::Disk(_) = forget {

@@ -1,6 +1,6 @@
-//! Becoming a member: the node asks other members until one gives a final answer.
+//! The joining node's side of admission: it retries until a member gives a final response.
 //!
-//! `clusterkit_core::member::Asking` decides whom it asks. The leader's side is in `clusterkit_core::member`.
+//! `clusterkit_core::member::Asking` picks the next address. The leader's side is in `clusterkit_core::member`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,8 @@ pub(crate) fn wanted(inner: &Inner) -> Wanted {
     }
 }
 
-/// Asks `seeds`, and the leader that they name, until this node is admitted or refused for
-/// good, or `limit` has passed.
+/// Sends join requests to `seeds`, and to the leader that they name, until this node is admitted or permanently
+/// refused, or `limit` expires.
 pub(crate) async fn request_admission(
     inner: &Inner,
     seeds: Vec<Arc<str>>,
@@ -47,14 +47,14 @@ pub(crate) async fn request_admission(
                     continue;
                 }
                 Ask::Await => {
-                    unreachable!("invariant: each reply is handled before the next question")
+                    unreachable!("invariant: each reply is handled before the next request")
                 }
             };
             let body = PeerRequest::Join(Box::new(request.clone()));
             let peer = PeerAddress::seed(&*address);
             let reply = match inner.request(&peer, body, ANSWER_LIMIT).await {
                 Ok(PeerReply::Join(reply)) => Ok(reply),
-                Ok(_) => Err(NoReply::Silent(String::from("the answer has another form"))),
+                Ok(_) => Err(NoReply::Silent(String::from("unexpected response type"))),
                 Err(error) => Err(error),
             };
             if let Some(answer) = asking.handle(reply, inner.clock.now()) {
@@ -85,8 +85,9 @@ pub(crate) fn refused(refusal: Refusal, reason: String) -> JoinError {
     }
 }
 
-/// Returns whether the leader may verify the announced address at a later attempt: a name may resolve late, or still lead
-/// to another node. Leaders of all releases refuse a copied data directory with the same code, so only the text differs.
+/// Returns whether the leader may verify the announced address at a later attempt: a name may resolve late, or still
+/// lead to another node. Leaders of all releases refuse a copied data directory with the same code, so only the text
+/// differs.
 pub(super) fn is_transient(unverified: &str) -> bool {
     !unverified.contains("a copy of the data directory")
 }

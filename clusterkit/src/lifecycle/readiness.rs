@@ -1,7 +1,7 @@
 //! Readiness: whether this node can serve what it holds, and whether the cluster is settled.
 //!
-//! These are two questions: a partition without a primary does not make other nodes unready.
-//! `clusterkit-http` turns the answers into responses.
+//! The two are independent: a partition without a primary does not make other nodes unready. `clusterkit-http` serves
+//! both.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -21,13 +21,12 @@ use crate::node::ClusterKit;
 const READY_ALONE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ClusterKit {
-    /// Returns whether this node can serve the partitions that it holds. It is then an active
-    /// member, the cluster knows of its start, the program has not reported it as unhealthy,
-    /// partitions have been placed, and its lease is live, which needs a majority of the voters.
-    /// `GET /ready` returns the same answer.
+    /// Returns whether this node can serve the partitions that it holds. It is then an active member, the cluster knows
+    /// this process, the application has not reported it as unhealthy, partitions have been placed, and its lease is
+    /// live, which needs a quorum. `GET /ready` returns the same result.
     ///
-    /// With [`strict_lease(false)`](crate::Options::strict_lease), a node serves without a majority
-    /// too, and stays ready; `GET /health/detailed` then reports that it is not healthy.
+    /// With [`strict_lease(false)`](crate::Options::strict_lease), a node also serves without a quorum, and stays
+    /// ready; `GET /health/detailed` then reports that it is not healthy.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.inner().unready().is_none()
@@ -48,10 +47,9 @@ impl ClusterKit {
         waited.map_err(|_| timeout_error("the node to become ready", inner.unready(), limit))
     }
 
-    /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary
-    /// and as many in-sync copies as the nodes allow, every expected node is up, and no move is
-    /// running or pending. Includes everything that was committed before the call. `GET
-    /// /v1/settled` returns whether the cluster is settled at the moment.
+    /// Waits until the whole cluster is settled, for at most `limit`: every partition has a primary and as many in-sync
+    /// replicas as the nodes allow, every expected node is up, and no move is running or pending. Includes everything
+    /// that was committed before the call. `GET /v1/settled` returns whether the cluster is settled at the moment.
     ///
     /// # Errors
     /// [`NodeError::Timeout`] with the work that was left.
@@ -62,10 +60,10 @@ impl ClusterKit {
         let inner = self.inner();
         let settling = async {
             inner.until_none(Inner::unsettled).await;
-            // This node may have been behind the log.
+            // This node may have been behind the Raft log.
             let control = inner.raft.control();
             while let Err(error) = control.read_barrier().await {
-                // The cluster may elect a leader within the limit.
+                // The cluster may elect a leader before the timeout.
                 if !error.is_retryable() {
                     return Err(error.into());
                 }
@@ -112,8 +110,8 @@ impl Inner {
         }
     }
 
-    /// Returns why this node is not healthy, or `None` when it is. A healthy node is ready, and a
-    /// majority of the voters supports it even if it could serve without one.
+    /// Returns why this node is not healthy, or `None` when it is. A healthy node is ready and has a lease, even if it
+    /// could serve without a quorum.
     pub(crate) fn unhealthy(&self) -> Option<String> {
         self.unfit().or_else(|| self.without_lease())
     }
@@ -138,7 +136,7 @@ impl Inner {
         if report.health != Health::Healthy {
             let (health, reason) = (report.health, report.reason);
             return Some(format!(
-                "the program reports this node as {health}: {reason}"
+                "the application reports this node as {health}: {reason}"
             ));
         }
         if !self.view().state.is_placed() {
@@ -162,12 +160,12 @@ impl Inner {
             Phase::Starting | Phase::Announcing => {
                 return text("the cluster does not know of this start yet");
             }
-            Phase::Left | Phase::Stopped => return text("this node is no member any more"),
+            Phase::Left | Phase::Stopped => return text("this node is no longer a member"),
         }
         match control.view().state.node(me).map(|node| node.status) {
             Some(NodeStatus::Active | NodeStatus::Draining) => None,
             Some(status) => Some(format!("this node is {status}")),
-            None => text("this node was admitted, but has not received the log yet"),
+            None => text("this node was admitted, but has not received the Raft log yet"),
         }
     }
 
@@ -177,9 +175,9 @@ impl Inner {
         }
         let leadership = self.view().leadership;
         let why = match leadership.leader {
-            _ if leadership.is_leader => "fewer than a majority of the voters answer this leader",
+            _ if leadership.is_leader => "this leader cannot reach a quorum",
             Some(_) => "the leader has not renewed its lease",
-            None => "no leader is known, so a majority of the voters may be down or out of reach",
+            None => "no leader is known, so a quorum may be down or unreachable",
         };
         Some(format!("this node may not accept writes: {why}"))
     }

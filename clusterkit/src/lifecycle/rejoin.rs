@@ -1,8 +1,8 @@
-//! How a node returns whose data directory went back, for example to a backup or a volume snapshot.
+//! Rejoining with a stale data directory, for example one that was restored from a backup or a volume snapshot.
 //!
-//! The node learns it from a member that knows a later process of it, or from Raft (`reversion` in `clusterkit_raft`).
-//! If the cluster has a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes
-//! may have gone back, and after `clusterkit recover` it returns as the same member. `start.rs` acts on the decision.
+//! The node learns of it from a member that knows a later incarnation, or from Raft (log reversion). If the cluster has
+//! a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes may have been
+//! restored, and after `clusterkit recover` it returns as the same member. `start/membership.rs` acts on the decision.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -47,8 +47,8 @@ impl RejoinState {
 }
 
 impl Discovery {
-    /// Looks in `greeting` for a sign that the data directory is an old copy. When nodes start together, the sign
-    /// arrives after the log was opened.
+    /// Checks `greeting` for evidence that the data directory is stale. When nodes start together, it arrives after the
+    /// Raft log was opened.
     pub(crate) fn check_greeting(&self, greeting: &Greeting) {
         let is_member = matches!(greeting.standing, SearchState::Member { .. });
         if !is_member || greeting.cluster != self.local.cluster() {
@@ -73,13 +73,13 @@ impl Discovery {
         let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
         if is_other && last.is_some_and(|last| known > last) {
             self.raft.control().report_reversion(format!(
-                "the data directory is an old copy: the cluster knows the later process {known} of this node"
+                "the data directory is stale: the cluster knows the later incarnation {known} of this node"
             ));
         }
     }
 
-    /// Makes `response` name the process of `requester` that the log has. If it named the asking process, which this node has
-    /// just found, that one could not tell whether it runs on an old copy.
+    /// Makes `response` name the incarnation of `requester` that is in the Raft state. If it named the requesting
+    /// process, which this node has just discovered, that process could not detect that its directory is stale.
     pub(crate) fn name_logged_process(&self, response: &mut Greeting, requester: &Peer) {
         let Some((control, id)) = self.raft.try_control().zip(requester.raft_id) else {
             return;
@@ -91,8 +91,8 @@ impl Discovery {
         }
     }
 
-    /// Decides how the member `me` returns. Returns `None` if its data directory is not known to have gone back,
-    /// by a mark or by `next`, the result of the search. Pauses before it returns [`Rejoin::NoQuorum`].
+    /// Decides how the member `me` rejoins. Returns `None` unless its data directory is known to be stale, from a mark
+    /// on disk or from `next`, the result of the search. Pauses before it returns [`Rejoin::NoQuorum`].
     pub(crate) async fn rejoin(
         &self,
         (cluster, me): (ClusterId, RaftId),
@@ -124,10 +124,10 @@ impl Discovery {
         match found {
             Rejoin::NoQuorum => self.wait_for_quorum(&options.seeds).await?,
             Rejoin::NewMember => {
-                tracing::warn!("the data directory is an old copy: joining as a new node");
+                tracing::warn!("the data directory is stale: joining as a new node");
             }
             Rejoin::SameMember(known) => {
-                tracing::warn!("the cluster was recovered: returning with the data of an old copy");
+                tracing::warn!("the cluster was recovered: rejoining with a stale data directory");
                 let mut identity = self.local.identity();
                 identity.active = identity.active.max(known);
                 // The gap in the count of starts tells the cluster that the application's store may lack writes.
@@ -139,10 +139,10 @@ impl Discovery {
         Ok(Some(found))
     }
 
-    /// Says what this node waits for, and pauses. `running` has the addresses of the members that run.
+    /// Reports what this node waits for, and pauses. `running` has the addresses of the running members.
     async fn wait_for_quorum(&self, running: &[String]) -> Result<(), StartError> {
         let mut why = String::from(
-            "the data directory is an old copy, and the cluster has no quorum without this node: start all other nodes",
+            "the data directory is stale, and the cluster has no quorum without this node: start all other nodes",
         );
         if !running.is_empty() {
             why = format!(
@@ -152,7 +152,7 @@ impl Discovery {
             );
         }
         let (now, after) = (self.clock.now(), self.settings.join_timeout);
-        // As for a join, a node that expects others waits without a limit.
+        // As for a join, a node that expects others waits without a timeout.
         if self.settings.expect <= 1 && now >= self.local.started + after {
             let attempts = vec![why];
             return Err(StartError::Join(JoinError::Timeout { after, attempts }));
@@ -170,7 +170,7 @@ impl Discovery {
         Ok(())
     }
 
-    /// Waits until Raft fails. Returns `Ok` if its log has reverted: the node can then start again and rejoin.
+    /// Waits until Raft fails. Returns `Ok` if its Raft log has reverted: the node can then start again and rejoin.
     pub(crate) async fn until_reverted(&self) -> Result<(), StartError> {
         let control = self.raft.control();
         let reason = control.failed().await;

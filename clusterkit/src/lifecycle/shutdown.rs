@@ -1,9 +1,9 @@
-//! Graceful stop: the process ends, and the cluster expects its node back.
+//! Graceful shutdown, after which the cluster expects the node back, and [`ClusterKit::leave`], after which it does
+//! not.
 //!
-//! `clusterkit_core::member::departure` decides which commands tell the cluster about the stop, and
-//! in which order. This file proposes them within one time limit, waits for hooks and requests in
-//! progress, and stops waiting when no other member keeps running. To remove a node for good, see
-//! [`ClusterKit::leave`] in `node.rs`.
+//! `clusterkit_core::member::departure` decides which commands announce a shutdown, and in which order. This file
+//! proposes them under one deadline, waits for hooks and requests in progress, and stops waiting when no other member
+//! keeps running.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,38 +26,38 @@ use crate::member::local::Phase;
 use crate::node::{ClusterKit, Running};
 use crate::rt::tasks::Ended;
 
-/// How long a removed node keeps running while the log still needs its vote.
+/// How long a removed node keeps running while Raft still needs its vote.
 const VOTE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before a failed proposal is repeated.
+/// The delay before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause before the other members are asked again whether they keep running.
+/// The interval at which the other members are polled for whether they keep running.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The maximum number of members that are asked. Voters are asked first.
+/// The maximum number of members that are polled. Voters come first.
 const POLLED_MAX: usize = 16;
 
 /// The reason why [`ClusterKit::run_until_signal`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_enums,
-    reason = "a program decides by it how to end"
+    reason = "an application chooses its exit by it"
 )]
 pub enum StopCause {
     /// The process received SIGTERM or Ctrl-C. The node has stopped and is expected back.
     Signal,
-    /// The process received a second signal before the node had stopped. The program should exit at
+    /// The process received a second signal before the node had stopped. The application should exit at
     /// once.
     SecondSignal,
-    /// The node is not a member any more: it left, was removed, or a newer process of the same node
+    /// The node is no longer a member: it left, was removed, or a newer process of the same node
     /// has taken over. It has stopped.
     NotAMember,
 }
 
 impl ClusterKit {
     /// Waits for SIGTERM or Ctrl-C, then [shuts down](Self::shutdown). Also shuts down when this
-    /// node is not a member any more. After a second signal, returns without waiting for the stop.
+    /// node is no longer a member. After a second signal, returns without waiting for the stop.
     ///
     /// # Examples
     /// ```no_run
@@ -65,7 +65,7 @@ impl ClusterKit {
     ///
     /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
     /// let node = ClusterKit::start(Options::new("node-1", "127.0.0.1:8080")).await?;
-    /// // Serve requests in tasks of the program.
+    /// // Serve requests in tasks of the application.
     /// node.run_until_signal().await?;
     /// # Ok(())
     /// # }
@@ -105,7 +105,7 @@ impl ClusterKit {
                 }
             }
         };
-        // On the runtime of the node, this works even while the program blocks its own runtime.
+        // On the runtime of the node, this works even while the application blocks its own runtime.
         let cause = self.inner().runtimes.run(running).await;
         match self.inner().local.fatal.get() {
             Some(error) => Err(std::io::Error::other(error.clone())),
@@ -165,10 +165,10 @@ impl Inner {
             self.depart(grace_ends).await;
         }
         self.local.handed_over.cancel();
-        // A node that has applied its own removal can learn when its vote is not needed any more. A
-        // node that only heard of it from the leader receives no log and would wait in vain.
+        // A node that has applied its own removal learns when its vote is no longer needed. A node that only heard of
+        // it from the leader receives no more entries, and would wait in vain.
         if phase == Phase::Left && self.local.was_removed(&self.view()) {
-            tracing::info!("waiting until the cluster does not need the vote of this node");
+            tracing::info!("waiting until the cluster no longer needs the vote of this node");
             let vote_removed = self.raft.control().vote_removed();
             if tokio::time::timeout(VOTE_REMOVAL_TIMEOUT, vote_removed)
                 .await
@@ -189,20 +189,23 @@ impl Inner {
             let left = self.left_until(begun + limit).max(limit / CLOSING);
             let left = left.saturating_add(self.settings.hook_grace.unwrap_or_default());
             if let Ended::Aborted = task.join_within(left).await {
-                tracing::warn!(?limit, "stopped waiting for hooks that did not end in time");
+                tracing::warn!(
+                    ?limit,
+                    "stopped waiting for hooks that did not finish in time"
+                );
             }
         }
         let left = self.left_until(begun + limit).max(limit / CLOSING / 2);
         let stopped = server.shutdown(left).await;
-        // The service of the program may have a handle of this node.
+        // The service of the application may have a handle of this node.
         self.program.store(None);
         if !stopped {
             tracing::warn!(
                 ?limit,
-                "aborted requests to this node that did not end in time"
+                "aborted requests to this node that did not finish in time"
             );
         }
-        // Closing the files may exceed the limit: it takes as long as the disk needs.
+        // Closing the files may overrun the deadline: it takes as long as the disk needs.
         self.raft.control().shutdown().await;
         if phase == Phase::Left
             && let Err(error) = identity::record_departure(&*self.local.storage)
@@ -266,7 +269,7 @@ impl Inner {
                 tracing::warn!(
                     ?limit,
                     waited_for = what,
-                    "the stop limit has passed: not waiting any longer"
+                    "the shutdown deadline (stop_limit) has passed: not waiting any longer"
                 );
                 false
             }
@@ -299,7 +302,7 @@ impl Inner {
                 }
                 Step::AwaitSuccessors => {
                     let changed = self.raft.control().changed(view.version);
-                    // The end of the time is checked above.
+                    // The deadline is checked above.
                     let _ = tokio::time::timeout(left, changed).await;
                 }
                 Step::AwaitLeader => {
@@ -311,7 +314,7 @@ impl Inner {
         }
     }
 
-    /// Tells the cluster that this process issues no ownership tokens any more.
+    /// Tells the cluster that this process no longer issues ownership tokens.
     async fn say_goodbye(&self, me: RaftId) -> bool {
         loop {
             let view = self.view();
@@ -351,7 +354,7 @@ impl Inner {
             Err(error) => {
                 tracing::debug!(
                     %error,
-                    "could not tell the cluster that this node stops: trying again"
+                    "could not announce the shutdown; retrying"
                 );
                 tokio::time::sleep(RETRY_PAUSE).await;
                 true
@@ -359,8 +362,8 @@ impl Inner {
         }
     }
 
-    /// Returns when no other member keeps running, or too few for a majority of the voters. Needs
-    /// two such results in a row, because a single connection may fail.
+    /// Returns when no other member keeps running, or too few for a quorum. Needs two such results in a row, because a
+    /// single connection may fail.
     async fn until_others_stop(&self) {
         let (mut gone, mut stopping) = (0, BTreeSet::new());
         while gone < 2 {
@@ -382,7 +385,7 @@ impl Inner {
         let mut others: Vec<_> = others.filter(|node| votes(node) || runs(node)).collect();
         others.sort_by_key(|node| !votes(node));
         others.truncate(POLLED_MAX);
-        // The same limit as for the answer to a report.
+        // The same timeout as for a heartbeat.
         let limit = self.settings.timing.leases.heartbeat * 3;
         let requests = others.iter().map(|node| {
             let address = self.transport.peer(node).address;
@@ -400,7 +403,7 @@ impl Inner {
                         stopping.insert(id);
                     }
                 }
-                // No process answers there, or another node does.
+                // No process listens there, or another node does.
                 Ok(_) => continue,
                 // The machine may be busy, so the node counts as running unless it has said that it
                 // stops.

@@ -1,7 +1,7 @@
-//! The signals that tell a process to stop. `stopping.rs` acts on them.
+//! The signals that tell a process to stop. `shutdown.rs` acts on them.
 //!
-//! A signal handler cannot be removed, and a library cannot tell whether the application has one of its own. So the node
-//! catches signals only when the application asks for it, and until then [`SignalGate`] holds back the news that it is ready.
+//! A signal handler cannot be removed, and a library cannot tell whether the application has one of its own. So the
+//! node catches signals only when the application opts in, and until then [`SignalGate`] delays readiness probes.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -61,7 +61,7 @@ impl SignalGate {
                 return has_waited;
             }
             has_waited = true;
-            // The end of the grace period is a reason to look again, like a change.
+            // Check again after a timeout as after a change.
             let _ = tokio::time::timeout(left, opens_at.changed()).await;
         }
     }

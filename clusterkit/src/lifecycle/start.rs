@@ -127,8 +127,8 @@ async fn open(
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
     let last = identity.active;
     identity.incarnation = identity.incarnation.next(entropy.number());
-    // The label is written before the start is counted. Otherwise, after a crash in between, the
-    // store would look like an old copy.
+    // The label is written before the new incarnation is saved. Otherwise, after a crash in between, the store would
+    // look stale.
     let store = store_label::renew(&settings, &identity).await?;
     identity.save(&*storage).map_err(at_storage)?;
 
@@ -188,7 +188,8 @@ async fn open(
     }
 }
 
-/// A member keeps its zone over a restart. If that is `"east"` with the quotes, a new node in `east` is in another zone.
+/// A member keeps its zone over a restart. If that is `"east"` with the quotes, a new node in `east` is in another
+/// zone.
 fn warn_of_untrimmed_zones(inner: &Inner) {
     let view = inner.view();
     if let Some(node) = view.state.nodes().find(|it| clean(&it.zone) != &*it.zone) {

@@ -81,11 +81,10 @@ mod tests {
         let clock: Arc<dyn Clock> = Arc::new(Ticking::default());
         let mut steps = Steps::begin(&clock);
         steps.ended("looking for a cluster");
-        steps.ended("opening the log");
+        steps.ended("opening the Raft log");
         assert_eq!(steps.slow(), None);
-        steps.ended("receiving the log");
-        let expected =
-            "looking for a cluster 0.40 s, opening the log 0.40 s, receiving the log 0.40 s";
+        steps.ended("receiving the Raft log");
+        let expected = "looking for a cluster 0.40 s, opening the Raft log 0.40 s, receiving the Raft log 0.40 s";
         assert_eq!(steps.slow(), Some(expected));
     }
 }

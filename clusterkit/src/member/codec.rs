@@ -23,7 +23,7 @@ pub(crate) fn decode<T: DeserializeOwned>(kind: RpcKind, bytes: &[u8]) -> Result
     })
 }
 
-/// Returns the answer of a node that cannot help now.
+/// Returns the error for a request that this node cannot serve now.
 pub(crate) fn unavailable(detail: &str) -> PeerError {
     PeerError::Unavailable {
         detail: detail.to_owned(),

@@ -1,7 +1,7 @@
-//! The task that drives this node's part in the cluster.
+//! The task that drives core's `Member`.
 //!
-//! `clusterkit_core::member::Member` decides everything: when to report, whom to admit, what to propose. This task
-//! passes it what happens, and carries out what it asks for. Other threads read what it has published.
+//! `Member` is a sans-IO state machine that decides everything: when to send a heartbeat, which node to admit, what to
+//! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -45,7 +45,7 @@ const MESSAGES_PER_TURN: usize = 64;
 /// Timeout of one attempt to give up leadership because of a disk fault.
 const ABDICATE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Drives `member` until the node stops or its log fails.
+/// Drives `member` until the node stops or Raft fails.
 pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
     tokio::select! {
         () = Driver::new(&inner, member, inbox).run() => {}
@@ -69,10 +69,10 @@ struct Driver<'a> {
     /// The version of the last view that the member has seen.
     version: u64,
     work: TaskSet<Option<Input>>,
-    /// Requests of other nodes that have no answer yet.
+    /// Requests of other nodes that have no response yet.
     pending_requests: BTreeMap<RequestId, oneshot::Sender<PeerReply>>,
     next_request: u64,
-    /// Senders of facts that have not taken effect yet.
+    /// Senders of inputs that have not taken effect yet.
     pending_acks: Vec<oneshot::Sender<()>>,
     wakes_at: Instant,
     heartbeats: LastHeartbeats,
@@ -131,7 +131,7 @@ impl<'a> Driver<'a> {
                 }
                 self.member.handle(input, time);
             }
-            // Waiting reports are read before silence is judged.
+            // Queued heartbeats are handled before the failure detector runs.
             let mut read = 0;
             while let Some(next) = message.take() {
                 self.take(next, time);
@@ -191,7 +191,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Carries out what the member asks for, until it has nothing to do.
+    /// Executes the outputs of the member until it has none.
     fn poll_outputs(&mut self, time: Time) {
         let view = self.inner.view();
         let copies = self.inner.copies.take();
@@ -219,7 +219,7 @@ impl<'a> Driver<'a> {
             Output::Publish => inner.publish(self.member.view()),
             Output::Answer { id, body } => {
                 if let Some(response) = self.pending_requests.remove(&id) {
-                    // The node that asked may have given up.
+                    // The requester may have timed out.
                     let _ = response.send(body);
                 }
             }
@@ -299,7 +299,7 @@ impl<'a> Driver<'a> {
             match &result {
                 Ok(applied) if applied.refused.is_empty() => {}
                 Ok(it) => tracing::debug!(refused = ?it.refused, "some stages had already ended"),
-                Err(error) => tracing::debug!(%error, "the log did not take a decision"),
+                Err(error) => tracing::debug!(%error, "a proposal of the leader failed"),
             }
             if result.is_ok() {
                 inner.measured.failed_over(&failed, inner.clock.now());
@@ -309,7 +309,7 @@ impl<'a> Driver<'a> {
         self.work(proposing.instrument(span));
     }
 
-    /// Runs `work` beside this task. Its result is the next input.
+    /// Runs `work` concurrently with this task. Its result becomes an input.
     fn work(&mut self, work: impl Future<Output = Input> + Send + 'static) {
         let work = AssertUnwindSafe(work).catch_unwind();
         self.work.spawn(async move { work.await.ok() });
@@ -328,7 +328,7 @@ fn log(note: &Note, view: &View, inner: &Inner) {
             inner.measured.leads();
             tracing::info!(term, "this node leads the cluster");
         }
-        Note::LeadsNoMore => tracing::info!("this node does not lead the cluster any more"),
+        Note::LeadsNoMore => tracing::info!("this node is no longer the leader"),
         Note::Protected(true) => {
             tracing::warn!("protected mode: too many nodes are down, so no data is copied");
         }
@@ -347,12 +347,12 @@ fn log(note: &Note, view: &View, inner: &Inner) {
             nodes = names(view, nodes),
             limit = ?inner.settings.timing.detector.seen_by_others_limit,
             "other members still reach the node, but no leader has received its heartbeats within \
-             the limit"
+             the timeout"
         ),
         Note::Returning(node, delay) => tracing::info!(
             node = names(view, &[*node]),
             after = ?delay,
-            "the node runs again but went down several times: it counts as up when it has been \
+            "the node is flapping: it is marked up once it has been \
              reachable for this long"
         ),
         Note::HandsOver {
@@ -381,14 +381,14 @@ impl Inner {
             Participation::Announcing => Phase::Announcing,
             Participation::Member => Phase::Member,
             Participation::Left => Phase::Left,
-            // The other process continues the membership, so the log must stay.
+            // The other process continues the membership, so the Raft log must stay.
             Participation::Superseded => Phase::Stopped,
             Participation::Refused(..) => Phase::Left,
         };
         if self.local.phase() < phase {
             match &view.status {
                 Participation::Announcing | Participation::Member => {}
-                Participation::Left => tracing::warn!("this node is no member any more"),
+                Participation::Left => tracing::warn!("this node is no longer a member"),
                 Participation::Superseded => {
                     tracing::error!("a newer process of this node is running: stopping this one");
                 }
@@ -397,7 +397,7 @@ impl Inner {
                     "this build is too old for the cluster: start a newer one"
                 ),
                 Participation::Refused(_, reason) => {
-                    tracing::error!(%reason, "this node is no member any more");
+                    tracing::error!(%reason, "this node is no longer a member");
                 }
             }
         }
@@ -472,10 +472,10 @@ impl Inner {
                 )))
             }
             Ok(Err(error)) => {
-                tracing::debug!(%error, kind = kind.as_str(), "a request was not answered");
+                tracing::debug!(%error, kind = kind.as_str(), "a request failed");
                 Err(NoReply::Silent(describe(&error)))
             }
-            Err(_) => Err(NoReply::Silent(format!("no answer within {limit:?}"))),
+            Err(_) => Err(NoReply::Silent(format!("no response within {limit:?}"))),
         }
     }
 
@@ -490,7 +490,7 @@ impl Inner {
         match tokio::time::timeout(limit, transfer).await {
             Ok(Ok(())) => {}
             Ok(Err(error @ ProposeError::NotLeading { .. })) => {
-                tracing::debug!(%error, "this node does not lead any more");
+                tracing::debug!(%error, "this node is no longer the leader");
             }
             Ok(Err(error)) => tracing::warn!(%error, "no other member took over leadership"),
             Err(_) => tracing::warn!(?limit, "no other member took over leadership in time"),

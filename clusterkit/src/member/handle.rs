@@ -24,15 +24,14 @@ pub(crate) struct MemberHandle {
 /// A message to the task that drives the member.
 #[derive(Debug)]
 pub(crate) enum Message {
-    /// A fact. The sender learns when it has taken effect.
+    /// An input. The sender is notified when it has taken effect.
     Input(Box<Input>, oneshot::Sender<()>),
     /// A request of another node.
     Request(PeerRequest, oneshot::Sender<PeerReply>),
 }
 
 impl MemberHandle {
-    /// Passes a fact to the member, and waits until it has taken effect. Returns false if nothing drives the
-    /// member any more.
+    /// Passes an input to the member, and waits until it has taken effect. Returns false if the driver is not running.
     pub(crate) async fn tell(&self, input: Input) -> bool {
         let Some(inbox) = self.inbox.get() else {
             return false;
@@ -42,8 +41,8 @@ impl MemberHandle {
         inbox.send(message).await.is_ok() && taken.await.is_ok()
     }
 
-    /// Passes a request of another node to the member. Returns `None` if there is none, or if too many requests
-    /// wait already.
+    /// Passes a request of another node to the member. Returns `None` if the driver is not running, or its inbox is
+    /// full.
     pub(crate) async fn request(&self, request: PeerRequest) -> Option<PeerReply> {
         let (reply_to, reply) = oneshot::channel();
         let message = Message::Request(request, reply_to);
@@ -51,13 +50,13 @@ impl MemberHandle {
         reply.await.ok()
     }
 
-    /// Handles a node that asks to become a member, or announces that it runs again.
+    /// Handles a join request: of a new node, or of a member that has restarted.
     pub(crate) async fn admit(&self, request: JoinRequest) -> JoinReply {
         let request = PeerRequest::Join(Box::new(request));
         match self.request(request).await {
             Some(PeerReply::Join(reply)) => reply,
             _ => JoinReply::Later {
-                reason: String::from("this node is not a member yet, or it stops"),
+                reason: String::from("this node is not a member yet, or is shutting down"),
             },
         }
     }

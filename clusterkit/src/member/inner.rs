@@ -44,17 +44,17 @@ pub(crate) struct Inner {
     pub(crate) security: Arc<SecurityManager>,
     pub(crate) ownership: OwnershipManager,
     pub(crate) hook_counters: Arc<HookCounters>,
-    /// The progress reports of the copies on this node.
+    /// The progress of the partition copies to this node.
     pub(crate) copies: Arc<Copies>,
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
-    /// Whether this node has the order to go on without a majority when it starts the next time.
+    /// Whether the next start of this node is ordered to recover from a lost quorum.
     pub(crate) recovery_ordered: AtomicBool,
     /// How often the systematic layout was used instead of a computed placement.
     pub(crate) fallbacks: AtomicU64,
     pub(crate) signals: SignalGate,
     pub(crate) measured: Arc<Measured>,
-    /// Answers the requests to paths that are not the cluster's.
+    /// The application's handler for paths that are not the cluster's.
     pub(crate) program: ArcSwapOption<Arc<dyn Handler>>,
 }
 

@@ -18,9 +18,9 @@ pub(crate) struct LocalNode {
     identity: Mutex<Identity>,
     pub(crate) started: Instant,
     pub(crate) phase: watch::Sender<Phase>,
-    /// Whether this process is not a member any more.
+    /// Whether this process is no longer a member.
     is_over: AtomicBool,
-    /// Cancelled when this node begins to stop: it is not ready any more.
+    /// Cancelled when this node begins to stop: it is no longer ready.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when a stopping node has handed over its roles: no further hook starts.
     pub(crate) handed_over: CancellationToken,
@@ -41,7 +41,7 @@ pub(crate) enum Phase {
     Announcing,
     /// A member.
     Member,
-    /// Not a member any more.
+    /// No longer a member.
     Left,
     /// Stopped.
     Stopped,
@@ -102,14 +102,15 @@ impl LocalNode {
         });
     }
 
-    /// Ends this process with an error, which [`ClusterKit::run_until_signal`](crate::ClusterKit::run_until_signal) returns.
+    /// Ends this process with an error, which [`ClusterKit::run_until_signal`](crate::ClusterKit::run_until_signal)
+    /// returns.
     pub(crate) fn fail(&self, error: String) {
-        // The first error counts.
+        // The first error wins.
         let _ = self.fatal.set(error);
         self.set_phase(Phase::Stopped);
     }
 
-    /// Returns whether this process is not a member any more. Takes no lock.
+    /// Returns whether this process is no longer a member. Takes no lock.
     pub(crate) fn is_over(&self) -> bool {
         self.is_over.load(Ordering::SeqCst)
     }
@@ -118,7 +119,7 @@ impl LocalNode {
         *self.phase.borrow()
     }
 
-    /// Returns whether the log says that this node was removed.
+    /// Returns whether the Raft log says that this node was removed.
     pub(crate) fn was_removed(&self, view: &View) -> bool {
         self.raft_id()
             .is_some_and(|me| view.state.node(me).is_none() && view.state.applied().0 >= me.0)

@@ -1,7 +1,7 @@
-//! The addresses of members: those in the log, and newer ones that other nodes have named.
+//! The addresses of members: those in the Raft log, and newer ones that other nodes have named.
 //!
 //! `clusterkit_core::member::Addresses` has the rules. Every request to a member goes through [`Routes`],
-//! which uses the newer address until the log contains it.
+//! which uses the newer address until the Raft log contains it.
 
 use std::sync::{PoisonError, RwLock};
 
@@ -15,7 +15,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
-/// Sends requests to the present addresses of their receivers.
+/// A transport that sends each request to the current address of its receiver.
 #[derive(Debug)]
 pub(crate) struct Routes {
     http: HttpTransport,
@@ -35,13 +35,12 @@ impl Routes {
         self.http.identify(cluster, raft_id);
     }
 
-    /// Opens new connections from now on, because this node shows another certificate on them.
+    /// Opens new connections from now on, because this node presents a new certificate.
     pub(crate) fn reconnect(&self) {
         self.http.forget_all();
     }
 
-    /// Records where a member was found, unless `state` knows that process already. Returns whether
-    /// this is news.
+    /// Records where a member was found, unless `state` knows that process already. Returns whether the address is new.
     pub(crate) fn find(&self, peer: &Peer, state: &ClusterState) -> bool {
         let mut found = self.found.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = found.find(peer, state);
@@ -51,19 +50,19 @@ impl Routes {
         is_new
     }
 
-    /// Returns the members that were found and are not in the log yet.
+    /// Returns the members that were found and are not in the Raft log yet.
     pub(crate) fn all_found(&self) -> Vec<Peer> {
         let found = self.found.read().unwrap_or_else(PoisonError::into_inner);
         found.all_found()
     }
 
-    /// Forgets the members whose present process is in the log.
+    /// Forgets the members whose current process is in the Raft state.
     pub(crate) fn catch_up(&self, state: &ClusterState) {
         let mut found = self.found.write().unwrap_or_else(PoisonError::into_inner);
         found.catch_up(state);
     }
 
-    /// Returns the present process of `node` and where peers reach it, as far as known.
+    /// Returns the current process of `node` and where peers reach it, as far as known.
     pub(crate) fn peer(&self, node: &Node) -> Peer {
         let found = self.found.read().unwrap_or_else(PoisonError::into_inner);
         found.peer(node)

@@ -1,5 +1,4 @@
-//! Answers to peers: Raft's requests go to the control plane, questions who this node is to its search for members,
-//! and everything else to the member that `driver.rs` drives.
+//! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in `driver.rs`.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::inner::Inner;
 use crate::member::local::Phase;
 
-/// Answers the requests of peers.
+/// Handles the requests of peers.
 #[derive(Debug)]
 pub(crate) struct Peers(pub(crate) Arc<Inner>);
 
@@ -50,7 +49,7 @@ impl PeerHandler for Peers {
                 match self.0.member.request(report).await {
                     Some(PeerReply::Report(reply)) => Ok(encode(kind, &reply)),
                     Some(_) => Ok(encode(kind, &ReportReply::NotLeader)),
-                    None => Err(unavailable("this node cannot take reports")),
+                    None => Err(unavailable("this node cannot accept heartbeats")),
                 }
             }
             RpcKind::Probe => {
@@ -85,7 +84,7 @@ impl PeerHandler for Peers {
                     .await
             }
             raft => match self.0.raft.try_control() {
-                // This request may wait long for news. It must not delay a node that stops.
+                // This is a long poll. It must not delay a shutdown.
                 Some(control) if raft == RpcKind::Follow => tokio::select! {
                     biased;
                     () = self.0.local.stop.cancelled() => Err(unavailable("stopping")),
@@ -99,8 +98,8 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
-    /// Returns whether the sender of `greeting` is the node that it describes. A removed node may ask who this node is, but
-    /// what it says does not count.
+    /// Returns whether the sender of `greeting` is the node that it describes. A removed node gets a response, but its
+    /// greeting is ignored.
     fn trusts(&self, proof: &Proof, greeting: &Greeting) -> bool {
         let (Some(credentials), Proof::Key(proof)) = (&self.0.security.credentials, proof) else {
             return true;
@@ -111,7 +110,7 @@ impl Peers {
             Ok(Standing::Member(known) | Standing::Newer(known)) => {
                 claimed.is_none_or(|claimed| claimed == known)
             }
-            // Members have only their token in common until one of them has opened its log.
+            // Members have only their token in common until one of them has opened its Raft log.
             Ok(Standing::Joining(_)) => looks || !credentials.state().is_secured(),
             _ => false,
         }
@@ -130,7 +129,7 @@ impl Peers {
     }
 }
 
-/// Passes a message of the program on another member to the [`Answerer`](crate::Answerer) of its protocol.
+/// Passes a message of the application on another member to the [`Answerer`](crate::Answerer) of its protocol.
 async fn handle_app_message(
     inner: &Inner,
     from: RaftId,
@@ -138,7 +137,7 @@ async fn handle_app_message(
     message: Bytes,
 ) -> Result<Bytes, PeerError> {
     let Some(answerer) = inner.settings.answerers.get(protocol).cloned() else {
-        let reason = format!("this program does not speak `{protocol}`");
+        let reason = format!("this application has no handler for `{protocol}`");
         return Err(PeerError::Refused { reason });
     };
     if inner.local.phase() != Phase::Member {

@@ -54,7 +54,7 @@ impl RaftHandle {
         self.commit(self.control().propose(command)).await
     }
 
-    /// Proposes a command for which `operator` has asked.
+    /// Proposes a command on behalf of `operator`.
     pub(crate) async fn propose_for(
         &self,
         operator: Option<&str>,

@@ -1,4 +1,5 @@
-//! Lets an application declare that it enforces `min_in_sync`. The state machine then tracks eligible replicas.
+//! What an application reports about in-sync replica sets (ISR): lost replicas, unreachable ones, and that it enforces
+//! `min_in_sync`, after which the state machine tracks eligible replicas.
 
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::control::{ControlPlane, ProposeError};
@@ -11,12 +12,13 @@ use crate::node::ClusterKit;
 use crate::ownership::lease::OwnershipManager;
 
 impl ClusterKit {
-    /// Declares that the application neither acknowledges nor exposes a write while fewer members of its partition are in
-    /// sync than [`min_in_sync`](crate::Options::min_in_sync). `clusterkit-replica` does so by itself.
+    /// Declares that the application neither acknowledges nor exposes a write while fewer members of its partition are
+    /// in sync than [`min_in_sync`](crate::Options::min_in_sync). `clusterkit-replica` does so by itself.
     ///
     /// A replica whose failure takes a partition below that minimum then has every acknowledged write. If the remaining
     /// replicas lose their data, it takes over without a [`PartitionLost`](crate::PartitionLost). The status reports
-    /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be withdrawn.
+    /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
+    /// withdrawn.
     ///
     /// Waits until the cluster has reached feature level 5.
     ///
@@ -42,7 +44,7 @@ impl ClusterKit {
 }
 
 impl OwnershipManager {
-    /// Reports copies on other members that this node does not reach as their primary.
+    /// Reports replicas that this node, their primary, cannot reach.
     pub(crate) async fn report_unreached(
         &self,
         copies: Vec<(PartitionId, Epoch, RaftId)>,
@@ -57,8 +59,7 @@ impl OwnershipManager {
         Ok(self.raft.propose(report).await?.index)
     }
 
-    /// Reports to the cluster that the copies of `partitions` on this node are lost. Returns the index of
-    /// the report in the log.
+    /// Reports that this node's replicas of `partitions` are lost. Returns the log index of the report.
     pub(crate) async fn report_lost(
         &self,
         partitions: &[PartitionId],

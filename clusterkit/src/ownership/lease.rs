@@ -1,8 +1,7 @@
 //! The lease of this node, and the ownership tokens made from it.
 //!
-//! Lease requests travel with the reports of `clusterkit_core::member`. `clusterkit_core::lease` has the
-//! rules of both sides, and the proof that two tokens never overlap. A token needs no lock: it is made from
-//! the published lease and the applied state.
+//! Lease requests are piggybacked on heartbeats. `clusterkit_core::lease` has the rules of both sides, and the proof
+//! that two tokens never overlap. A token needs no lock: it is made from the published lease and the applied state.
 
 use std::future::pending;
 use std::pin::pin;
@@ -63,7 +62,7 @@ impl OwnershipManager {
         }
     }
 
-    /// Ends the lease: when this function returns, this node issues no ownership tokens any more.
+    /// Ends the lease: when this function returns, this node no longer issues ownership tokens.
     pub(crate) async fn end_lease(&self) {
         self.member.tell(Input::EndLease).await;
     }
@@ -157,7 +156,7 @@ impl OwnershipManager {
         self.await_token(partition, try_token, stopping).await
     }
 
-    /// Returns a newer token for work that began with `token`. If the lease has run out and this node is still the
+    /// Returns a newer token for work that began with `token`. If the lease has expired and this node is still the
     /// primary, waits for the next grant: it proves that no other node was the primary in between.
     pub(crate) async fn await_renewal(
         &self,

@@ -1,28 +1,27 @@
-//! The program's own store: where its files can be, and how the node recognises it ([`ProgramStore`]).
+//! [`ProgramStore`]: how the node recognises the application's store.
 
 use std::io;
 
-/// The program's own storage: it keeps one short text for the node, the *label*, beside the data.
+/// The application's own storage. Beside the data, it keeps one short text for the node: the *label*.
 ///
-/// A node knows which copies it has from the log of the cluster, not from the program's files. If
-/// those are lost while the node's data directory survives, an empty copy would count as complete,
-/// and after a restart of all nodes the others would copy from it. The label prevents that. The
-/// node reads it when it starts and then replaces it. If it is missing, comes from another node, or
-/// is older than the last process, none of this node's copies is used as a source: another member
-/// takes over, and the program is asked to copy every partition again
+/// A node knows which replicas it holds from the Raft log, not from the application's files. If those are lost while
+/// the node's data directory survives, an empty replica would be considered in sync, and after a restart of all nodes
+/// the others would copy from it. The label prevents that. The node reads it at start-up and then replaces it. If it is
+/// missing, comes from another node, or is older than the last process, none of this node's replicas is used as a
+/// source: another member takes over, and the application is told to copy every partition again
 /// ([`ChangeStage::Syncing`](crate::ChangeStage::Syncing) without
-/// [`behind_since`](crate::PartitionChanged::behind_since)). If no other complete copy exists, the
-/// event [`PartitionLost`](crate::PartitionLost) follows.
+/// [`behind_since`](crate::PartitionChanged::behind_since)). If no other in-sync replica exists, the event
+/// [`PartitionLost`](crate::PartitionLost) follows.
 ///
 /// Keep the label where the data is, so that they are lost, copied and restored together: a row of the
 /// same database, a file in the same directory. For storage in memory, use [`Volatile`].
 ///
-/// The label does not detect a copy of the store that was made while the last process ran. To be
-/// safe from that too, a program that becomes primary after a restart compares the data of all
-/// members before any of them deletes records.
+/// The label does not detect a backup of the store that was taken while the last process ran. To be safe from that too,
+/// an application that becomes primary after a restart compares the data of all replicas before any of them deletes
+/// records.
 ///
 /// # Examples
-/// A program that keeps its records in the files of one directory:
+/// An application that keeps its records in the files of one directory:
 ///
 /// ```
 /// use std::io;
@@ -63,6 +62,7 @@ use std::io;
 /// # Ok(())
 /// # }
 /// ```
+#[doc(alias = "ApplicationStore")]
 pub trait ProgramStore: Send + Sync + 'static {
     /// Returns the label that was written last, or `None` if the store has none. May block.
     ///
@@ -78,7 +78,7 @@ pub trait ProgramStore: Send + Sync + 'static {
     fn write_label(&self, label: &str) -> io::Result<()>;
 }
 
-/// The store of a program that keeps its data in memory: every process begins without data.
+/// The store of an application that keeps its data in memory: every process begins without data.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(clippy::exhaustive_structs, reason = "it has nothing to set")]
 pub struct Volatile;

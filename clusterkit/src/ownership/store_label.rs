@@ -1,4 +1,4 @@
-//! The label that this node keeps in the program's store, and lost copies.
+//! Renews the label that this node keeps in the application's store.
 //!
 //! With the label, the node checks whether the store still has the data that the cluster expects.
 //! `clusterkit_core::store` defines it; `clusterkit_core::state` decides what happens if it does not
@@ -12,8 +12,8 @@ use clusterkit_raft::storage::Identity;
 use crate::config::options::Settings;
 use crate::error::StartError;
 
-/// Renews the label in the program's store for the process of `identity`. Returns the description
-/// of the store for the cluster, or `None` if the program has set no store.
+/// Renews the label in the application's store for the process of `identity`. Returns the description
+/// of the store for the cluster, or `None` if the application has set no store.
 pub(crate) async fn renew(
     settings: &Settings,
     identity: &Identity,

@@ -19,7 +19,7 @@ use crate::node::ClusterKit;
 use crate::ownership::guards::Running;
 use crate::ownership::lease::OwnershipManager;
 
-/// How long before the end of its token a job is stopped.
+/// How long before its token expires a job is stopped.
 const MARGIN: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
@@ -54,15 +54,15 @@ impl Owned {
         self.token.epoch()
     }
 
-    /// Returns whether another node waits to take over the partition, or this node stops. A job that runs for long
-    /// should then end soon.
+    /// Returns whether another node is waiting to take over the partition, or this node is shutting down. A
+    /// long-running job should then return soon.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         let view = self.inner.view();
         view.state.handover(self.partition()).is_some() || self.inner.local.stopping.is_cancelled()
     }
 
-    /// Waits until another node wants to take over the partition, or this node stops.
+    /// Waits until another node wants to take over the partition, or this node begins to shut down.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
@@ -87,7 +87,7 @@ impl ClusterKit {
     /// If this node is the primary, or may be about to become it, but cannot prove it yet, the
     /// write waits: for two leases and their margins at most (2.1 s with
     /// [`Profile::Lan`](crate::Profile::Lan), 0.3 s with `Fast`, 10.5 s with `Wan`). A new write waits
-    /// likewise while this node hands the partition over; writes that run may finish first. If
+    /// likewise while this node hands the partition over; writes in progress may finish first. If
     /// another node is the primary, the function returns an error at once. The second proof is awaited
     /// in the same way: a short break in the connection to the leader does not make a write fail.
     ///
@@ -191,7 +191,7 @@ impl ClusterKit {
         let job = inner.ownership.as_work(token, job(owned));
         let (mut job, mut lost) = (pin!(job), pin!(inner.ownership.lost(&token)));
         poll_fn(|context| {
-            // The task may not have run since the token ended.
+            // The task may not have been polled since the token expired.
             if let Err(reason) = inner.ownership.continue_work(&token) {
                 return Poll::Ready(Err(GuardError::Lost(reason)));
             }
@@ -230,7 +230,7 @@ impl OwnershipManager {
         if let Ok((node, outer)) = OUTER.try_get()
             && (node, outer.partition()) == (self.number(), partition)
         {
-            // If the lease runs out in between, a guarded write may go on, and a job is dropped before it runs again.
+            // If the lease expires in between, a guarded write may continue, and a job is dropped before its next poll.
             let token = self.await_renewal(&outer).await;
             return Ok((token.map_err(GuardError::NotOwner)?, None));
         }
@@ -269,7 +269,7 @@ impl OwnershipManager {
                     Ok(()) = member.changed() => {}
                 }
             };
-            // The end of the token is a reason to look again, like a change.
+            // Check again after a timeout as after a change.
             let _ = self.runtimes.timeout(left, changed).await;
         }
     }

@@ -14,18 +14,18 @@ pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(60);
 ///
 /// Implement it to run nodes in simulated time. Both functions must be cheap.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
-    /// Returns the monotonic time. It never goes backwards, and should go on while the machine is suspended.
+    /// Returns the monotonic time. It never goes backwards, and should keep advancing while the machine is suspended.
     fn now(&self) -> Instant;
 
-    /// Returns the wall-clock time. It may jump in both directions. The lease of a node also expires when this clock has
-    /// passed its end.
+    /// Returns the wall-clock time. It may jump in both directions. The lease of a node also expires when this clock
+    /// has passed its end.
     fn wall(&self) -> UnixMillis;
 }
 
 /// The clocks of the operating system.
 ///
 /// The monotonic time begins when this value is created. It does not stop when a test pauses the
-/// clock of the async runtime, because a lease must be as old for the node as for the program. It
+/// clock of the async runtime, because a lease must be as old for the node as for the application. It
 /// includes the time for which the machine was suspended: on Linux, it is `CLOCK_BOOTTIME`.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemClock {
@@ -84,7 +84,7 @@ fn uptime() -> Duration {
     START.get_or_init(std::time::Instant::now).elapsed()
 }
 
-/// Detects suspends, during which a [`Clock`] goes on and the clock of the async runtime stands still. An age that was
+/// Detects suspends, during which a [`Clock`] advances and the clock of the async runtime does not. An age that was
 /// measured by the runtime is too low if it spans a suspend.
 #[derive(Debug, Default)]
 pub(crate) struct SuspendDetector {

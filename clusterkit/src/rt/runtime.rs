@@ -1,8 +1,8 @@
-//! The async runtimes of a node: its own, and that of the program.
+//! The async runtimes of a node: its own, and that of the application.
 //!
-//! Everything that keeps a node a member runs on two threads of its own. So a program that blocks
+//! Everything that keeps a node a member runs on two threads of its own. So an application that blocks
 //! its runtime for seconds loses neither its membership nor its leases. Hooks and guarded writes
-//! run on the program's runtime, which `watchdog.rs` monitors.
+//! run on the application's runtime, which `watchdog.rs` monitors.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -17,20 +17,20 @@ use tracing::dispatcher::{self, DefaultGuard};
 use crate::rt::tasks::{Ended, Task};
 use crate::telemetry::logging;
 
-/// How many threads the runtime of a node has: one may compute while the other answers.
+/// How many threads the runtime of a node has: one may compute while the other serves requests.
 const THREADS: usize = 2;
 
 thread_local! {
-    /// Connects a thread of the node to the log of the program while the thread runs.
+    /// Installs the application's tracing subscriber on a thread of the node while the thread runs.
     static LOG: RefCell<Option<DefaultGuard>> = const { RefCell::new(None) };
 }
 
 /// The runtimes on which the parts of a node run.
 #[derive(Clone, Debug)]
 pub(crate) struct Runtimes {
-    /// The node: its log, its reports, its server and its connections.
+    /// The node: Raft, heartbeats, its server and its connections.
     pub(crate) node: Handle,
-    /// The program: its hooks.
+    /// The application: its hooks.
     pub(crate) program: Handle,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Runtimes {
 pub(crate) struct OwnRuntime(Option<Runtime>);
 
 impl Runtimes {
-    /// Starts the runtime of a node. The runtime of the caller is that of the program. With
+    /// Starts the runtime of a node. The runtime of the caller is that of the application. With
     /// [`Execution::Inline`], both are the same.
     pub(crate) fn start(execution: Execution) -> io::Result<(Self, OwnRuntime)> {
         let program = Handle::current();
@@ -78,14 +78,14 @@ impl Runtimes {
         }
     }
 
-    /// Limits `work` to `limit`, measured on the runtime of the node, because a test may pause the
-    /// clock of the program's runtime.
+    /// Runs `work` with the timeout `limit`, measured on the runtime of the node, because a test may pause the clock of
+    /// the application's runtime.
     pub(crate) fn timeout<F: Future>(&self, limit: Duration, work: F) -> Timeout<F> {
         let _entered = self.node.enter();
         tokio::time::timeout(limit, work)
     }
 
-    /// Tells whether node and program run on one runtime.
+    /// Tells whether node and application run on one runtime.
     pub(crate) fn is_shared(&self) -> bool {
         self.node.id() == self.program.id()
     }

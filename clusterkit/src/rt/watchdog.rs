@@ -1,7 +1,7 @@
-//! Detects when the program's async runtime is blocked, or has ended.
+//! Detects when the application's async runtime is blocked, or has ended.
 //!
-//! The node has a runtime of its own (`runtime.rs`), so it works while the program is blocked. But
-//! the tasks of the program do not run: its hooks, its requests, its guarded writes.
+//! The node has a runtime of its own (`runtime.rs`), so it works while the application is blocked. But
+//! the tasks of the application do not run: its hooks, its requests, its guarded writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 use crate::member::inner::Inner;
 use crate::rt::tasks::Task;
 
-/// How often the node checks the program's runtime.
+/// How often the node checks the application's runtime.
 const TICK: Duration = Duration::from_millis(250);
 
 /// A block of at least this length is logged.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the program's runtime has been blocked, in ticks of the node's own runtime. If the
+/// How long the application's runtime has been blocked, in ticks of the node's own runtime. If the
 /// whole machine is frozen, both stop.
 #[derive(Debug, Default)]
 struct BlockTimer {
@@ -29,7 +29,7 @@ struct BlockTimer {
 
 impl BlockTimer {
     /// Handles the end of a tick, with the number of `pongs` so far. Returns how long the runtime
-    /// has been blocked, and, if it has just answered again, how long the block lasted.
+    /// has been blocked, and, if it has just responded again, how long the block lasted.
     fn tick(&mut self, pongs: u64) -> (Duration, Option<Duration>) {
         if pongs == self.pongs {
             self.ticks += 1;
@@ -41,7 +41,7 @@ impl BlockTimer {
     }
 }
 
-/// Watches the program's runtime until the node stops. Calls `stop` when that runtime ends.
+/// Watches the application's runtime until the node stops. Calls `stop` when that runtime ends.
 pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
     if inner.runtimes.is_shared() {
         return;
@@ -72,8 +72,8 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
         if let Some(blocked_for) = was_blocked_for {
             tracing::warn!(
                 ?blocked_for,
-                "the program's async runtime was blocked: no hook and no request of the \
-                program ran during that time; run blocking code with tokio::task::spawn_blocking"
+                "the application's async runtime was blocked: no hook and no request of the \
+                application ran during that time; run blocking code with tokio::task::spawn_blocking"
             );
         }
         note_blocked(&inner, blocked_for >= inner.settings.blocked_limit);
@@ -91,7 +91,7 @@ fn note_blocked(inner: &Inner, blocked: bool) {
         let blocked_for = inner.settings.blocked_limit;
         tracing::error!(
             ?blocked_for,
-            "the program's async runtime is blocked: this node \
+            "the application's async runtime is blocked: this node \
                 reports itself as unhealthy, so that its primaries move to other nodes"
         );
     }

@@ -1,7 +1,7 @@
-//! The authority of a secured cluster: it is replaced here, and the copies of its key are counted.
+//! Rotates the cluster's CA, and audits how many nodes hold its private key.
 //!
-//! `securing.rs` gives the key to the nodes that keep it, and renews their certificates. Members do not notice a new
-//! authority, because they know each other's keys from the log: it matters to clients, and to nodes that join.
+//! `renewal.rs` distributes the key and renews certificates. A rotation does not affect members, which know each
+//! other's keys from the Raft log. It matters to clients, and to joining nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,23 +26,23 @@ use crate::security::credentials::Credentials;
 use crate::security::keygen::new_key;
 use crate::security::manager::{REQUEST_TIMEOUT, SecurityManager};
 
-/// How often the leader counts the copies of the key.
+/// How often the leader counts the holders of the CA key.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long the leader may take to replace the authority.
+/// The timeout of a rotation that is forwarded to the leader.
 const ROTATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of copies below which the leader warns, if there are as many nodes to keep them.
+/// The leader warns below this number of key holders, provided that the cluster has as many voters and standbys.
 const HOLDERS_WANTED: usize = 3;
 
-/// How long the former authority counts besides a new one.
+/// How long the previous CA stays trusted after a rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "there is no third case")]
 pub enum Overlap {
-    /// Not at all: for a key that was stolen. Tokens for joining and for Rust clients have to be made again, and clients need
+    /// No overlap: for a compromised key. Tokens for joining and for Rust clients must be recreated, and clients need
     /// the new `ca.pem`.
     None,
-    /// For this time, 1 second to 10 years. Until its end, clients accept both authorities.
+    /// Clients trust both CAs for this time, 1 second to 10 years.
     For(Duration),
 }
 
@@ -66,33 +66,33 @@ impl Overlap {
     }
 }
 
-/// What a member asks another one about the authority. An empty request asks for its key.
+/// A request between members about the CA. A request with an empty body fetches the CA key.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum AboutAuthority {
-    /// Whether the node has the key. The answer is a `bool`.
+    /// Does the node hold the key? The response is a `bool`.
     Held,
-    /// To replace the authority, with an overlap of so many milliseconds. The answer is a [`Replaced`] or an error.
+    /// Rotate the CA, with this overlap. The response is a [`Replaced`] or an error.
     Replace { overlap_ms: Option<u64> },
 }
 
-/// A new authority.
+/// The result of a rotation.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Replaced {
     pub(crate) key: KeyId,
-    /// Until when the former one counts, too.
+    /// Until when the previous CA stays trusted.
     pub(crate) former_until: Option<UnixMillis>,
 }
 
-/// What the leader knows about the copies of the authority's key.
+/// The state of the leader's periodic audit of the key holders.
 #[derive(Debug, Default)]
 pub(crate) struct KeyAudit {
     counted_at: Option<Instant>,
-    /// Whether there were too few at the last count. A node that has just become a voter gets the key within a second.
+    /// Whether the last audit found too few. Once is normal: a new voter gets the key within a second.
     were_few: bool,
     is_warned: bool,
 }
 
-/// The nodes that should have a copy of the authority's key.
+/// The nodes that should hold the CA key, by whether they do.
 #[derive(Debug, Default)]
 struct KeyHolders {
     having: usize,
@@ -101,7 +101,7 @@ struct KeyHolders {
 }
 
 impl SecurityManager {
-    /// Makes a new authority. Returns until when the former one counts, too.
+    /// Rotates the CA. Returns until when the previous one stays trusted.
     pub(crate) async fn rotate_authority(
         &self,
         overlap: Overlap,
@@ -117,7 +117,7 @@ impl SecurityManager {
             true => self.rotate_locally(credentials, overlap).await?,
             false => self.rotate_on_leader(overlap).await?,
         };
-        // A token that this node makes next must name the new authority.
+        // A token that this node creates next must name the new CA.
         let mut view = control.view();
         let is_known = |view: &View| {
             let security = view.state.security();
@@ -131,7 +131,7 @@ impl SecurityManager {
             }
         }
         if replaced.former_until.is_none() {
-            // Clients do not accept the former certificate of this node any more.
+            // Clients no longer trust the old certificate of this node.
             if let Err(reason) = self.renew(credentials, &view).await {
                 tracing::debug!(%reason, "the certificate of this node will be renewed later");
             }
@@ -174,7 +174,7 @@ impl SecurityManager {
         });
         let succession = succession.transpose().map_err(failed)?;
         let former_until = succession.as_ref().map(|it| it.until);
-        // First, because the log may have the authority although this node does not hear of it.
+        // Save the key first: the proposal may commit without this node learning of it.
         let secret = new.key().secret();
         let kept = credentials.add_ca_secret(&secret);
         kept.map_err(|source| NodeError::Storage {
@@ -197,7 +197,7 @@ impl SecurityManager {
         }
     }
 
-    /// Returns the present authority with its key. Returns `None` if every copy of the key was lost.
+    /// Returns the current CA with its key, or `None` if the key is lost on every node.
     async fn current_ca(
         &self,
         credentials: &Credentials,
@@ -210,8 +210,8 @@ impl SecurityManager {
                 shared.map_err(|reason| NodeError::Authority { reason })?;
             } else if let Some(unreachable) = holders.unreachable.first() {
                 let reason = format!(
-                    "no node that answers has the key of the present one, but {unreachable} may have it: start that node, or distrust the \
-                     present authority"
+                    "no reachable node holds the current CA key, but {unreachable} may: start that node, or distrust the \
+                     current CA"
                 );
                 return Err(NodeError::Authority { reason });
             }
@@ -223,7 +223,7 @@ impl SecurityManager {
         let (view, kind) = (self.raft.view(), RpcKind::Authority);
         let leader = view.leadership.leader.and_then(|it| view.state.node(it));
         let leader = leader.ok_or_else(|| ProposeError::NoLeader {
-            reason: String::from("this node cannot replace the authority itself"),
+            reason: String::from("this node cannot rotate the CA itself"),
         })?;
         let to = PeerAddress::member(leader.raft_id, leader.peer_address());
         let overlap_ms = match overlap {
@@ -235,14 +235,14 @@ impl SecurityManager {
         let sent = tokio::time::timeout(ROTATE_TIMEOUT, self.transport.send(&to, kind, request));
         let response = sent
             .await
-            .map_err(|_| unknown(format!("{to} did not answer within {ROTATE_TIMEOUT:?}")))?
+            .map_err(|_| unknown(format!("{to} did not respond within {ROTATE_TIMEOUT:?}")))?
             .map_err(|error| unknown(describe(&error)))?;
         let response: Result<Replaced, String> =
             decode(kind, &response).map_err(|error| unknown(error.to_string()))?;
         response.map_err(|reason| NodeError::Authority { reason })
     }
 
-    /// Answers a member that asks about the authority.
+    /// Handles an [`AboutAuthority`] request of a member.
     pub(crate) async fn handle_ca_request(
         &self,
         credentials: &Credentials,
@@ -257,7 +257,9 @@ impl SecurityManager {
             } => Overlap::For(Duration::from_millis(time)),
         };
         if !self.should_hold_ca_key(self.raft.control().raft_id()) {
-            return Err(unavailable("this node does not keep the authority"));
+            return Err(unavailable(
+                "this node is neither a voter nor a standby, so it cannot rotate the CA",
+            ));
         }
         let replaced = match overlap.check() {
             Ok(()) => self.rotate_locally(credentials, overlap).await,
@@ -271,7 +273,7 @@ impl SecurityManager {
         }
     }
 
-    /// Drops the former authority when its time has ended.
+    /// Drops the previous CA once the overlap has expired.
     pub(crate) async fn end_ca_overlap(&self, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
         let Some(succession) = &view.state.security().succession else {
@@ -288,7 +290,7 @@ impl SecurityManager {
         dropped.map(|_| ()).map_err(|error| describe(&error))
     }
 
-    /// Asks every voter and standby whether it has the key of the authority.
+    /// Polls every voter and standby for whether it holds the CA key.
     async fn poll_key_holders(&self, credentials: &Credentials, view: &View) -> KeyHolders {
         let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let others = view.state.nodes();
@@ -314,7 +316,7 @@ impl SecurityManager {
         holders
     }
 
-    /// Warns if too few nodes have the key of the authority. The leader counts.
+    /// On the leader, warns if too few nodes hold the CA key.
     pub(crate) async fn audit_ca_key_holders(
         &self,
         credentials: &Credentials,
@@ -331,23 +333,21 @@ impl SecurityManager {
         let found = self.poll_key_holders(credentials, view).await;
         match audit.evaluate(&found) {
             Some(Alert::Lost) => tracing::warn!(
-                "no node that answers has the key of the cluster's authority, so no certificate is renewed and no node can join: make a new \
-                 authority with `clusterkit authority rotate`"
+                "no reachable node holds the CA key, so no certificate is renewed and no node can join: create a new \
+                 CA with `clusterkit authority rotate`"
             ),
-            Some(Alert::Few) => tracing::warn!(
-                copies = found.having,
-                "too few nodes have the key of the cluster's authority"
-            ),
-            Some(Alert::Enough) => tracing::info!(
-                copies = found.having,
-                "enough nodes have the key of the cluster's authority again"
-            ),
+            Some(Alert::Few) => {
+                tracing::warn!(copies = found.having, "too few nodes hold the CA key")
+            }
+            Some(Alert::Enough) => {
+                tracing::info!(copies = found.having, "enough nodes hold the CA key again")
+            }
             None => {}
         }
     }
 }
 
-/// What has changed about the copies of the key.
+/// A change in the number of key holders that is worth a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Alert {
     Lost,
@@ -356,11 +356,11 @@ enum Alert {
 }
 
 impl KeyAudit {
-    /// Returns what the operator should hear after this count.
+    /// Records the result of an audit, and returns what to log.
     fn evaluate(&mut self, found: &KeyHolders) -> Option<Alert> {
         let unreachable = found.unreachable.len();
         let all = found.having + found.lacking + unreachable;
-        // A node that is down may come back with its copy.
+        // A node that is down may return with the key.
         let are_few = found.having == 0 || found.having + unreachable < HOLDERS_WANTED.min(all);
         let alert = match (are_few, self.were_few, self.is_warned) {
             (true, true, false) if found.having == 0 => Some(Alert::Lost),

@@ -1,8 +1,8 @@
-//! The keys of this node, and whose keys it trusts.
+//! [`Credentials`]: the keys, certificate and tokens of this node, in memory and in the data directory.
 //!
-//! `clusterkit_core::security` decides who has a key, `clusterkit-tls` makes and reads certificates. `securing.rs` renews
-//! them and shares the authority. Invariant: the private half of a key leaves the data directory only for the authority,
-//! and only to voters and standbys.
+//! `authenticate.rs` checks callers against them, `ca_keys.rs` holds CA keys, `signing.rs` issues certificates, and
+//! `renewal.rs` keeps everything current. Invariant: the only private key that leaves the data directory is the CA's,
+//! and it goes only to voters and standbys.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -36,47 +36,47 @@ mod authenticate;
 mod ca_keys;
 mod signing;
 
-/// The keys of the members.
+/// The storage key for the key ids of the members.
 const MEMBERS: &str = "member-keys";
 
-/// The private halves of the keys of authorities.
+/// The storage key for the private keys of CAs.
 const AUTHORITY: &str = "authority";
 
-/// The files in the data directory for people and programs on the same machine.
+/// Files in the data directory for operators and local tools.
 const TOKEN_FILE: &str = "join-token";
 const OPERATOR_FILE: &str = "operator";
 const AUTHORITY_FILE: &str = "ca.pem";
 
-/// The age at which the first certificates are renewed: half of their life.
+/// The earliest age at which a certificate is renewed: half of its lifetime.
 const RENEW_AFTER: Duration = Duration::from_secs(15 * 86_400);
 
-/// How much later the last ones are renewed.
+/// The maximum jitter that is added to [`RENEW_AFTER`].
 const RENEW_JITTER: Duration = Duration::from_secs(9 * 86_400);
 
-/// The longest time until all nodes have a certificate of a new authority.
+/// After a CA rotation, all nodes renew their certificates within this time.
 const ROTATION_JITTER: Duration = Duration::from_secs(3_600);
 
-/// What the data directory keeps.
+/// The persisted credentials.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Debug))]
 struct Kept {
-    /// The private half of the node's key. Empty: the next start makes one.
+    /// The node's private key. If empty, the next start generates one.
     secret: Vec<u8>,
     /// The certificate of the node, once it is a member.
     certified: Option<Certified>,
-    /// The authorities that the node knew last.
+    /// The CAs that the node knew last.
     authorities: Vec<Authority>,
-    /// Builds before feature level 4 kept the authority's key here.
+    /// The CA key in records below feature level 4. Opening them moves it to [`AUTHORITY`].
     #[serde(default)]
     authority_secret: Option<Vec<u8>>,
     /// The token with which the node joins, or lets others join.
     token: Option<String>,
-    /// Whether the log has had the token. It is then never recorded again.
+    /// Whether the token has been recorded in the Raft log. It is never recorded twice.
     #[serde(default)]
     is_recorded: bool,
 }
 
-/// A certificate, with the time at which it was signed. The last of the authorities has signed it.
+/// A certificate and its time of issue. The last of `authorities` has signed it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Certified {
     certificate: Vec<u8>,
@@ -84,7 +84,7 @@ pub(crate) struct Certified {
     authorities: Vec<Authority>,
 }
 
-/// What a node knows besides the log, ready for use.
+/// The persisted credentials, parsed.
 struct Known {
     kept: Kept,
     token: Option<(Token, TokenId)>,
@@ -95,14 +95,14 @@ struct Known {
 pub(crate) struct Credentials {
     key: NodeKey,
     keyring: Arc<Keyring>,
-    /// The authorities and tokens in the log when the keyring was last updated.
+    /// The CAs and tokens in the Raft state when the keyring was last updated.
     shown: ArcSwap<Security>,
     known: ArcSwap<Known>,
-    /// The private halves of the keys of authorities: the newest, and those about which the log has not decided yet.
+    /// The private keys of CAs: the newest, and those whose proposal is still undecided.
     ca_secrets: ArcSwap<Vec<Vec<u8>>>,
-    /// The keys of the members when the node last ran. They count until it has opened its log.
+    /// The keys of the members when the node last ran. They are trusted until it has opened its Raft log.
     members: Vec<(RaftId, KeyId)>,
-    /// Lets programs on this machine operate the cluster, if they can read the data directory.
+    /// Lets local tools operate the cluster, if they can read the data directory.
     operator: Token,
     operator_id: TokenId,
     storage: Arc<dyn Storage>,
@@ -140,7 +140,7 @@ impl Known {
 }
 
 impl Credentials {
-    /// Returns the keys of a node whose cluster is secured.
+    /// Loads the credentials of the node. Returns `None` if its cluster is not secured.
     pub(crate) fn of(
         settings: &Settings,
         storage: &Arc<dyn Storage>,
@@ -163,7 +163,7 @@ impl Credentials {
                 return Err(StartError::OtherSecurity {
                     path: path(),
                     is_secured: false,
-                    advice: "a running cluster cannot be secured yet, so form a new one",
+                    advice: "a running cluster cannot be secured yet, so bootstrap a new one",
                 });
             }
             Protection::Secured(token) => token.as_ref(),
@@ -186,7 +186,7 @@ impl Credentials {
         opened.map(|it| Some(Arc::new(it))).map_err(failed)
     }
 
-    /// Reads the keys from `storage`, or makes new ones. `token` replaces the one that is known. `is_member`: whether the
+    /// Reads the keys from `storage`, or generates them. `token` replaces the stored one. `is_member`: whether the
     /// directory belongs to a member; otherwise the node needs a token again.
     fn open(
         storage: &Arc<dyn Storage>,
@@ -221,7 +221,7 @@ impl Credentials {
                 .map_err(|error| StorageError::damaged(&**storage, error))?,
             _ => Vec::new(),
         };
-        // The log has the tokens of a member's cluster. Another one in its options may be that of another cluster.
+        // A member has its cluster's tokens in the Raft log. A different one in its options may be another cluster's.
         let token = match token.filter(|_| !is_member || kept.token.is_none()) {
             Some(token) => Some(token.to_string()),
             None if kept.token.is_none() => Some(new_token(&**entropy, Grant::Join)?.to_string()),
@@ -255,7 +255,8 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Gives the node a new key at its next start, because its old one stays in the record of a member that it is no more.
+    /// Makes the next start generate a new key: the old one stays in the record of the member that this node used to
+    /// be.
     pub(crate) fn renew_key(storage: &dyn Storage) -> Result<(), CredentialsError> {
         let Some(bytes) = storage.meta(KEYS)? else {
             return Ok(());
@@ -276,9 +277,9 @@ impl Credentials {
         &self.keyring
     }
 
-    /// Judges callers by the log of this node from now on.
+    /// Authenticates callers against the Raft state of this node from now on.
     pub(crate) fn follow(&self, control: Arc<RaftControlPlane>) {
-        // A process opens its log once.
+        // A process opens its Raft log once.
         let _ = self.control.set(control);
     }
 
@@ -322,13 +323,13 @@ impl Credentials {
         save(&*self.storage, KEYS, &self.known.load().kept)
     }
 
-    /// Saves the keys of the members for the next process, which must recognise them before it has opened its log.
+    /// Saves the keys of the members for the next process, which must recognise them before it has opened its Raft log.
     pub(crate) fn remember_members(&self, state: &ClusterState) -> Result<(), StorageError> {
         let members = state.nodes().filter_map(|it| Some((it.raft_id, it.key?)));
         save(&*self.storage, MEMBERS, &members.collect::<Vec<_>>())
     }
 
-    /// Returns the token of this node if the log has never had it.
+    /// Returns the token of this node if it has never been recorded in the Raft log.
     pub(crate) fn new_token(&self) -> Option<Token> {
         let known = self.known.load();
         let token = known.token.as_ref().filter(|_| !known.kept.is_recorded);
@@ -339,7 +340,7 @@ impl Credentials {
         self.change(|kept| kept.is_recorded = true)
     }
 
-    /// Shows the present certificates from now on, also to holders of new tokens.
+    /// Makes TLS present the current certificates from now on, also to holders of new tokens.
     fn update_keyring(&self) -> Result<(), CredentialsError> {
         let (state, now) = (self.state(), self.clock.wall());
         let known = self.known.load();
@@ -352,7 +353,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Writes the files for people and programs on this machine.
+    /// Writes the token files and `ca.pem` for operators and local tools.
     pub(crate) fn write_files(&self) -> std::io::Result<()> {
         match self.join_token() {
             Some(token) => self
@@ -367,7 +368,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Returns the certificates of the authorities in the form of PEM.
+    /// Returns the CA certificates in PEM.
     pub(crate) fn authorities(&self) -> String {
         let (known, state) = (self.known.load(), self.state());
         let authorities = authorities(&known, &state).iter();
@@ -385,7 +386,7 @@ impl Credentials {
         self.known.load().kept.certified.is_some()
     }
 
-    /// Returns when the certificate of this node ends.
+    /// Returns when the certificate of this node expires.
     pub(crate) fn certificate_expiry(&self) -> Option<UnixMillis> {
         let known = self.known.load();
         let certified = known.kept.certified.as_ref()?;
@@ -399,7 +400,8 @@ impl Credentials {
         certified.is_some_and(|it| needs_reissue(&it.certificate, now))
     }
 
-    /// Returns when this node should get a new certificate. The key decides, so that not all nodes do it at once.
+    /// Returns when the certificate is due for renewal. The jitter derives from the key, so that nodes renew at
+    /// different times.
     pub(crate) fn renews_at(&self) -> UnixMillis {
         let (known, state) = (self.known.load(), self.state());
         let Some(certified) = &known.kept.certified else {
@@ -421,7 +423,7 @@ impl Credentials {
         }
     }
 
-    /// Returns the introduction of this node's token by the newest authority, if the token is still introduced by the former one.
+    /// Returns a new introduction of this node's token for the newest CA, if the recorded one is for the previous CA.
     pub(crate) fn outdated_introduction(&self) -> Option<(TokenId, Authority, Vec<u8>)> {
         let (known, state, now) = (self.known.load(), self.state(), self.clock.wall());
         let former = state.security().succession.as_ref()?.former;
@@ -436,7 +438,7 @@ impl Credentials {
         Some((*id, newest, introduction))
     }
 
-    /// Returns the certificate of the authority, signed with `token`.
+    /// Returns the introduction for `token`: the CA certificate, signed with the token.
     pub(crate) fn introduce(&self, token: &Token) -> Option<Vec<u8>> {
         introduction(&self.known.load(), &self.state(), token, self.clock.wall())
     }
@@ -455,7 +457,7 @@ fn save<T: Serialize>(
     }])
 }
 
-/// Returns what the node shows to others.
+/// Returns the certificates that the node presents in TLS handshakes.
 fn shown(
     key: &NodeKey,
     known: &Known,
@@ -485,7 +487,7 @@ fn shown(
     })
 }
 
-/// Returns the certificate of the authority, signed with `token`.
+/// Returns the CA certificate, signed with `token`.
 fn introduction(
     known: &Known,
     state: &ClusterState,
@@ -495,10 +497,10 @@ fn introduction(
     introduce(authorities(known, state).last()?, token, now).ok()
 }
 
-/// Returns the authorities of the cluster, the newest last.
+/// Returns the CAs of the cluster, the newest last.
 fn authorities<'a>(known: &'a Known, state: &'a ClusterState) -> &'a [Authority] {
     let (security, learned) = (state.security(), &known.kept.authorities);
-    // After a restart, the log may be behind what the node knew when it last ran.
+    // After a restart, the Raft log may be behind what the node knew when it last ran.
     let is_newer = |it: &Authority| {
         !security.authorities.iter().any(|known| known.key == it.key)
             && !security.is_former(&it.key)

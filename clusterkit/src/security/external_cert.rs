@@ -1,4 +1,4 @@
-//! The certificate that an operator has made for clients. The node reads its files again while it runs.
+//! Serves an operator-supplied certificate to clients, and reloads its files while the node runs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::security::manager::SecurityManager;
 /// How often the node reads the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The files with the certificate and its key, and what was found in them last.
+/// The certificate and key files, and their last valid content.
 #[derive(Debug)]
 struct Files {
     certificate: PathBuf,
@@ -35,7 +35,7 @@ impl Files {
         })
     }
 
-    /// Reads the files. Returns `None` if there is nothing new to say about them.
+    /// Reads the files. Returns `None` if neither their content nor their error has changed.
     fn reload(&mut self) -> Option<Result<OwnCertificate, String>> {
         let read = |file: &Path| {
             read_file(file).map_err(|reason| format!("{} must be {reason}", file.display()))
@@ -64,7 +64,7 @@ impl Files {
     }
 }
 
-/// Shows the certificate in the options from the start of the node on.
+/// Loads the configured certificate at start-up.
 pub(crate) fn load(
     settings: &Settings,
     credentials: Option<&Credentials>,
@@ -88,13 +88,13 @@ pub(crate) fn load(
     }
 }
 
-/// Shows what the files have until the node stops.
+/// Reloads the files periodically until the node stops.
 pub(crate) async fn run(manager: Arc<SecurityManager>) {
     let (Some(mut files), Some(credentials)) = (Files::of(&manager.settings), &manager.credentials)
     else {
         return;
     };
-    // The start has shown what they had then.
+    // `load` has installed what they contained at start-up.
     if let Some(Ok(certificate)) = files.reload() {
         credentials.keyring().show_to_clients(certificate);
     }
@@ -113,12 +113,12 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
         files = returned;
         match found {
             Some(Ok(certificate)) => {
-                tracing::info!("clients see a new certificate");
+                tracing::info!("reloaded the certificate for clients");
                 credentials.keyring().show_to_clients(certificate);
             }
             Some(Err(reason)) => {
                 let file = files.certificate.display();
-                tracing::warn!(%file, reason, "clients still see the last good certificate");
+                tracing::warn!(%file, reason, "certificate reload failed; still serving the last valid certificate");
             }
             None => {}
         }

@@ -51,7 +51,7 @@ impl SecurityManager {
         }
     }
 
-    /// Asks the other members one after the other, the leader first. Returns the first answer.
+    /// Sends a request to the other live members in turn, the leader first. Returns the first successful response.
     pub(crate) async fn send_to_any_member(
         &self,
         view: &View,
@@ -80,13 +80,13 @@ impl SecurityManager {
             match tokio::time::timeout(REQUEST_TIMEOUT, sent).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(error)) => last = describe(&error),
-                Err(_) => last = format!("{peer} did not answer within {REQUEST_TIMEOUT:?}"),
+                Err(_) => last = format!("{peer} did not respond within {REQUEST_TIMEOUT:?}"),
             }
         }
         Err(last)
     }
 
-    /// Returns whether `member` keeps the key of the authority: voters and standbys do.
+    /// Returns whether `member` should hold the CA key: voters and standbys do.
     pub(crate) fn should_hold_ca_key(&self, member: RaftId) -> bool {
         let stats = self.raft.control().stats();
         stats.voters.contains(&member) || stats.learners.contains(&member)

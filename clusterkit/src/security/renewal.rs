@@ -1,6 +1,6 @@
-//! Keeps a secured cluster secured: certificates are renewed, voters share the authority, and the log gets the tokens.
+//! The background loop of a secured node: renews its certificate, fetches the CA key, and records its token.
 //!
-//! `authority.rs` replaces the authority and counts the copies of its key.
+//! It also has the serving side of those requests, and authenticates joining nodes. `ca.rs` rotates the CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +22,16 @@ use crate::security::credentials::{Certified, Credentials};
 use crate::security::manager::SecurityManager;
 use crate::security::tokens::JOIN_LIFETIME;
 
-/// How often the node looks whether something is due although the log has not changed.
+/// How often the loop runs while the Raft state does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often the node checks whether its wall clock was stepped.
 const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The pause after something has failed.
+/// The initial backoff after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Keeps the certificate, the keys and the authority of this node current until it stops.
+/// Keeps the certificate and the CA key of this node current until it stops.
 pub(crate) async fn run(manager: Arc<SecurityManager>) {
     let Some(credentials) = manager.credentials.clone() else {
         return;
@@ -48,7 +48,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
                 manager.next_check(&credentials)
             }
             Err(reason) => {
-                tracing::debug!(%reason, "a step to secure this node will be repeated");
+                tracing::debug!(%reason, "certificate or CA maintenance failed; retrying");
                 failures += 1;
                 CHECK_INTERVAL.min(RETRY_DELAY * (1 << failures.min(8)) / 2)
             }
@@ -60,7 +60,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
             write_files(&credentials);
         }
         let changed = async {
-            // Most entries of the log do not concern the keys.
+            // Most entries of the Raft log do not concern the keys.
             let known = view.state.security().clone();
             let led = view.leadership.is_leader;
             loop {
@@ -79,23 +79,23 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
     }
 }
 
-/// Writes the files for people and programs on this machine.
+/// Writes the token files and `ca.pem` for operators and local tools.
 pub(crate) fn write_files(credentials: &Credentials) {
     if let Err(error) = credentials.write_files() {
-        tracing::warn!(%error, "the files with the tokens cannot be written into the data directory");
+        tracing::warn!(%error, "could not write the token files to the data directory");
     }
 }
 
-/// Logs a new authority, and the end of a former one.
+/// Logs a CA rotation, and the end of its overlap.
 fn log_authority(former: Option<&Security>, now: &Security) {
     let Some(former) = former else {
         return;
     };
     if former.authority() != now.authority() {
         let overlaps = now.succession.is_some();
-        tracing::info!(overlaps, "the cluster has a new authority");
+        tracing::info!(overlaps, "the cluster's CA was rotated");
     } else if former.authorities != now.authorities {
-        tracing::info!("the former authority of the cluster does not count any more");
+        tracing::info!("previous CA is no longer trusted");
     }
 }
 
@@ -119,7 +119,7 @@ impl SecurityManager {
         }
     }
 
-    /// Returns after which time something may be due although the log has not changed.
+    /// Returns the delay until the next run, if the Raft state does not change before.
     fn next_check(&self, credentials: &Credentials) -> Duration {
         let (now, view) = (self.clock.wall(), self.raft.view());
         let succession = view.state.security().succession.as_ref();
@@ -129,7 +129,7 @@ impl SecurityManager {
         left.clamp(RETRY_DELAY, CHECK_INTERVAL)
     }
 
-    /// Does everything that is due.
+    /// Runs every step that is due.
     async fn reconcile(
         &self,
         credentials: &Credentials,
@@ -139,7 +139,7 @@ impl SecurityManager {
         if !self.record(credentials, view).await? {
             return Ok(());
         }
-        // One of these steps can fail for long. It must not hold up the others.
+        // One of these steps can fail for a long time, and must not block the others.
         let renewed = self.renew(credentials, view).await;
         let shared = self.sync_ca_key(credentials, view).await;
         let ended = self.end_ca_overlap(view).await;
@@ -147,7 +147,7 @@ impl SecurityManager {
         renewed.and(shared).and(ended)
     }
 
-    /// Records the authority and the token of this node in the log, if they are new. Returns whether the cluster is
+    /// Records the CA and the token of this node in the Raft log, if they are new. Returns whether the cluster is
     /// secured.
     async fn record(&self, credentials: &Credentials, view: &View) -> Result<bool, String> {
         let to_text = |error: ProposeError| describe(&error);
@@ -177,8 +177,8 @@ impl SecurityManager {
     /// Renews the certificate of this node, and then the introduction of its token.
     pub(crate) async fn renew(&self, credentials: &Credentials, view: &View) -> Result<(), String> {
         let at = self.clock.wall();
-        // An issuer with an older build or a wrong clock repeats the defect. So this is no part of `renews_at`, and is tried
-        // again only at the next regular look.
+        // An issuer with an older build or a wrong clock repeats the defect. So `needs_reissue` is not part of
+        // `renews_at`, and is retried only at the next regular check.
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let (kind, public) = (RpcKind::Certificate, credentials.key().public());
             if credentials.authority().is_some() {
@@ -204,7 +204,7 @@ impl SecurityManager {
         Ok(())
     }
 
-    /// Gets the key of the authority if this node should have it, and forgets the keys of former authorities.
+    /// Fetches the CA key if this node should hold it, and deletes the keys of retired CAs.
     pub(crate) async fn sync_ca_key(
         &self,
         credentials: &Credentials,
@@ -236,7 +236,7 @@ impl SecurityManager {
         Ok(())
     }
 
-    /// Answers a member that asks for a certificate, or for the key of the authority.
+    /// Handles a request for a certificate, or about the CA. `last_contact` is that of this node with the leader.
     pub(crate) async fn handle_request(
         &self,
         proof: &Proof,
@@ -251,7 +251,7 @@ impl SecurityManager {
             return Err(refused("this cluster is not secured"));
         };
         if kind == RpcKind::Certificate {
-            // A certificate is of use only to the holder of the key, so every node may ask for it.
+            // A certificate is useless without its private key, so any node may request it.
             let is_forwarded = proof.key != key_id(body);
             if credentials.authority().is_none() && !is_forwarded {
                 let view = self.raft.view();
@@ -269,21 +269,23 @@ impl SecurityManager {
             return Ok(encode(kind, &certified));
         }
         let Ok(Standing::Member(member)) = credentials.authenticate(proof) else {
-            return Err(refused("only members may ask for the authority"));
+            return Err(refused("only members may send requests about the CA"));
         };
         if !body.is_empty() {
             return self.handle_ca_request(credentials, body).await;
         }
         if !self.should_hold_ca_key(member) {
-            let reason = "only voters and standbys keep the key of the authority";
+            let reason = "only voters and standbys may hold the CA key";
             return Err(refused(reason));
         }
         let authority = credentials.authority();
-        let (_, key) = authority.ok_or_else(|| unavailable("this node does not have the key"))?;
+        let (_, key) =
+            authority.ok_or_else(|| unavailable("this node does not hold the CA key"))?;
         Ok(key.key().secret().into())
     }
 
-    /// Records the authority and the token of the cluster that this node has just formed: other nodes can join only then.
+    /// Records the CA and the token of the cluster that this node has just bootstrapped. Only then can other nodes
+    /// join.
     pub(crate) async fn record_bootstrap(&self) -> Result<(), String> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
@@ -297,7 +299,7 @@ impl SecurityManager {
         Ok(())
     }
 
-    /// Completes the request of a node that wants to join with what it has proved.
+    /// Authenticates a joining node, and adds its key and token to `spec`.
     pub(crate) fn check_candidate(
         &self,
         proof: &Proof,

@@ -16,7 +16,7 @@ use crate::security::manager::SecurityManager;
 pub(super) const JOIN_LIFETIME: Duration = Duration::from_secs(86_400);
 
 impl SecurityManager {
-    /// Records `token` in the log.
+    /// Records `token` in the Raft log.
     pub(crate) async fn add_token(
         &self,
         token: &Token,
@@ -46,7 +46,7 @@ impl SecurityManager {
         Ok(self.raft.propose_for(operator, command).await?)
     }
 
-    /// Makes a token for `grant` and records it in the log.
+    /// Creates a token for `grant` and records it in the Raft log.
     pub(crate) async fn create_token(
         &self,
         grant: Grant,
@@ -60,7 +60,7 @@ impl SecurityManager {
             reason: error.to_string(),
         })?;
         let lifetime = lifetime.or_else(|| (grant == Grant::Join).then_some(JOIN_LIFETIME));
-        // A node that lags would make the token for an authority that has been replaced.
+        // A lagging node would create the token for a CA that has been replaced.
         self.raft.control().read_barrier().await?;
         let added = self.add_token(&token, name, lifetime, uses, operator);
         added.await?;

@@ -44,7 +44,7 @@ use crate::security::ca::Overlap;
 pub(crate) struct NodeBackend {
     inner: Arc<Inner>,
     peers: Arc<Peers>,
-    /// Whether paths that are not the cluster's go to the program.
+    /// Whether paths that are not the cluster's go to the application.
     has_app: bool,
 }
 
@@ -58,7 +58,7 @@ impl NodeBackend {
         }
     }
 
-    /// Answers only the paths of the cluster: for a server of the program, which has its own.
+    /// Serves only the paths of the cluster: for mounting in a server of the application.
     #[cfg(feature = "tower")]
     pub(crate) fn without_app(mut self) -> Self {
         self.has_app = false;
@@ -92,7 +92,7 @@ impl Backend for NodeBackend {
             Access::Anonymous { .. } => Access::Anonymous {
                 may_read: reception.open_reads,
             },
-            // Only a node that hears no leader may need the log of a member that it does not know.
+            // Only a node that hears no leader may need the Raft log of a member that it does not know.
             Access::Known(Standing::Newer(member)) if self.inner.ownership.has_lease() => {
                 let text = format!("this node has a leader, and does not know member {member}");
                 Access::Later(text)
@@ -221,7 +221,7 @@ impl Backend for NodeBackend {
             .and_then(|it| it.certificate_expiry())
             .map(|at| Figure {
                 name: "certificate_ends_timestamp_seconds",
-                help: "When the certificate of this node ends, unless it is renewed",
+                help: "When the certificate of this node expires, unless it is renewed",
                 value: FigureValue::Gauge(at.0 / 1_000),
             });
         let mut figures = vec![
@@ -232,7 +232,7 @@ impl Backend for NodeBackend {
             ),
             counter(
                 "hooks_failed",
-                "Hooks that failed or took too long",
+                "Hooks that failed or timed out",
                 hooks.failed,
             ),
             counter("hooks_panicked", "Hooks that panicked", hooks.panicked),
@@ -243,7 +243,7 @@ impl Backend for NodeBackend {
             ),
             counter(
                 "hooks_recalled",
-                "Partitions told from the present state because their events were dropped",
+                "Partitions reported to hooks from the current state because their events were dropped",
                 hooks.recalled,
             ),
             counter(
@@ -253,7 +253,7 @@ impl Backend for NodeBackend {
             ),
             counter(
                 "copies",
-                "Copies of partitions that the program has completed on this node",
+                "Partition copies that the application has completed on this node",
                 self.inner.measured.copied.load(Ordering::Relaxed),
             ),
             counter(
@@ -268,7 +268,7 @@ impl Backend for NodeBackend {
             ),
             Figure {
                 name: "authority_copies",
-                help: "Whether this node has a copy of the key of the cluster's authority",
+                help: "Whether this node holds the cluster's CA key",
                 value: FigureValue::Gauge(has_key.into()),
             },
         ];
@@ -292,7 +292,7 @@ impl Backend for NodeBackend {
     async fn join(&self, join: JoinDocument) -> Result<JoinReplyDocument, Problem> {
         let node = join.node;
         let id = NodeId::new(&node.id).map_err(|error| invalid(&error))?;
-        // Earlier releases send the port inside `ip`, and then 0 beside it.
+        // The Go releases send the port inside `ip`, and then 0 beside it.
         let address = match node.port {
             0 => node.ip.clone(),
             port => format!("{}:{port}", node.ip),
@@ -316,7 +316,7 @@ impl Backend for NodeBackend {
             .await
             .map_err(|error| {
                 let message =
-                    format!("node `{id}` announced {address}, but no node answers there: {error}");
+                    format!("node `{id}` announced {address}, but no node responds there: {error}");
                 Problem::new(ProblemCode::AddressUnverified, message)
             })?;
         let mut spec = NodeSpec::new(id, who.from.disk, &address);

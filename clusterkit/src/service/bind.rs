@@ -1,4 +1,4 @@
-//! Binds the ports of a node. `port.rs` serves them.
+//! Binds the ports of a node. `server.rs` serves them.
 
 use bytes::Bytes;
 use clusterkit_core::id::DiskId;
@@ -35,8 +35,8 @@ pub(crate) async fn bind(
     })
 }
 
-/// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a proxy or NAT may forward it
-/// to the node's port, and the leader checks that before it admits the node.
+/// Lets `server` listen on the peer address too. An address that cannot be bound is no error: a proxy or NAT may
+/// forward it to the node's port, and the leader checks that before it admits the node.
 pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secured: bool) -> Server {
     let Some(peer) = &settings.peer_address else {
         return server;
@@ -67,7 +67,7 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
     server
 }
 
-/// Returns the node that answers at `address`, if there is one.
+/// Returns the node that listens at `address`, if there is one.
 async fn identify_listener(transport: &HttpTransport, address: &str) -> Option<Peer> {
     let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
     let asked = transport.send(&peer, kind, Bytes::new());

@@ -10,8 +10,8 @@ use clusterkit_core::topology::Topology;
 use crate::node::ClusterKit;
 
 impl ClusterKit {
-    /// Returns a client for the services of the programs on all nodes. It sends each call to the node that serves the key,
-    /// and retries where that is safe. It takes the topology from this node, without requests.
+    /// Returns a client for the application's services on all nodes. It sends each call to the node that serves the
+    /// key, and retries where that is safe. It takes the topology from this node, without requests.
     ///
     /// The client keeps a handle of this node.
     ///

@@ -1,4 +1,4 @@
-//! What answers the messages and requests of a program: see `mail.rs` and `tower.rs`.
+//! The application's handlers for messages (`messaging.rs`) and HTTP requests (`tower.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,23 +11,24 @@ use clusterkit_http::server::Handler;
 
 use crate::rt::runtime::Runtimes;
 
-/// Makes what answers the requests to paths that are not the cluster's, once the node has its runtimes.
+/// Builds the handler for paths that are not the cluster's, once the node has its runtimes.
 pub(crate) type Program = Arc<dyn Fn(&Runtimes) -> Arc<dyn Handler> + Send + Sync>;
 
-/// Answers the messages of the same program on other members: see [`Options::answer`](crate::Options::answer).
+/// Handles requests from the application on other members: see [`Options::answer`](crate::Options::answer).
+#[doc(alias = "RequestHandler")]
 #[async_trait]
 pub trait Answerer: Send + Sync + 'static {
-    /// Answers `message`, which the member `from` has sent.
+    /// Returns the response to `message`, which the member `from` has sent.
     ///
     /// # Errors
-    /// A text for the log of the sender.
+    /// A description of the failure, which is returned to the sender.
     ///
     /// # Cancel safety
-    /// The future is dropped when the sender does not wait any more.
+    /// The future is dropped when the sender stops waiting.
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String>;
 }
 
-/// The answerers of a program by protocol.
+/// The application's message handlers, by protocol.
 #[derive(Clone, Default)]
 pub(crate) struct Answerers(BTreeMap<String, Arc<dyn Answerer>>);
 

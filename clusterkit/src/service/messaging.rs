@@ -1,6 +1,7 @@
-//! Messages of the program between members, over the connections of the cluster.
+//! Request/response messaging between the application's instances, over the connections of the cluster.
 //!
-//! A program needs no port and no connections of its own for them, and only members can send them.
+//! The application needs no port and no connections of its own, and only members can send. The receiving side is in
+//! `member/peer_handler.rs`.
 
 use std::time::Duration;
 
@@ -15,27 +16,29 @@ use crate::node::ClusterKit;
 /// The longest name of a protocol, in bytes.
 const PROTOCOL_MAX_BYTES: usize = 64;
 
-/// The reason why a message has no answer.
+/// The reason why [`ClusterKit::ask`] got no response.
+#[doc(alias = "RpcError")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AskError {
     /// The message was not delivered. A retry can help.
     #[error("the message was not delivered: {0}")]
     NotDelivered(String),
-    /// The message may have been delivered, but no answer came.
-    #[error("no answer to the message: {0}")]
+    /// The message may have been delivered, but no response arrived.
+    #[error("no response to the message: {0}")]
     Unanswered(String),
 }
 
 impl ClusterKit {
-    /// Sends `message` to the member `to`, where the program has set an [`Answerer`](crate::Answerer) for
-    /// `protocol`. Waits for the answer for at most `limit`.
+    /// Sends `message` to the member `to`, where the application has set an [`Answerer`](crate::Answerer) for
+    /// `protocol`. Waits for the response, with the timeout `limit`.
     ///
     /// # Errors
     /// [`AskError`], which says whether the message may have been delivered.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may have been delivered.
+    #[doc(alias = "rpc", alias = "request")]
     pub async fn ask(
         &self,
         to: RaftId,
@@ -52,7 +55,7 @@ impl ClusterKit {
         let view = inner.view();
         let Some(node) = view.state.node(to) else {
             return Err(AskError::NotDelivered(format!(
-                "no member has the number {to}"
+                "no member has Raft id {to}"
             )));
         };
         let peer = PeerAddress::member(to, node.peer_address());
@@ -72,7 +75,9 @@ impl ClusterKit {
                 error @ (TransportError::Unreachable { .. } | TransportError::Refused { .. }),
             )) => Err(AskError::NotDelivered(describe(&error))),
             Ok(Err(error)) => Err(AskError::Unanswered(describe(&error))),
-            Err(_) => Err(AskError::Unanswered(format!("no answer within {limit:?}"))),
+            Err(_) => Err(AskError::Unanswered(format!(
+                "no response within {limit:?}"
+            ))),
         }
     }
 }

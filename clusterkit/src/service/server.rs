@@ -1,4 +1,4 @@
-//! Serves the port of the node, which `listen.rs` binds. The endpoints are in `clusterkit_http::routes`.
+//! Serves the port of the node, which `bind.rs` binds. The endpoints are in `clusterkit_http::routes`.
 
 use std::sync::Arc;
 

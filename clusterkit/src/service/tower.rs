@@ -1,5 +1,5 @@
-//! For programs with services of the crate `tower`, such as those of axum and tonic: [`OwnerLayer`] sends each request to
-//! the node that owns its key, and [`ClusterKit::serve`] answers requests on the port of the cluster.
+//! Integration with `tower` services, such as those of axum and tonic: [`OwnerLayer`] routes each request to the node
+//! that owns its key, and [`ClusterKit::serve`] serves requests on the port of the cluster.
 
 use std::fmt;
 use std::pin::pin;
@@ -38,16 +38,16 @@ use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Ended, Task};
 use crate::service::backend::NodeBackend;
 
-/// The largest body of a request to the program, and of a request or an answer that is passed on.
+/// The maximum body of a request to the application, and of a forwarded request or response.
 const BODY_MAX_BYTES: usize = 16 << 20;
 
-/// How long a request may take that is passed on.
+/// The timeout of a forwarded request.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request waits for an owner that can be reached.
+/// How long a request waits for a reachable owner.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before the owner is asked again.
+/// The delay before forwarding is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// After how many leases without a renewal a node stops waiting for forwarded requests.
@@ -57,20 +57,20 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
 /// Sends each request to the node that owns its key.
 ///
-/// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, and an answer
-///   that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
+/// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, and a
+///   response that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
-/// - Another node passes the request on, with its body in memory, and returns the answer, which must end within 30 s and
-///   16 MiB. So a client that wants an endless stream asks the owner itself. If the owner changes meanwhile, a request that
-///   was not sent yet goes to the new owner, and one that was sent gets status 504 unless its response comes within 1 s.
-///   So does a request whose forwarding node has been cut off from the cluster for three leases.
-/// - A request that was passed on to the wrong node gets status 421 with the address of the owner in the header
-///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The first node then asks the
-///   owner, for up to 5 s.
+/// - Another node buffers the body, forwards the request, and returns the response, which must complete within 30 s and
+///   16 MiB. So a client that wants an endless stream connects to the owner directly. If the owner changes meanwhile, a
+///   request that was not sent yet goes to the new owner, and one that was sent gets status 504 unless its response
+///   comes within 1 s. So does a request whose forwarding node has been cut off from the cluster for three leases.
+/// - A request that was forwarded to the wrong node gets status 421 with the address of the owner in the header
+///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The forwarding node then
+///   retries, for up to 5 s.
 /// - A request without a key runs where it arrives, without an [`OwnedKey`].
 ///
 /// # Examples
-/// A counter for each name, on one port with the cluster. Every node answers every request.
+/// A counter for each name, on one port with the cluster. Any node accepts any request.
 /// ```
 /// use std::collections::HashMap;
 /// use std::sync::{Arc, Mutex};
@@ -156,8 +156,9 @@ impl fmt::Debug for OwnerLayer {
 }
 
 impl OwnerLayer {
-    /// Returns a layer whose key is a part of the path, decoded as axum's `Path` does it. Parts are counted from 0: with 1,
-    /// the key of `/carts/ann` and of `/carts/ann/items/7` is `ann`. So everything about one cart has one owner.
+    /// Returns a layer whose key is a part of the path, decoded as axum's `Path` does it. Parts are counted from 0:
+    /// with 1, the key of `/carts/ann` and of `/carts/ann/items/7` is `ann`. So everything about one cart has one
+    /// owner.
     pub fn by_segment(node: &ClusterKit, index: usize) -> Self {
         Self::by(node, move |request| {
             let mut segments = request.uri.path().strip_prefix('/')?.split('/');
@@ -166,8 +167,8 @@ impl OwnerLayer {
         })
     }
 
-    /// Returns a layer that finds the key of a request with `key`. The path and the query in [`Parts`] are still escaped:
-    /// decode them, or one key can have two owners.
+    /// Returns a layer that finds the key of a request with `key`. The path and the query in [`Parts`] are still
+    /// escaped: decode them, or one key can have two owners.
     pub fn by(
         node: &ClusterKit,
         key: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
@@ -181,10 +182,10 @@ impl OwnerLayer {
         }
     }
 
-    /// Passes requests on to the address that each node announces with [`Options::service`](crate::Options::service)
-    /// under `name`: for programs with a port of their own. By default, requests go to the port of the cluster. gRPC
-    /// requests are passed on only there: with a port of its own, another node answers `UNAVAILABLE` and names the owner. A
-    /// secured cluster does not encrypt these requests.
+    /// Forwards requests to the address that each node announces with [`Options::service`](crate::Options::service)
+    /// under `name`: for applications with a port of their own. By default, requests go to the port of the cluster.
+    /// gRPC requests are forwarded only there: with a separate port, a node that is not the owner responds with
+    /// `UNAVAILABLE` and names the owner. A secured cluster does not encrypt these requests.
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
         self.service = Some(Arc::from(name));
@@ -209,7 +210,8 @@ impl OwnerLayer {
         Some((owner.raft_id, owner.incarnation))
     }
 
-    /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it cannot know.
+    /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it
+    /// cannot know.
     async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
         // Most responses come sooner, and then cost no subscription to the topology.
         sleep(RETRY_PAUSE).await;
@@ -226,7 +228,7 @@ impl OwnerLayer {
             if is_cut_off || self.owning_process(partition) != process {
                 return;
             }
-            // The end of the wait is a reason to look again, like a change.
+            // Check again after a timeout as after a change.
             let _ = timeout(wait, self.node.changed(view.topology.epoch())).await;
         }
     }
@@ -262,7 +264,7 @@ impl OwnerLayer {
                     Ok(_) | Err(_) => {}
                 }
                 if self.owning_process(partition) != process {
-                    // The time went to the former owner.
+                    // The time was spent on the previous owner.
                     deadline.set(sleep(OWNER_TIMEOUT));
                 }
             }
@@ -273,12 +275,12 @@ impl OwnerLayer {
         }
     }
 
-    /// Returns the answer to a request that this node neither handles nor passes on.
+    /// Returns the response to a request that this node neither handles nor forwards.
     fn misdirected(&self, partition: PartitionId, is_grpc: bool) -> Response<WholeBody> {
         let owner = self.owner(partition);
         let message = match &owner {
             Some((id, address)) => format!("partition {partition} is owned by {id} at {address}"),
-            None => format!("partition {partition} has no owner that can be reached now"),
+            None => format!("partition {partition} has no reachable owner"),
         };
         let code = match owner {
             Some(_) => ProblemCode::StaleRoute,
@@ -306,7 +308,7 @@ impl OwnerLayer {
     }
 }
 
-/// Returns the client that passes requests on over `network`.
+/// Returns the client that forwards requests over `network`.
 fn client(network: &Arc<dyn Network>) -> HttpClient {
     let mut limits = ClientLimits::default();
     limits.response_bytes = BODY_MAX_BYTES;
@@ -360,7 +362,7 @@ where
         let layer = Arc::clone(&self.layer);
         let mut span = Span::current();
         if span.is_none() {
-            // A server of the program that makes no spans itself.
+            // A server of the application that makes no spans itself.
             span = tracing::info_span!("request");
             continue_trace(&span, request.headers());
         }
@@ -385,7 +387,7 @@ where
                     let message = "this node lost the partition while it handled the request";
                     layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message)
                 }
-                // A server of the program may not send the trailers of gRPC over the connections between nodes.
+                // A server of the application may not send the trailers of gRPC over the connections between nodes.
                 (_, Some((head, _)))
                     if head.headers.contains_key(FORWARDED)
                         || (layer.service.is_some() && is_grpc) =>
@@ -409,9 +411,9 @@ where
 }
 
 impl Options {
-    /// Lets `service` answer all requests to the port of the cluster whose paths are not the cluster's, also while the node
-    /// still looks for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service that needs the node,
-    /// as [`OwnerLayer`] does.
+    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's, even while the
+    /// node is still looking for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service
+    /// that needs the node, as [`OwnerLayer`] does.
     pub fn serve<S, R>(mut self, service: S) -> Self
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -430,21 +432,21 @@ impl Options {
 }
 
 impl ClusterKit {
-    /// Lets `service` answer all requests to the port of the cluster whose paths are not the cluster's: an axum `Router`,
-    /// for example. It replaces an earlier service. These paths stay the cluster's: everything below `/v1/` and `/peer/`,
-    /// `/health`, `/ready` and `/metrics`, and from earlier releases `/cluster`, `/partitions`, `/nodes`, `/consensus` and
-    /// `/join`.
+    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's: an axum
+    /// `Router`, for example. It replaces an earlier service. These paths are reserved: everything below `/v1/` and
+    /// `/peer/`, `/health`, `/ready` and `/metrics`, and from the Go releases `/cluster`, `/partitions`, `/nodes`,
+    /// `/consensus` and `/join`.
     ///
-    /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public service
-    /// a port of its own, with [`Options::service`](crate::Options::service) and [`OwnerLayer::service`]. ClusterKit does not
-    /// check from which web pages requests to the service come.
+    /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public
+    /// service a port of its own, with [`Options::service`](crate::Options::service) and [`OwnerLayer::service`].
+    /// ClusterKit does not check the origin of requests to the service.
     ///
-    /// Until this function is called, these requests go to the service of [`Options::serve`], or get the answer 503.
+    /// Until this function is called, these requests go to the service of [`Options::serve`], or get status 503.
     ///
     /// Requests run on the async runtime that started the node, with their whole body, up to 16 MiB. Clients may use
-    /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, they must begin with HTTP/2 at once. The service can send a
-    /// stream, but it cannot answer before the request has ended, and cannot take over the connection. When the node stops,
-    /// answers are sent to their end; one that has nothing to send for half a second is broken off.
+    /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, HTTP/2 requires prior knowledge. The service can stream its
+    /// response, but it cannot respond before the request has ended, and cannot upgrade the connection. When the node
+    /// stops, responses are sent to their end; one that is idle for half a second is aborted.
     pub fn serve<S, R>(&self, service: S)
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -460,12 +462,12 @@ impl ClusterKit {
     }
 
     /// Returns what operators and clients of the cluster use, such as `/v1/topology` and `/metrics`, as a service for
-    /// another server of the program. With axum: `router.nest_service("/cluster", ck.endpoints())`.
+    /// another server of the application. With axum: `router.nest_service("/cluster", ck.endpoints())`.
     ///
     /// Other nodes do not use it: they need the port of the cluster.
     ///
-    /// In a cluster that is not secured, every client that reaches these paths can remove nodes. In a secured one, clients send
-    /// a token: give the other server TLS, or the token crosses the network in the clear.
+    /// In a cluster that is not secured, every client that reaches these paths can remove nodes. In a secured one,
+    /// clients send a token: give the other server TLS, or the token crosses the network in the clear.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
         let backend = NodeBackend::new(Arc::clone(self.inner())).without_app();
@@ -474,7 +476,7 @@ impl ClusterKit {
     }
 }
 
-/// Runs requests on the runtime of the program, so that they cannot block that of the node.
+/// Runs requests on the runtime of the application, so that they cannot block that of the node.
 struct OnAppRuntime<H> {
     handler: Arc<H>,
     runtimes: Runtimes,
@@ -498,10 +500,10 @@ impl<H: Handler> Handler for OnAppRuntime<H> {
         {
             Ended::Done(response) => response,
             Ended::Panicked(panic) => {
-                tracing::error!(%panic, "the service of the program panicked");
+                tracing::error!(%panic, "the application's service panicked");
                 self.refuse(500, "the service panicked")
             }
-            Ended::Aborted => self.refuse(503, "the program is stopping"),
+            Ended::Aborted => self.refuse(503, "the application is stopping"),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! cluster is healthy.
 //!
 //! The Raft library logs a warning for every message that fails, including messages to a node that
-//! is just starting. [`for_node`] drops these lines unless the program enables `openraft=debug`. If
+//! is just starting. [`for_node`] drops these lines unless the application enables `openraft=debug`. If
 //! a failure matters to the cluster, the node logs a line of its own.
 
 use std::sync::Arc;
@@ -20,8 +20,7 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 /// The log target of the Raft library.
 const RAFT: &str = "openraft";
 
-/// Returns the log for the threads of a node: the log of the caller, without the noise of the Raft
-/// library.
+/// Returns the subscriber for the threads of a node: that of the caller, without the noise of the Raft library.
 pub(crate) fn for_node() -> Dispatch {
     let log = dispatcher::get_default(Clone::clone);
     if tracing::enabled!(target: RAFT, Level::DEBUG) {
@@ -33,7 +32,7 @@ pub(crate) fn for_node() -> Dispatch {
 /// The part of the Raft library that sends heartbeats. It logs an error when the node stops at the same moment.
 const HEARTBEATS: &str = "openraft::core::heartbeat";
 
-/// Forwards all lines except those of the Raft library that are no errors.
+/// Forwards all lines except the noise of the Raft library.
 struct WithoutRaft(Dispatch);
 
 fn is_noise(line: &Metadata<'_>) -> bool {
@@ -99,7 +98,7 @@ pub(crate) fn tell(events: &[Arc<ClusterEvent>], state: &ClusterState, now: Unix
             several => tracing::error!(
                 partitions = several.len(),
                 ago = ago(&several[0], now),
-                "the last complete copies of partitions are lost: `clusterkit events --format json` names them"
+                "the last in-sync replicas of partitions are lost: `clusterkit events --format json` names them"
             ),
         }
     }
@@ -132,7 +131,7 @@ fn tell_one(event: &ClusterEvent, state: &ClusterState, now: UnixMillis) {
             let node = name(left.node);
             match left.reason {
                 LeaveReason::Failed => {
-                    tracing::warn!(node, ago, "a node does not answer and was marked down")
+                    tracing::warn!(node, ago, "a node is unreachable and was marked down")
                 }
                 LeaveReason::Stopped => {
                     tracing::info!(node, ago, "a node stopped and is expected back")
@@ -158,7 +157,7 @@ fn tell_one(event: &ClusterEvent, state: &ClusterState, now: UnixMillis) {
             partition = %lost.partition,
             recovered_from = ?lost.recovered_from.map(name),
             ago,
-            "the last complete copy of a partition is lost"
+            "the last in-sync replica of a partition is lost"
         ),
         EventKind::NodeChanged(changed) => tracing::info!(
             node = name(changed.node),
@@ -170,11 +169,11 @@ fn tell_one(event: &ClusterEvent, state: &ClusterState, now: UnixMillis) {
         ),
         EventKind::DrainStarted(drain) => {
             let node = name(drain.node);
-            tracing::info!(node, by, ago, "a node gives its data away");
+            tracing::info!(node, by, ago, "a node is draining");
         }
         EventKind::DrainCancelled(drain) => {
             let node = name(drain.node);
-            tracing::info!(node, by, ago, "a node takes data again");
+            tracing::info!(node, by, ago, "the drain of a node was cancelled");
         }
         EventKind::ConfigChanged(change) => {
             tracing::info!(%change, by, ago, "an operator changed the settings of the cluster");

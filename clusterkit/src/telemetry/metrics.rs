@@ -29,7 +29,7 @@ pub(crate) struct Measured {
     failovers: Durations,
     copies: Durations,
     pub(crate) hooks: Durations,
-    /// How many copies the program has completed on this node.
+    /// How many copies the application has completed on this node.
     pub(crate) copied: AtomicU64,
     /// How many failed nodes other nodes have replaced while this node was the leader.
     pub(crate) replaced: AtomicU64,
@@ -43,7 +43,7 @@ impl Default for Measured {
     fn default() -> Self {
         let hooks = Durations::new(
             "hook_duration",
-            "Time until a call of a hook was answered, with the copy or the end of work that it asked for",
+            "Time until a hook call completed, including the copy or the end of work that it requested",
             HOOK_BOUNDS,
         );
         let all = HookKind::ALL.into_iter();
@@ -63,7 +63,7 @@ impl Default for Measured {
             .with(&[]),
             heartbeats: Durations::new(
                 "heartbeat",
-                "Time until the leader answered a heartbeat of this node",
+                "Time until the leader acknowledged a heartbeat of this node",
                 HEARTBEAT_BOUNDS,
             ),
             failovers: Durations::new(
@@ -74,7 +74,7 @@ impl Default for Measured {
             .with(&[]),
             copies: Durations::new(
                 "copy_duration",
-                "Time that the program needed to copy a partition to this node",
+                "Time that the application needed to copy a partition to this node",
                 COPY_BOUNDS,
             )
             .with(&[("result", "ok")])
@@ -103,7 +103,7 @@ impl Measured {
         all.into_iter().cloned().collect()
     }
 
-    /// Records that `peer` answered a heartbeat after `took`.
+    /// Records that `peer` acknowledged a heartbeat after `took`.
     pub(crate) fn heartbeat_acked(&self, peer: &str, took: Duration) {
         self.heartbeats.record(&[("peer", peer)], took);
     }
@@ -130,13 +130,12 @@ impl LastHeartbeats {
         self.0.insert(node, now);
     }
 
-    /// Forgets what this node has heard as the leader: others hear the reports now.
+    /// Forgets all heartbeats: another leader receives them now.
     pub(crate) fn clear(&mut self) {
         self.0.clear();
     }
 
-    /// Returns when the nodes that `command` marks down gave their last signs. A node that has said goodbye
-    /// did not fail.
+    /// Returns the last heartbeats of the nodes that `command` marks down. A node that has said goodbye did not fail.
     pub(crate) fn of_failed(&mut self, command: &Command, state: &ClusterState) -> Vec<Instant> {
         self.0.retain(|node, _| state.node(*node).is_some());
         let Command::MarkDown { nodes, .. } = command else {
@@ -150,7 +149,7 @@ impl LastHeartbeats {
 }
 
 impl Measured {
-    /// Records that other nodes have taken over from nodes whose last signs came at these times.
+    /// Records the failover of nodes whose last heartbeats arrived at these times.
     pub(crate) fn failed_over(self: &Arc<Self>, heartbeats: &[Instant], now: Instant) {
         let replaced = u64::try_from(heartbeats.len()).unwrap_or(u64::MAX);
         self.replaced.fetch_add(replaced, Ordering::Relaxed);

@@ -145,7 +145,7 @@ async fn weight_zone_and_replication_factor_copy_exactly_what_was_previewed() {
     cluster.stop().await;
 }
 
-/// Found by the simulator (full level): a member was refused at every start.
+/// After an operator has changed the replication factor, a node whose options have the old one must still start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_the_old_replication_factor_can_still_join() {
     let (mut cluster, _) = form(3, 8, 2).await;
@@ -234,7 +234,7 @@ async fn every_node_explains_where_data_is_and_why_it_moved() {
         };
         assert!(told.present.reasons.iter().any(share), "{told}");
     }
-    // Every node has seen the plan in the log, whichever node computed it.
+    // Every node has seen the plan in the Raft log, whichever node computed it.
     let mut answers = Vec::new();
     for node in &cluster.nodes {
         let told = node.admin().explain(moved, Some(&three)).await.unwrap();

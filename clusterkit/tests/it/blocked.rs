@@ -1,4 +1,4 @@
-//! Tests of programs that block or end their async runtime, while the node runs on a runtime of its
+//! Tests of applications that block or end their async runtime, while the node runs on a runtime of its
 //! own.
 
 use std::sync::mpsc;
@@ -29,7 +29,7 @@ impl Blocked {
             let holds = holds.clone();
             of.spawn(async move {
                 holds.send(()).unwrap();
-                // A program should not do this: the call blocks the thread.
+                // An application should not do this: the call blocks the thread.
                 let _ = ends.recv();
             });
             end
@@ -46,7 +46,7 @@ impl Blocked {
     }
 }
 
-/// Checks `condition` from a thread of the program for the time `lasts`, on the clock of `node`.
+/// Checks `condition` from a thread of the application for the time `lasts`, on the clock of `node`.
 fn always(node: &ClusterKit, lasts: Duration, condition: impl Fn()) {
     let begun = node.now();
     while node.now().saturating_since(begun) < lasts {

@@ -321,7 +321,7 @@ async fn a_node_that_lost_its_disk_joins_as_a_new_one_under_its_old_id() {
     cluster.stop().await;
 }
 
-/// A storage for the log that the program provides itself.
+/// A storage for the Raft log that the application provides itself.
 #[derive(Debug)]
 struct Custom {
     disk: MemoryStorage,
@@ -382,8 +382,7 @@ impl Storage for Custom {
     }
 }
 
-/// Simulator, full seed 20004147: the node started with an empty topology, and its program ended
-/// again and again because the topology did not contain it.
+/// Otherwise the node starts with an empty topology, and an application that needs to find itself there crash-loops.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stopped_before_it_received_the_log_knows_itself_after_its_next_start() {
     let mut cluster = Nodes::form(2, 16).await;

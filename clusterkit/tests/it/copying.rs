@@ -1,4 +1,4 @@
-//! Tests of long copies on real nodes: answered later, reported on, restarted, cancelled.
+//! Tests of long copies on real nodes: completed asynchronously, with progress reports, restarted, cancelled.
 
 use std::time::Duration;
 
@@ -140,7 +140,7 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     let mut cluster = Nodes::form(3, 1).await;
     let change = |it: clusterkit::Options| it.hooks(hooks.clone());
     cluster.add("node-4", change).await.unwrap();
-    // Four nodes, three copies: the fourth gets one when another is drained.
+    // Four nodes, three replicas: the fourth gets one when another is drained.
     let drained = cluster.nodes[2].topology();
     let drained = drained
         .primary(clusterkit::PartitionId(0))
@@ -174,7 +174,7 @@ async fn a_restarted_target_is_asked_to_copy_again_and_a_new_leader_receives_its
     .await;
 
     // The leader stops. The next leader receives the progress without another report of the
-    // program.
+    // application.
     let leader = cluster.nodes[3].cluster().leader.unwrap();
     let mut nodes = cluster.nodes.iter();
     let at = nodes.position(|node| *node.node_id() == leader.id);

@@ -49,7 +49,7 @@ async fn with_leave_on_shutdown_a_shutdown_leaves_and_a_stop_does_not() {
     cluster.stop().await;
 }
 
-/// A hook that takes longer than the stop limit of its node, and reports its end.
+/// A hook that outlasts the shutdown deadline of its node, and reports its end.
 struct Slow(Arc<Notify>);
 
 #[async_trait::async_trait]

@@ -1,7 +1,7 @@
-//! Tests of hooks and events on real nodes: which node is told what, when an answer counts, and
-//! what a restart does.
+//! Tests of hooks and events on real nodes: which node is notified of what, when a result takes effect, and what a
+//! restart does.
 //!
-//! Order, limits and cancellation are tested beside the runner, in `src/hooks/tests`.
+//! Order, timeouts and cancellation are tested beside the runner, in `src/hooks/tests`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -76,7 +76,7 @@ async fn start_again(cluster: &mut Nodes, node: usize, change: impl FnOnce(Optio
     cluster.nodes.insert(node, started);
 }
 
-/// Returns the joins that the log has from the admission of `node` on, as [`Notes`] has them.
+/// Returns the joins that the Raft log has from the admission of `node` on, as [`Notes`] has them.
 fn joins_since_admission(node: &ClusterKit) -> Vec<String> {
     let state = &node.log_view().state;
     let me = state.node_by_id(node.node_id().as_str()).unwrap();
@@ -89,8 +89,7 @@ fn joins_since_admission(node: &ClusterKit) -> Vec<String> {
     joined.map(|node| format!("join {}", node.id)).collect()
 }
 
-/// In earlier releases, the hooks for join and rejoin ran only on the leader, and before the
-/// commit.
+/// Unlike in the Go library, where the hooks for join and rejoin run only on the leader, and before the commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_and_rejoin_hooks_fire_on_every_node() {
     let mut cluster = Nodes::none();

@@ -1,4 +1,4 @@
-//! Tests of the log lines that a program finds while its cluster is healthy.
+//! Tests of the log lines of a healthy cluster.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};

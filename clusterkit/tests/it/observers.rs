@@ -1,4 +1,4 @@
-//! Rule 8: nodes outside of the log, in a cluster of real nodes. They behave like all other nodes.
+//! Observers, which are not members of the Raft group, in a cluster of real nodes. They behave like all other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -94,7 +94,7 @@ async fn rule_08_observers_own_partitions_receive_changes_and_restart_like_other
     .await;
     cluster.settled().await;
 
-    // It answers lookups, runs writes under its own tokens, and writes custom data.
+    // It serves lookups, runs writes under its own tokens, and writes custom data.
     let found = last.locate(b"user:123").unwrap();
     let elsewhere = cluster.nodes[0].locate(b"user:123").unwrap();
     assert_eq!(found.primary.id, elsewhere.primary.id);

@@ -1,4 +1,4 @@
-//! `docs/openapi.json` describes the endpoints under `/v1`, and real answers have the form that it says.
+//! `docs/openapi.json` describes the endpoints under `/v1`, and real responses match it.
 //! `BLESS=1` writes it again.
 
 use std::collections::BTreeSet;
@@ -25,7 +25,8 @@ fn the_openapi_document_is_that_of_the_types() {
     );
 }
 
-/// Requests with a JSON answer: the method, the path in the document, the path and parameters of the request, and the body.
+/// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
+/// body.
 const REQUESTS: [(Method, &str, &str, &str); 47] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
@@ -156,7 +157,7 @@ const REQUESTS: [(Method, &str, &str, &str); 47] = [
     (Method::Get, "/v1/events", "", ""),
 ];
 
-/// The others: they do not answer with JSON, or need a secured cluster or one without a majority. Other tests use them.
+/// The others: they do not return JSON, or need a secured cluster or one without a quorum. Other tests use them.
 const NOT_TRIED: [(&str, &str); 9] = [
     ("get", "/metrics"),
     ("post", "/join"),

@@ -77,8 +77,7 @@ async fn a_copy_that_does_not_end_is_shown_with_its_blockers_and_cancelled_over_
         "{again}"
     );
 
-    // The answer of the hook comes too late for the cancelled stage. The move begins again, and
-    // ends.
+    // The result of the hook comes too late for the cancelled stage. The move starts again, and completes.
     open.send_replace(true);
     cluster.settled().await;
     wait_until("no operation is running", || {

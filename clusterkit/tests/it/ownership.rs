@@ -108,7 +108,7 @@ async fn a_guarded_write_counts_only_if_its_node_owned_the_partition_from_start_
     cluster.stop().await;
 }
 
-/// Leaves one of three nodes alone, without a majority. Returns whether it is still primary of a
+/// Leaves one of three nodes alone, without a quorum. Returns whether it is still primary of a
 /// partition.
 async fn primary_without_a_quorum(strict: bool) -> bool {
     let mut cluster = Nodes::none();

@@ -1,5 +1,4 @@
-//! DESIGN rule 13: without a control plane, nodes route by the last topology, also after a restart.
-//! Only changes stop.
+//! Without a quorum, nodes route by the last topology, also after a restart. Only changes stop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +20,7 @@ fn routes(table: &Topology) -> BTreeMap<String, Vec<String>> {
     .collect()
 }
 
-/// Checks that `node`, which has no majority, answers lookups as `known` says, also over HTTP.
+/// Checks that `node`, which has no quorum, serves lookups as `known` says, also over HTTP.
 async fn still_routes(node: &ClusterKit, known: &Topology, strict: bool) {
     assert_eq!(node.topology().epoch(), known.epoch());
     assert_eq!(routes(&node.topology()), routes(known));

@@ -7,7 +7,7 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 
 use crate::support::{LIMIT, Nodes, options, wait_until};
 
-/// Returns the answer of `node` to `path`.
+/// Returns the response of `node` to `path`.
 async fn get(node: &ClusterKit, path: &str) -> (u16, String) {
     let request = HttpRequest::get(path).within(LIMIT);
     let answer = HttpClient::default().send(node.address(), request).await;
@@ -19,7 +19,7 @@ async fn get(node: &ClusterKit, path: &str) -> (u16, String) {
     )
 }
 
-/// Checks that `node` answers `path` with `status`, and with each of `words`.
+/// Checks that `node` responds to `path` with `status`, and with each of `words`.
 async fn check(node: &ClusterKit, path: &str, status: u16, words: &[&str]) {
     let (given, body) = get(node, path).await;
     assert_eq!(given, status, "{path}: {body}");

@@ -1,4 +1,4 @@
-//! Rule 10: tests of the commands for a node that stops for a while.
+//! Tests of the commands for a node that stops for a while.
 
 use std::time::Duration;
 

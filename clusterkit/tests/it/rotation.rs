@@ -1,4 +1,4 @@
-//! Tests of a cluster whose authority is replaced.
+//! Tests of CA rotation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use clusterkit::{ClusterKit, Grant, NodeError, Options, Overlap, Permission, Tok
 
 use crate::support::{LIMIT, Nodes, steady_cluster, wait_until, work_for};
 
-/// Forms a secured cluster. Its voters and one standby keep the key of the authority.
+/// Bootstraps a secured cluster. Its voters and one standby hold the CA key.
 async fn form(count: usize, voters: u32) -> (Nodes, Token) {
     let mut cluster = Nodes::none();
     let small = |options: Options| options.partitions(8).max_voters(voters).standbys(1);
@@ -82,7 +82,7 @@ async fn clients_go_on_while_the_authority_is_replaced() {
     ask_all(&cluster, &new).await.unwrap();
     let refused = ask_all(&cluster, &old).await.unwrap_err();
     assert!(refused.contains("does not know the token"), "{refused}");
-    // The nodes have this token, so they have introduced the new authority to its holders.
+    // The nodes have this token, so they have introduced the new CA to its holders.
     let late = |options: Options| options.partitions(8).token(&join);
     cluster.add("node-4", late).await.unwrap();
     cluster.settled().await;
@@ -161,7 +161,7 @@ async fn nodes_renew_their_certificates_without_a_majority() {
     let read = Grant::Use(Permission::Read);
     let token = cluster.node(1).admin().create_token(read, "test").await;
     let token = token.unwrap();
-    // Certificates end at full seconds.
+    // Certificates expire at full seconds.
     work_for(Duration::from_millis(1_100)).await;
 
     let ends = "clusterkit_certificate_ends_timestamp_seconds";

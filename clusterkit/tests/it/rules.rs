@@ -1,10 +1,4 @@
-//! The rules of DESIGN section 3, each with a test named after it: `rule_NN_..`.
-//!
-//! Rules with tests in other files: 1 in `hooks`, 2 and 10 in `cluster`, 10 also in `restart`, 3 in
-//! `ownership`, 12 in `refusals`, 13 in `quorum_lost`; in the core 4, 6, 7 (`coordinator`), 5
-//! (`detector/tests`), 9 (`state`); in `clusterkit-raft` 8, in `clusterkit-client` 14, in
-//! `clusterkit-http` 15. `cargo xtask tidy` counts them.
-//! `clusterkit-http` 15. `cargo xtask tidy` counts them.
+//! Tests of a cluster that has fewer nodes than its replication factor.
 
 use clusterkit_http::client::{HttpClient, HttpRequest};
 
@@ -30,7 +24,7 @@ async fn rule_11_fewer_nodes_than_copies_serve_and_copies_are_added_as_nodes_joi
             let id = format!("node-{count}");
             cluster.add(&id, |options| options).await.unwrap();
         }
-        // Every partition has a primary, and as many copies as the number of nodes allows.
+        // Every partition has a primary, and as many replicas as the number of nodes allows.
         cluster.settled().await;
         for node in &cluster.nodes {
             assert_eq!(under_replicated(node).await, missing, "of {count} nodes");

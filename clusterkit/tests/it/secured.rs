@@ -1,4 +1,4 @@
-//! Tests of a secured cluster: who gets in, and who does not.
+//! Tests of a secured cluster: authentication and authorization of nodes and clients.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -340,7 +340,7 @@ async fn the_holder_of_a_token_cannot_join_as_another_node_with_its_own_key() {
     let JoinReply::Refused { reason, .. } = reply else {
         panic!("{reply:?}")
     };
-    assert!(reason.contains("has another key"), "{reason}");
+    assert!(reason.contains("has a different key"), "{reason}");
     cluster.stop().await;
 }
 
@@ -465,7 +465,7 @@ async fn the_file_operator_has_the_token_of_this_process_when_the_node_has_start
     }
 }
 
-/// Asks with curl, and returns the status of the answer.
+/// Sends a request with curl, and returns the status of the response.
 fn curl(options: &[&str]) -> String {
     let mut curl = std::process::Command::new("curl");
     curl.args(["--silent", "--output", "/dev/null"]);
@@ -500,7 +500,7 @@ async fn one_curl_without_a_token_does_no_harm() {
             assert_eq!(status, expected, "{method} {url}");
         }
     }
-    // A machine on the way could replace this certificate if it were not encrypted.
+    // A man in the middle could replace this certificate if it were not encrypted.
     let authority = |scheme| curl(&["--insecure", &format!("{scheme}://{address}/v1/authority")]);
     assert_eq!(
         (authority("http"), authority("https")),
@@ -587,7 +587,7 @@ async fn a_program_that_knows_nothing_of_clusterkit_reads_what_the_operator_has_
     assert_eq!(ask(&["--request", "POST"], "https", &open, change), "401");
     assert_eq!(ask(&[], "http", &open, "/metrics"), "200");
     assert_eq!(ask(&[], "http", &open, "/v1/topology"), "403");
-    // The other node shows the certificate of the cluster.
+    // The other node presents the certificate of the cluster.
     assert_eq!(ask(&[], "https", &closed, "/v1/topology"), "000");
     assert_eq!(
         ask(&["--insecure"], "https", &closed, "/v1/topology"),

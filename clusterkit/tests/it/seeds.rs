@@ -1,5 +1,5 @@
-//! Rule 21: one set of seeds forms one cluster, in any order. Members find each other again at new
-//! addresses, and a copied data directory never runs beside its original.
+//! One set of seeds bootstraps one cluster, in any order. Members find each other again at new addresses, and a copied
+//! data directory never runs beside its original.
 
 use std::io;
 use std::net::IpAddr;

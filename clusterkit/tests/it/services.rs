@@ -1,4 +1,4 @@
-//! Tests of announced services, as other nodes and clients of earlier releases see them.
+//! Tests of announced services, as other nodes and clients of the Go releases see them.
 
 use clusterkit::{ClusterKit, Options};
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -42,7 +42,7 @@ async fn a_service_announced_as_a_port_has_the_host_of_its_node() {
         told(&cluster.nodes[0], "node-2").await,
         ["10.0.0.9:3", "localhost:9080", "localhost:1", "localhost:2"]
     );
-    // Clients of earlier releases still receive only the ports.
+    // Clients of the Go releases still receive only the ports.
     let http = HttpClient::default();
     let asked = http.send(second.address(), HttpRequest::get("/nodes").within(LIMIT));
     let shown = asked.await.unwrap().into_body();
@@ -58,7 +58,7 @@ async fn a_node_that_joins_with_a_document_of_earlier_releases_has_a_host() {
     let cluster = Nodes::form(1, 8).await;
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
-    // The node finds no cluster by itself. While it waits, it answers who it is.
+    // The node finds no cluster by itself. While it waits, it responds to `Identify` requests.
     let lost = Options::new("node-2", format!("127.0.0.1:{port}"))
         .data_dir(dir.path())
         .join("127.0.0.1:1")

@@ -1,4 +1,4 @@
-//! Rule 16: stopping is not leaving. Daily operation loses no data.
+//! Tests of graceful shutdown: stopping is not leaving, and routine operations lose no data.
 
 use std::future::pending;
 use std::pin::pin;
@@ -68,7 +68,7 @@ fn primaries(node: &ClusterKit, of: &str) -> usize {
     primaries.filter(|primary| primary.id == *of).count()
 }
 
-/// Waits until every node has its copies, and `of` has its share of the primaries.
+/// Waits until every node has its replicas, and `of` has its share of the primaries.
 async fn whole_again(cluster: &Nodes, of: &str) {
     cluster.settled().await;
     wait_until("the node has its share of the primaries again", || {
@@ -199,7 +199,7 @@ async fn rule_16_a_program_that_stops_its_own_server_first_does_not_hang() {
     let three = cluster.nodes.pop().unwrap();
     wait_until("copies hang", || three.metrics().hooks.running > 0).await;
     let took = stop(&three).await;
-    // Closing the log takes as long as the disk needs.
+    // Closing the Raft log takes as long as the disk needs.
     assert!(took < STOP_LIMIT + Duration::from_millis(500), "{took:?}");
     assert_eq!(three.metrics().hooks.running, 0);
     cluster.stop().await;
@@ -236,7 +236,7 @@ async fn rule_16_a_guarded_write_ends_before_the_node_and_none_begins() {
     assert!(node.ownership(partition).is_err());
 }
 
-/// Without a majority, no lease is renewed, so the write waits for a token that never comes.
+/// Without a quorum, no lease is renewed, so the write waits for a token that never comes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_16_the_last_node_does_not_wait_for_a_write_that_waits_for_ownership() {
     let mut cluster = Nodes::form(3, 16).await;
@@ -319,7 +319,7 @@ async fn a_program_ends_when_its_node_has_left() {
     cluster.stop().await;
 }
 
-/// The log does not reach a node any more whose server stops, so the node cannot apply these writes.
+/// A node whose server is stopping receives no more Raft entries, so it cannot apply these writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_through_a_stopping_node_do_not_delay_its_stop() {
     let mut cluster = Nodes::steady(3, 16).await;

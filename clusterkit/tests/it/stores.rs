@@ -1,4 +1,4 @@
-//! Tests of programs that set their store: the reaction of the cluster to a store that is lost or
+//! Tests of applications that set their store: the reaction of the cluster to a store that is lost or
 //! old.
 
 use std::io;

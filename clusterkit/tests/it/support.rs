@@ -13,8 +13,8 @@ use tracing_subscriber::EnvFilter;
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
-/// The profile of a test that expects no election and no expired lease but those it causes. With the default, a pause of the
-/// machine of 0.3 s starts an election.
+/// The profile of a test that expects no election and no expired lease but those it causes. With the default, a pause
+/// of the machine of 0.3 s starts an election.
 const STEADY: Profile = Profile::Wan;
 
 /// Several nodes and their directories.
@@ -129,7 +129,7 @@ pub(crate) async fn steady_cluster(
     TestCluster::start_with(count, change).await.unwrap()
 }
 
-/// Returns whether every partition has as many in-sync copies as `nodes` nodes allow.
+/// Returns whether every partition has as many in-sync replicas as `nodes` nodes allow.
 pub(crate) fn is_settled(node: &ClusterKit, nodes: usize) -> bool {
     let topology = node.topology();
     let copies = (topology.replication_factor() as usize).min(nodes);
@@ -156,7 +156,7 @@ pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) 
     );
 }
 
-/// Takes this long, like a job of a program.
+/// Takes this long, like a job of an application.
 pub(crate) async fn work_for(duration: Duration) {
     let _ = tokio::time::timeout(duration, std::future::pending::<()>()).await;
 }

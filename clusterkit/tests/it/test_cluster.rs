@@ -1,4 +1,4 @@
-//! The cluster that programs use in their own tests.
+//! The cluster that applications use in their own tests.
 
 use clusterkit::testing::TestCluster;
 use clusterkit::{Clock, ClusterKit, Instant, SystemClock};

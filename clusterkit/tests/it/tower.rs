@@ -266,7 +266,7 @@ async fn an_answer_is_sent_to_its_end_while_the_server_stops() {
     assert!(in_time);
 }
 
-/// Neither an answer without an end nor a client that does not answer keeps a server from its stop.
+/// Neither an endless response nor an unresponsive client blocks the shutdown of a server.
 #[tokio::test]
 async fn a_server_stops_although_streams_and_clients_do_not_end() {
     let endless = || async {
@@ -291,7 +291,7 @@ async fn a_server_stops_although_streams_and_clients_do_not_end() {
     silent.readable().await.unwrap();
     assert!(server.shutdown(LIMIT).await, "the limit was not needed");
     let mut rest = Vec::new();
-    // The reader can tell that the answer is not complete.
+    // The reader can tell that the response is truncated.
     let _ = reader.read_to_end(&mut rest).await;
     assert!(!rest.ends_with(b"0\r\n\r\n"));
 }
@@ -315,7 +315,7 @@ async fn the_endpoints_can_stand_in_a_server_of_the_program() {
     let put = HttpRequest::new(Method::Put, "/cluster/v1/data/colour").body("blue");
     assert_eq!(status(put).await, 200);
     assert_eq!(&*node.get_data("colour").unwrap().value, b"blue");
-    // Neither the paths of other nodes nor those of the program are there.
+    // Neither the paths of other nodes nor those of the application are there.
     assert_eq!(
         status(HttpRequest::post("/cluster/peer/v1/vote")).await,
         404

@@ -34,10 +34,10 @@ use crate::member::peer_addresses::Routes;
 use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
-/// How long a node asks one cluster for admission before it looks for other clusters again.
+/// How long a node requests admission from one cluster before it looks for other clusters again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long other nodes have at least for their answers, also when the time to join is nearly over.
+/// The minimum timeout of a round of requests, even when the join timeout has nearly expired.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 
 /// Resumes the membership that this directory belongs to, unless another process runs on a copy of
@@ -48,7 +48,7 @@ pub(super) async fn resume(
     raft_id: RaftId,
     steps: &mut Steps,
 ) -> Result<Task<()>, Aborted> {
-    // A node that answers is not given up.
+    // A recovery must not remove a node that is reachable, so wait longer for responses.
     let limit = match is_recovery_ordered(&*inner.local.storage) {
         Ok(true) => IDENTIFY_LIMIT,
         _ => RETURN_LIMIT,
@@ -64,7 +64,7 @@ pub(super) async fn resume(
             Next::Abandon => return Err(abandon(inner)),
             Next::GivenUp(member) => {
                 let reason = format!(
-                    "the cluster lost its majority and went on without this node, says node `{}`",
+                    "the cluster lost its quorum and went on without this node, says node `{}`",
                     member.node
                 );
                 return Err(StartError::Join(JoinError::Removed { reason }).into());
@@ -83,19 +83,19 @@ pub(super) async fn resume(
             next => tracing::debug!(?next, "looking for another process of this node"),
         }
     }
-    steps.ended("asking the known members");
+    steps.ended("contacting the known members");
     record_member(&inner.local, cluster, raft_id)?;
     begin_generation(inner, raft_id)?;
     open_control(inner, cluster, raft_id).await?;
-    steps.ended("opening the log");
+    steps.ended("opening the Raft log");
     let view = inner.view();
     if raft_id == RaftId::BOOTSTRAP && view.state.cluster().is_none() {
-        // The previous process died while it formed the cluster, so no other node can have joined.
+        // The previous process died while it bootstrapped the cluster, so no other node can have joined.
         bootstrap(inner).await?;
     }
     let (given, current) = (inner.local.spec.feature_level, view.state.feature_level());
     if given < current {
-        // The log in its own directory already shows that the cluster uses features that this node
+        // The Raft log in its own directory already shows that the cluster uses features that this node
         // does not announce.
         let id = inner.local.spec.id.clone();
         let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
@@ -104,7 +104,7 @@ pub(super) async fn resume(
     Ok(start_driver(inner, cluster, raft_id, false)?)
 }
 
-/// Goes on without the nodes that an operator has given up, if there are any.
+/// Starts a new generation without the lost nodes, if an operator has ordered a recovery.
 fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
     let now = inner.clock.now();
     let is_reachable = |node| inner.discovery.search().has_met(node, now);
@@ -122,12 +122,12 @@ fn begin_generation(inner: &Inner, me: RaftId) -> Result<(), StartError> {
     tracing::warn!(
         without = gone.join(", "),
         partitions_with_lost_writes = lost.len(),
-        "the cluster goes on in a new generation"
+        "recovered from the lost quorum: the cluster continues in a new generation"
     );
     Ok(())
 }
 
-/// Looks for a cluster, and forms or joins one.
+/// Looks for a cluster, and bootstraps or joins one.
 pub(super) async fn bootstrap_or_join(
     inner: &Arc<Inner>,
     steps: &mut Steps,
@@ -144,12 +144,12 @@ pub(super) async fn bootstrap_or_join(
     let mut backoff = ROUND_PAUSE.0;
     let (mut admission, mut unverified) = (None, None::<String>);
     loop {
-        // A node that expects others waits for them without a limit.
+        // A node that expects others waits for them without a timeout.
         let left = match settings.expect {
             0 | 1 => (begun + settings.join_timeout).saturating_since(inner.clock.now()),
             _ => Duration::MAX,
         };
-        // Also the last round tells why the node does not get in, not only that its time is over.
+        // The last round, too, should yield the reason for the failure, and not just a timeout.
         let round = left.max(ROUND_TIMEOUT_MIN);
         let unreachable = inner
             .discovery
@@ -173,7 +173,7 @@ pub(super) async fn bootstrap_or_join(
                 record_member(&inner.local, cluster, RaftId::BOOTSTRAP)?;
                 open_control(inner, cluster, RaftId::BOOTSTRAP).await?;
                 bootstrap(inner).await?;
-                steps.ended("forming a new one");
+                steps.ended("bootstrapping a new one");
                 return Ok(start_driver(inner, cluster, RaftId::BOOTSTRAP, true)?);
             }
             Next::Copy(original) => {
@@ -181,10 +181,10 @@ pub(super) async fn bootstrap_or_join(
             }
             Next::Join(through) => {
                 let limit = ADMISSION_TIMEOUT.min(round);
-                // On new connections, a secured cluster introduces its authority. The leader is recognised by it.
+                // A secured cluster introduces its CA on new connections. The node needs it to authenticate the leader.
                 inner.transport.reconnect();
                 match request_admission(inner, through.clone(), limit).await {
-                    // Without a certificate, the node asks again: the cluster then returns the same member.
+                    // Without a certificate, the node retries: the cluster then returns the same member.
                     Ok((cluster, raft_id)) => {
                         match inner.security.first_certificate(&through).await {
                             Ok(()) => {
@@ -229,8 +229,8 @@ pub(super) async fn bootstrap_or_join(
     }
 }
 
-/// Starts the task that drives the part of this node in its cluster. `has_bootstrapped`: whether this
-/// process has just formed the cluster, so that there is no earlier leader.
+/// Starts the driver task. `has_bootstrapped`: whether this process has just bootstrapped the cluster, so that there is
+/// no earlier leader.
 fn start_driver(
     inner: &Arc<Inner>,
     cluster: ClusterId,
@@ -306,7 +306,7 @@ async fn open_control(
     Ok(())
 }
 
-/// Forms the cluster, with this node as its only member.
+/// Bootstraps the cluster, with this node as its only member.
 async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
     let config = inner.settings.config.clone();
     let formed = inner

@@ -20,7 +20,7 @@ impl From<StartError> for Aborted {
             StartError::Join(JoinError::Dismissed { reason }) => {
                 tracing::info!(
                     %reason,
-                    "the cluster does not have the member of this data directory any more: joining as a new node"
+                    "the member of this data directory is no longer in the cluster: joining as a new node"
                 );
                 Self::JoinAsNew(Forget::Member)
             }
@@ -35,7 +35,7 @@ pub(super) fn abandon(inner: &Inner) -> Aborted {
     let others = inner.discovery.search().members_met(now);
     tracing::info!(
         ?others,
-        "other nodes have formed another cluster: joining that one"
+        "other nodes have bootstrapped another cluster: joining that one"
     );
     Aborted::JoinAsNew(Forget::Cluster(others))
 }

@@ -1,4 +1,4 @@
-//! Tells the operator what a starting node waits for, in the log and in the response to a readiness probe.
+//! Tells the operator what a starting node waits for, in log lines and in the response to a readiness probe.
 
 use std::sync::PoisonError;
 use std::time::Duration;

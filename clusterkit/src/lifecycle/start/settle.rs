@@ -20,8 +20,8 @@ use crate::member::inner::Inner;
 /// background.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Waits until this process takes part in a settled cluster, and until the log shows it. Gives up the
-/// latter when no leader answers: then the node announces itself later.
+/// Waits until the cluster is final, and until the Raft state shows this process. Skips the latter if no leader is
+/// reachable: the node then announces itself later.
 pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Aborted> {
     agree(inner).await?;
     steps.ended("agreeing on one cluster");
@@ -30,7 +30,7 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Abort
         announced(inner).await?;
         steps.ended("announcing the process");
         catch_up(inner).await?;
-        steps.ended("receiving the log");
+        steps.ended("receiving the Raft log");
         Ok(())
     };
     tokio::select! {
@@ -41,8 +41,7 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Abort
     }
 }
 
-/// Waits until the log shows this process, or refuses it. Returns after [`ANNOUNCE_TIMEOUT`] in any
-/// case.
+/// Waits until the cluster accepts or refuses this process, for at most [`ANNOUNCE_TIMEOUT`].
 async fn announced(inner: &Inner) -> Result<(), StartError> {
     let mut changes = inner.member.changes.subscribe();
     let announcing = async {
@@ -51,7 +50,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
                 let refusal = match &member.status {
                     Participation::Member => return Ok(()),
                     Participation::Left | Participation::Superseded => Some(JoinError::Removed {
-                        reason: format!("{} is no member any more", inner.local.spec.id),
+                        reason: format!("{} is no longer a member", inner.local.spec.id),
                     }),
                     Participation::Refused(refusal, reason) => {
                         Some(refused(*refusal, reason.clone()))
@@ -141,7 +140,7 @@ async fn catch_up(inner: &Inner) -> Result<(), StartError> {
         Err(_) => Err(StartError::Join(JoinError::Timeout {
             after: limit,
             attempts: vec![String::from(
-                "the cluster admitted this node, but did not send it the log in time",
+                "the cluster admitted this node, but did not send it the Raft log in time",
             )],
         })),
     }

@@ -17,7 +17,7 @@ use clusterkit_tls::{Anchors, Authenticator, Token};
 use super::{Credentials, Known};
 
 impl Credentials {
-    /// Decides who has the key in `proof`.
+    /// Returns the principal that holds the key in `proof`.
     pub(crate) fn authenticate(&self, proof: &KeyProof) -> Result<Standing, Stranger> {
         self.with_trust(|trust, now| trust.judge(proof, now))
     }
@@ -35,9 +35,9 @@ impl Credentials {
         check(&trust, self.clock.wall())
     }
 
-    /// Returns who sends the request with this head.
+    /// Authenticates the sender of an HTTP request from its head.
     pub(crate) fn access(&self, head: &Request) -> Access {
-        // Other texts in this header are for the program.
+        // Other values of this header belong to the application.
         let given = head.header("authorization");
         let given = given.and_then(clusterkit_http::input::bearer);
         let given = given.filter(|text| text.starts_with("ck1_"));
@@ -49,7 +49,7 @@ impl Credentials {
             (Proof::Plain, None) => return Access::Plain { may_read: false },
             (_, Some(token)) => match token.parse::<Token>() {
                 Ok(token) if token.grant() == Grant::Join => {
-                    let advice = "this token is only for joining: make another one for requests";
+                    let advice = "this token is only for joining: create another one for requests";
                     return Access::Unproven(String::from(advice));
                 }
                 Ok(token) => {
@@ -73,7 +73,7 @@ impl Credentials {
             Err(unknown @ Stranger::Token(TokenFlaw::Unknown)) => {
                 Access::Later(unknown.to_string())
             }
-            // The log of this node may still be closed.
+            // This node may not have opened its Raft log yet.
             Err(error) if !self.state().is_secured() => Access::Later(error.to_string()),
             Err(error) => {
                 let state = self.state();
@@ -100,7 +100,7 @@ impl Authenticator for Credentials {
             .cloned()
             .collect();
         authorities.extend(learned);
-        // A token that has ended is recognised, too: its holder learns why it does not count.
+        // Expired and revoked tokens are recognised too, so that their holders learn why they are rejected.
         let tokens = state.security().tokens.iter();
         let mut tokens: Vec<TokenId> = tokens.map(|token| token.id).collect();
         match state.is_secured() {
@@ -121,12 +121,12 @@ impl Authenticator for Credentials {
         if **self.shown.load() != *self.state().security()
             && let Err(error) = self.update_keyring()
         {
-            tracing::warn!(%error, "new certificates cannot be shown");
+            tracing::warn!(%error, "could not install the new certificates");
         }
     }
 
     fn introduced(&self, authority: Authority) {
-        // A member learns its authorities from the log alone.
+        // A member learns its CAs only from the Raft log.
         if !self.is_certified() {
             let mut kept = self.known.load().kept.clone();
             kept.authorities = vec![authority];
@@ -139,14 +139,14 @@ impl Authenticator for Credentials {
             Ok(found) => found,
             Err(_) if !self.is_certified() => {
                 let text = "the node at this address does not know the token: it is a wrong address, another cluster, or a \
-                    machine in between";
+                    man in the middle";
                 return Err(String::from(text));
             }
             Err(error) => return Err(error.to_string()),
         };
         match (expect, found) {
             (Expect::Holder(key), _) if key != proof.key => Err(String::from(
-                "the node at this address has another key than the one that it announced",
+                "the node at this address has a different key from the one that it announced",
             )),
             (
                 Expect::Member(wanted),
@@ -154,14 +154,14 @@ impl Authenticator for Credentials {
             ) => match found == wanted {
                 true => Ok(()),
                 false => Err(format!(
-                    "member {found} answers in place of member {wanted}"
+                    "member {found} responded instead of member {wanted}"
                 )),
             },
             (
                 Expect::Any | Expect::Holder(_),
                 Standing::Member(_) | Standing::Newer(_) | Standing::Joining(_),
             ) => Ok(()),
-            _ => Err(String::from("the other end is not the expected member")),
+            _ => Err(String::from("the peer is not the expected member")),
         }
     }
 }

@@ -10,11 +10,11 @@ use clusterkit_tls::{AuthorityKey, KeyError, MemberCertificate, NodeKey};
 use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, save};
 use crate::security::keygen::new_key;
 
-/// The most keys of authorities that a node keeps.
+/// The maximum number of CA keys that a node stores.
 const CA_KEYS_MAX: usize = 8;
 
 impl Credentials {
-    /// Makes the authority of the new cluster `cluster`, and a certificate for this node, its first member.
+    /// Creates the CA of the new cluster `cluster`, and a certificate for this node, its first member.
     pub(crate) fn bootstrap(
         &self,
         cluster: ClusterId,
@@ -48,7 +48,7 @@ impl Credentials {
         })
     }
 
-    /// Returns the newest authority, if this node has its key.
+    /// Returns the newest CA, if this node holds its key.
     pub(crate) fn authority(&self) -> Option<(Authority, AuthorityKey)> {
         let (known, state) = (self.known.load(), self.state());
         let newest = authorities(&known, &state).last()?;
@@ -60,19 +60,19 @@ impl Credentials {
         Some((newest.clone(), key))
     }
 
-    /// Keeps the key of the newest authority, which another node has sent.
+    /// Stores the key of the newest CA, which another node has sent.
     pub(crate) fn store_ca_key(&self, secret: &[u8]) -> Result<(), CredentialsError> {
         let (known, state) = (self.known.load(), self.state());
         let key = NodeKey::read(secret)?.id();
         let newest = authorities(&known, &state).last();
         if newest.is_none_or(|authority| authority.key != key) {
-            let text = String::from("it is not that of the newest authority");
+            let text = String::from("it is not the key of the newest CA");
             return Err(KeyError::Damaged(text).into());
         }
         self.add_ca_secret(secret)
     }
 
-    /// Keeps the key of an authority, before the log has the authority: otherwise a crash could lose it.
+    /// Stores a CA key. Call it before proposing the CA: otherwise a crash could lose the key.
     pub(crate) fn add_ca_secret(&self, secret: &[u8]) -> Result<(), CredentialsError> {
         let current = self.authority().map(|(_, key)| key.key().secret());
         self.ca_secrets.rcu(|known| {
@@ -88,7 +88,7 @@ impl Credentials {
         Ok(self.save_ca_secrets()?)
     }
 
-    /// Forgets the key of an authority that the log has refused. Later saves remove it from the disk.
+    /// Removes the key of a CA whose proposal was rejected. The next save removes it from the disk.
     pub(crate) fn remove_ca_secret(&self, secret: &[u8]) {
         self.ca_secrets.rcu(|known| {
             let left = known.iter().filter(|it| **it != secret);
@@ -96,7 +96,7 @@ impl Credentials {
         });
     }
 
-    /// Forgets the keys of authorities that were replaced.
+    /// Deletes the keys of CAs that were replaced.
     pub(crate) fn remove_retired_ca_keys(&self) -> Result<(), CredentialsError> {
         let state = self.state();
         let is_current = |secret: &&Vec<u8>| {

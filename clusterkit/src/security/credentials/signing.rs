@@ -1,4 +1,4 @@
-//! How a node that has the key of the authority signs certificates.
+//! Issues member certificates, on a node that holds the CA key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,21 +11,22 @@ use clusterkit_tls::{MemberCertificate, key_id};
 use super::{Certified, Credentials, authorities};
 use crate::config::address::HostPort;
 
-/// Times in the log that are further away do not count. Some clients refuse certificates that are valid for years.
+/// Event timestamps that are further from the wall clock are ignored: some clients reject certificates that are valid
+/// for years.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 impl Credentials {
-    /// Signs a certificate for the member whose key stands in the log with this public half.
+    /// Issues a certificate for the member that has this public key in the Raft state.
     pub(crate) fn certify(&self, public: &[u8]) -> Result<Certified, String> {
         let state = self.state();
         let (_, authority) = self
             .authority()
-            .ok_or("this node does not have the key of the authority")?;
+            .ok_or("this node does not hold the CA key")?;
         let cluster = state.cluster().ok_or("this node has no cluster yet")?;
         let key = key_id(public);
         let node = state
             .member_with(&key)
-            .ok_or("no member in the log of this node has that key")?;
+            .ok_or("no member known to this node has that key")?;
         let member = node.raft_id;
         let own = [&*node.address, node.peer_address()];
         let own = own.map(|address| HostPort::parse("address", address));
@@ -44,7 +45,8 @@ impl Credentials {
             hosts: &hosts.into_iter().collect::<Vec<_>>(),
         };
         let at = self.clock.wall();
-        // Clients go by dates. So that a node with a wrong clock does not shut them out, the time in the log counts, too.
+        // Clients check the validity period. It also covers the timestamps in the Raft log, so that a node with a wrong
+        // clock does not lock them out.
         let skew = |it: UnixMillis| it.saturating_since(at).max(at.saturating_since(it));
         let times = || {
             let in_log = state.events().map(|event| event.at);

@@ -1,4 +1,4 @@
-//! Reads the records that earlier builds have left in the data directory.
+//! Checks that the persisted records of every feature level can be read.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -53,7 +53,7 @@ fn records_of_every_feature_level_can_be_read() {
     check("farewell", (cluster, farewell));
 }
 
-/// Builds before feature level 4 kept the key of the authority beside that of the node.
+/// Records below feature level 4 have the CA key beside that of the node.
 #[test]
 fn the_key_of_the_authority_moves_from_its_former_place() {
     let dir = tempfile::tempdir().unwrap();
