@@ -195,7 +195,10 @@ async fn may_stop_lists_the_partitions_that_would_be_lost() {
     assert_eq!(shown["risks"][0]["risk"], "no_copy");
     assert_eq!(shown["risks"][0]["partitions"][0], 0);
     let text = shown["risks"][0]["text"].as_str().unwrap();
-    assert!(text.starts_with("no live in-sync replica would be left of "), "{text}");
+    assert!(
+        text.starts_with("no live in-sync replica would be left of "),
+        "{text}"
+    );
     let read: MayStopDocument = answer.json("").unwrap();
     assert_eq!(serde_json::to_value(&read).unwrap(), shown);
     assert_eq!(read.nodes.len(), 3);

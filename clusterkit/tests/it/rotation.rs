@@ -57,7 +57,7 @@ async fn clients_go_on_while_the_authority_is_replaced() {
     let overlap = Overlap::For(Duration::from_secs(8));
     let end = admin.rotate_authority(overlap).await.unwrap().unwrap();
     let refused = admin.rotate_authority(overlap).await.unwrap_err();
-    assert!(refused.to_string().contains("still counts"), "{refused}");
+    assert!(refused.to_string().contains("still trusted"), "{refused}");
     let new = admin.create_token(read, "new").await.unwrap();
     cluster.nodes[0].read_barrier().await.unwrap();
     cluster.nodes[2].read_barrier().await.unwrap();

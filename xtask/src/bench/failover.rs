@@ -430,7 +430,7 @@ mod tests {
             &mut notes,
             "node-2",
             300,
-            " a node does not answer and was marked down node=node-1",
+            " a node is unreachable and was marked down node=node-1",
         );
         for (partition, at) in [(5, 310), (4, 320)] {
             assert!(!notes.is_complete());

@@ -236,7 +236,7 @@ mod tests {
         let mut seen = Seen::default();
         for text in [
             "INFO clusterkit::lead: this node leads the cluster term=2",
-            "WARN clusterkit::logging: a node does not answer and was marked down node=node-2",
+            "WARN clusterkit::logging: a node is unreachable and was marked down node=node-2",
             "WARN clusterkit::lead: no heartbeats reach this leader, but other members still reach the node: not marking it down nodes=node-2",
             "INFO started",
         ] {
