@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::text::describe;
 use clusterkit_core::topology::Topology;
-use clusterkit_http::api::TopologyDocument;
+use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvents};
 use clusterkit_http::net::{DnsCache, Network, TcpNetwork};
 use clusterkit_tls::{Secured, Token};
@@ -133,6 +133,8 @@ impl TopologySource for HttpSource {
     ) -> Result<Box<dyn TopologyFeed>, SourceError> {
         let target = format!("/v1/watch?after={}", base.epoch());
         let request = HttpRequest::get(target).within(self.limits.request);
+        // An older node ignores this header, and sends whole topologies.
+        let request = request.header("prefer", "deltas");
         match self
             .http
             .events(address, request, self.limits.silence)
@@ -141,6 +143,7 @@ impl TopologySource for HttpSource {
             Ok(events) => Ok(Box::new(HttpFeed {
                 address: address.to_owned(),
                 events,
+                base,
             })),
             // The node responds, but not with a stream: it runs an older release, or a proxy is in between.
             Err(error @ (HttpError::Protocol { .. } | HttpError::Status { .. }))
@@ -167,27 +170,31 @@ fn is_refusal(error: &HttpError) -> bool {
 struct HttpFeed {
     address: String,
     events: ServerEvents,
+    /// The last topology of this stream, to which the next delta applies.
+    base: Arc<Topology>,
 }
 
 #[async_trait]
 impl TopologyFeed for HttpFeed {
     async fn next(&mut self) -> Result<Arc<Topology>, SourceError> {
-        match self.events.next().await {
-            Ok(Some(event)) => {
-                let document = serde_json::from_str(&event.data).map_err(|error| {
-                    SourceError::Unavailable {
-                        address: self.address.clone(),
-                        message: format!("an event is not a valid topology: {error}"),
-                    }
-                })?;
-                read(&self.address, &document)
-            }
-            Ok(None) => Err(SourceError::Unavailable {
-                address: self.address.clone(),
-                message: "it closed the stream".to_owned(),
-            }),
-            Err(error) => Err(unavailable(&self.address, &error)),
-        }
+        let ended = |message: String| SourceError::Unavailable {
+            address: self.address.clone(),
+            message,
+        };
+        let event = self.events.next().await;
+        let event = event.map_err(|error| unavailable(&self.address, &error))?;
+        let event = event.ok_or_else(|| ended("it closed the stream".to_owned()))?;
+        let invalid =
+            |error: &dyn Display| ended(format!("an event is not a valid topology: {error}"));
+        self.base = if event.kind == "delta" {
+            let delta: TopologyDelta =
+                serde_json::from_str(&event.data).map_err(|it| invalid(&it))?;
+            Arc::new(delta.apply(&self.base).map_err(|it| invalid(&it))?)
+        } else {
+            let document = serde_json::from_str(&event.data).map_err(|it| invalid(&it))?;
+            read(&self.address, &document)?
+        };
+        Ok(Arc::clone(&self.base))
     }
 }
 

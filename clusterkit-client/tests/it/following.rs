@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use clusterkit_client::Client;
+use clusterkit_client::{Client, Topology};
 use clusterkit_core::id::Epoch;
+use clusterkit_http::api::TopologyDelta;
 
 use crate::node::{Cluster, FakeNode, Manner, soon, three};
 
@@ -19,6 +20,38 @@ async fn a_change_is_pushed() {
     assert_eq!(topology.locate(b"a").unwrap().primary.id, "node-2");
     let fetches: u32 = nodes.iter().map(|node| node.asked().fetches).sum();
     assert_eq!(fetches, 1, "connecting fetched once, the rest was pushed");
+}
+
+#[tokio::test]
+async fn deltas_are_applied_and_one_with_another_base_ends_the_watch() {
+    let node = FakeNode::start(Manner::Streams).await;
+    let mut cluster = Cluster::at(vec![node.address.clone(); 3]);
+    node.publish(&cluster.topology());
+    let client = soon(Client::connect([&node.address])).await.unwrap();
+    let mut mark_down = |id: u64| {
+        let base = cluster.topology();
+        cluster.epoch += 1;
+        cluster.down.push(id);
+        // The rows stay the same.
+        let mut next = cluster.topology().parts();
+        next.rows = base.parts().rows;
+        let delta = TopologyDelta::between(&base, &Topology::new(next).unwrap());
+        serde_json::to_string(&delta.unwrap()).unwrap()
+    };
+    for id in [2, 3] {
+        node.publish_text(mark_down(id));
+        let topology = soon(client.wait_for_epoch(Epoch(id))).await;
+        let down = topology.nodes().iter().filter(|it| !it.status.is_live());
+        assert_eq!(down.count() as u64, id - 1);
+    }
+    assert_eq!(node.asked().watches, 1);
+
+    let _lost = mark_down(1);
+    node.publish_text(mark_down(1));
+    node.until_asked(|asked| asked.watches > 1).await;
+    assert_eq!(client.topology().epoch(), Epoch(3));
+    node.publish(&cluster.topology());
+    soon(client.wait_for_epoch(Epoch(5))).await;
 }
 
 #[tokio::test]

@@ -160,6 +160,7 @@ async fn serve(
                 .split(' ')
                 .next()
                 .unwrap();
+            assert!(head.contains("prefer: deltas\r\n"), "{head}");
             watched(stream, after.parse().unwrap(), document, asked).await;
             return;
         } else {
@@ -191,7 +192,9 @@ async fn watched(
         let text = documents.borrow_and_update().clone();
         if epoch_of(&text) > after {
             after = epoch_of(&text);
-            let event = format!("event: topology\nid: {after}\ndata: {text}\n\n");
+            let is_delta = text.contains("base_epoch");
+            let kind = if is_delta { "delta" } else { "topology" };
+            let event = format!("event: {kind}\nid: {after}\ndata: {text}\n\n");
             if stream.write_all(event.as_bytes()).await.is_err() {
                 break;
             }

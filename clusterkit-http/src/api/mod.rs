@@ -1,10 +1,11 @@
 //! All JSON documents that ClusterKit sends or receives. No other module defines any.
 //!
 //! [`compat`] has the exact documents of the Go releases, [`v1`] has those of the current API, and [`Problem`] is the
-//! error document. The documents are plain data. Only [`TopologyDocument`] can be converted back, to a
-//! [`clusterkit_core::topology::Topology`].
+//! error document. The documents are plain data. Only [`TopologyDocument`] and [`TopologyDelta`] can be converted
+//! back, to a [`clusterkit_core::topology::Topology`].
 
 pub mod compat;
+mod delta;
 mod events;
 mod operations;
 mod placement;
@@ -16,6 +17,7 @@ mod topology;
 pub mod v1;
 
 pub use clusterkit_core::text::{counted, describe};
+pub use delta::TopologyDelta;
 pub use problem::{LeaderHint, Problem, ProblemCode};
 pub use text::{go_duration, rfc3339};
 pub use topology::{MemberDocument, TopologyDocument};

@@ -1,7 +1,7 @@
 //! `/v1/topology`: converts the published topology to a compact document, and back.
 //!
 //! The document has a table of nodes, and arrays of positions in this table. 256 partitions on 5 nodes take
-//! about 4 kB. `/v1/watch` sends the same document.
+//! about 4 kB. `/v1/watch` sends the same document, or a `delta`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::compat::HashConfigDocument;
 /// The position for "no node".
 const NO_NODE: i32 = -1;
 
-/// `GET /v1/topology`, and every event of `GET /v1/watch`.
+/// `GET /v1/topology`, and the event `topology` of `GET /v1/watch`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

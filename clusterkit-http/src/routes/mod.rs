@@ -100,6 +100,7 @@ pub struct ClusterApi {
     errors: AtomicU64,
     durations: Durations,
     topology: Arc<Rendered>,
+    delta: Arc<watch::RenderedDelta>,
     cluster: Rendered,
     /// How many replicas each node should hold in the topology with this epoch.
     shares: Mutex<(Epoch, Shares)>,
@@ -159,6 +160,7 @@ impl ClusterApi {
             errors: AtomicU64::new(0),
             durations: Durations::of_requests(),
             topology: Arc::default(),
+            delta: Arc::default(),
             cluster: Rendered::default(),
             shares: Mutex::default(),
         }

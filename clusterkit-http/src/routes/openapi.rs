@@ -128,6 +128,12 @@ fn operation(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator)
             "description": "The revision that the value must have, in quotes.",
         }));
     }
+    if matches!(endpoint, Endpoint::Watch) {
+        parameters.push(json!({
+            "name": "prefer", "in": "header", "schema": { "type": "string" },
+            "description": "With `deltas`, the stream may send `delta` events: see docs/http-api.md.",
+        }));
+    }
     let mut responses = Map::new();
     for (status, content) in outcomes {
         let description = match status {

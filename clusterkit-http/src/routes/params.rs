@@ -101,6 +101,12 @@ pub(super) fn accepts(request: &Request, kind: &str) -> bool {
         .is_some_and(|accepted| accepted.to_ascii_lowercase().contains(kind))
 }
 
+/// Returns whether the header `Prefer` (RFC 7240) lists `preference`.
+pub(super) fn prefers(request: &Request, preference: &str) -> bool {
+    let mut listed = request.header("prefer").unwrap_or_default().split(',');
+    listed.any(|it| it.trim().eq_ignore_ascii_case(preference))
+}
+
 /// Returns the `ETag` of `epoch`.
 pub(super) fn etag(epoch: Epoch) -> String {
     planted!(EtagNeverChanges => let epoch = Epoch(1));

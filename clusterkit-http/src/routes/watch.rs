@@ -3,13 +3,14 @@
 //! A stream produces data only when its connection can send it. So a slow watcher does not delay others, and
 //! its next document is always the newest topology.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::event::Event;
 use clusterkit_core::id::{Epoch, EventSeq};
+use clusterkit_core::topology::Topology;
 use futures_util::{Stream, stream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -17,10 +18,10 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::access::Reader;
 use super::endpoint::Endpoint;
 use super::legacy::NO_EPOCH;
-use super::params::{self, accepts, etag, none_match, not_modified};
-use super::{ClusterApi, Rendered, RouteResult};
+use super::params::{self, accepts, etag, none_match, not_modified, prefers};
+use super::{ClusterApi, Formed, Rendered, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
-use crate::api::{Problem, ProblemCode};
+use crate::api::{Problem, ProblemCode, TopologyDelta};
 use crate::clock;
 use crate::server::{Request, Response};
 
@@ -57,14 +58,19 @@ impl ClusterApi {
             return self.long_poll(request, after).await;
         }
         let interval_ms = params::number(request, "interval_ms", 0, &(0..=INTERVAL_MAX_MS))?;
-        let control = self.formed()?.control;
+        let Formed { control, view } = self.formed()?;
         let permit = self.watcher()?;
+        let deltas = prefers(request, "deltas").then(|| Deltas {
+            base: (view.topology.epoch() == after).then(|| Arc::clone(&view.topology)),
+            rendered: Arc::clone(&self.delta),
+        });
         let watch = TopologyWatch {
             interval: Duration::from_millis(interval_ms),
             next_at: clock::now(),
             reader: self.reader(request),
             control,
             rendered: Arc::clone(&self.topology),
+            deltas,
             known: after,
             keep_alive: self.limits.keep_alive_interval,
             _permit: permit,
@@ -204,6 +210,8 @@ struct TopologyWatch {
     reader: Reader,
     control: Arc<dyn ControlPlane>,
     rendered: Arc<Rendered>,
+    /// `None` unless the client has asked for deltas.
+    deltas: Option<Deltas>,
     known: Epoch,
     /// The minimum interval between two documents, and when the next one may be sent.
     interval: Duration,
@@ -229,10 +237,41 @@ fn topologies(watch: TopologyWatch) -> impl Stream<Item = Bytes> + Send {
         }
         watch.known = view.topology.epoch();
         watch.next_at = clock::now() + watch.interval;
-        let written = watch.rendered.topology(&view.topology);
-        let part = event("topology", watch.known.value(), &written);
-        Some((part, watch))
+        let delta = watch
+            .deltas
+            .as_mut()
+            .and_then(|it| it.advance(&view.topology));
+        let (kind, written) = match delta {
+            Some(delta) => ("delta", delta),
+            None => ("topology", watch.rendered.topology(&view.topology)),
+        };
+        Some((event(kind, watch.known.value(), &written), watch))
     })
+}
+
+/// The state of a watch that sends deltas. It needs no history: a slow client gets one delta over several epochs.
+struct Deltas {
+    /// The topology that the client has, if this node knows it.
+    base: Option<Arc<Topology>>,
+    rendered: Arc<RenderedDelta>,
+}
+
+/// The last serialized delta with its two epochs, which all watchers that keep up share.
+pub(super) type RenderedDelta = Mutex<((Epoch, Epoch), Option<Bytes>)>;
+
+impl Deltas {
+    /// Makes `next` the base. Returns the delta to it, or `None` if the client needs the whole topology.
+    fn advance(&mut self, next: &Arc<Topology>) -> Option<Bytes> {
+        let base = self.base.replace(Arc::clone(next))?;
+        let epochs = (base.epoch(), next.epoch());
+        let mut last = self.rendered.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.0 != epochs {
+            let delta = TopologyDelta::between(&base, next);
+            let written = delta.and_then(|delta| serde_json::to_vec(&delta).ok());
+            *last = (epochs, written.map(Bytes::from));
+        }
+        last.1.clone()
+    }
 }
 
 /// A stream of events.

@@ -9,6 +9,7 @@
 mod changes;
 mod compat;
 mod damaged;
+mod deltas;
 mod exchange;
 mod fake;
 mod formats;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
-use clusterkit_http::api::TopologyDocument;
 use clusterkit_http::api::v1::{EventDocument, EventsDocument};
+use clusterkit_http::api::{TopologyDelta, TopologyDocument};
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse, ServerEvents};
 use clusterkit_http::routes::ApiLimits;
 use clusterkit_http::server::ServerLimits;
@@ -82,6 +82,35 @@ async fn a_watch_sends_the_topology_and_then_its_changes() {
     let mut up_to_date = served.open(&format!("/v1/watch?after={last}")).await;
     let next = served.change();
     assert_eq!(document(&mut up_to_date).await.epoch.value(), next);
+}
+
+#[tokio::test]
+async fn a_watch_that_prefers_deltas_gets_them_once_its_base_is_known() {
+    let served = Cluster::default().serve().await;
+    let open = async |after: u64| {
+        let request = HttpRequest::get(format!("/v1/watch?after={after}"));
+        let request = request.header("prefer", "wait=10, Deltas");
+        let opened = HttpClient::default()
+            .events(&served.address, request, LIMIT)
+            .await;
+        opened.unwrap()
+    };
+    let epoch = served.change();
+    let (mut current, mut stale) = (open(epoch).await, open(epoch - 1).await);
+    let mut topology = document(&mut stale).await.to_topology().unwrap();
+    for _ in 0..2 {
+        served.change();
+        let (base, expected) = (topology.clone(), served.node.control.topology());
+        for watch in [&mut current, &mut stale] {
+            let event = watch.next().await.unwrap().unwrap();
+            assert_eq!(event.kind, "delta");
+            assert_eq!(event.id, Some(expected.epoch().to_string()));
+            let delta: TopologyDelta = serde_json::from_str(&event.data).unwrap();
+            assert_eq!(delta.nodes.len(), 1);
+            topology = delta.apply(&base).unwrap();
+            assert_eq!(topology.parts(), expected.parts());
+        }
+    }
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ mod blocked;
 mod certificates;
 mod cluster;
 mod copying;
+mod deltas;
 mod deprecated;
 mod dns;
 mod fitness;

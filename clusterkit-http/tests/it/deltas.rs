@@ -1,0 +1,150 @@
+//! Deltas of the topology as values. `watch.rs` has the stream that carries them.
+
+use std::sync::Arc;
+
+use clusterkit_core::hash::{HashAlgorithm, HashConfig};
+use clusterkit_core::id::{ClusterId, Epoch, RaftId};
+use clusterkit_core::node::Node;
+use clusterkit_core::topology::{Topology, TopologyParts, TopologyRow};
+use clusterkit_http::api::{TopologyDelta, TopologyDocument};
+use fastrand::Rng;
+use serde_json::json;
+
+use crate::fake::{NOW, spec};
+
+const PARTITIONS: usize = 32;
+
+fn node(id: u64) -> Arc<Node> {
+    let spec = spec(&format!("node-{id}"), 1, "127.0.0.1:1");
+    Arc::new(Node::new(RaftId(id), spec, NOW))
+}
+
+fn first() -> TopologyParts {
+    let row = TopologyRow {
+        primary: Some(RaftId(1)),
+        ..TopologyRow::default()
+    };
+    TopologyParts {
+        cluster: ClusterId::from_bytes([7; 16]),
+        name: "test".into(),
+        generation: 0,
+        epoch: Epoch(1),
+        hash: HashConfig::new(HashAlgorithm::Xxh3_64),
+        replication_factor: 3,
+        nodes: vec![node(1), node(2), node(3)],
+        rows: vec![row; PARTITIONS],
+    }
+}
+
+fn built(parts: &TopologyParts) -> Topology {
+    Topology::new(parts.clone()).unwrap()
+}
+
+/// Changes one thing, so that each field is also the only difference between two topologies.
+fn mutate(parts: &mut TopologyParts, rng: &mut Rng) {
+    parts.epoch = Epoch(parts.epoch.0 + 1);
+    let at = rng.usize(..parts.nodes.len());
+    let id = parts.nodes[at].raft_id;
+    let row = &mut parts.rows[rng.usize(..PARTITIONS)];
+    let is_outside =
+        row.primary != Some(id) && !row.replicas.contains(&id) && !row.joining.contains(&id);
+    match rng.u8(..9) {
+        0 => parts.nodes.push(node(parts.epoch.0 + 3)),
+        1 if parts.nodes.len() > 2 => {
+            parts.nodes.remove(at);
+            for row in &mut parts.rows {
+                row.primary = row.primary.filter(|primary| *primary != id);
+                for list in [&mut row.replicas, &mut row.behind, &mut row.joining] {
+                    list.retain(|other| *other != id);
+                }
+            }
+        }
+        2 => Arc::make_mut(&mut parts.nodes[at]).spec.weight += 1,
+        3 => row.primary = is_outside.then_some(id),
+        4 if is_outside => row.replicas.push(id),
+        5 if is_outside => row.joining.push(id),
+        6 => row.behind = Vec::from_iter(rng.choice(row.replicas.clone())),
+        7 => row.replicas.reverse(),
+        _ => row.epoch = parts.epoch,
+    }
+}
+
+#[test]
+fn the_deltas_of_a_random_history_add_up_to_its_topology() {
+    let mut deltas = 0;
+    for seed in 0..20 {
+        let (mut rng, mut parts) = (Rng::with_seed(seed), first());
+        let (mut sent, mut client) = (built(&parts), built(&parts));
+        for _ in 0..100 {
+            // A slow watcher skips epochs.
+            for _ in 0..rng.u8(1..=3) {
+                mutate(&mut parts, &mut rng);
+            }
+            let next = built(&parts);
+            let whole = TopologyDocument::from(&next);
+            client = match TopologyDelta::between(&sent, &next) {
+                Some(delta) => {
+                    deltas += 1;
+                    let text = serde_json::to_string(&delta).unwrap();
+                    let received: TopologyDelta = serde_json::from_str(&text).unwrap();
+                    received.apply(&client).unwrap()
+                }
+                None => whole.to_topology().unwrap(),
+            };
+            assert_eq!(TopologyDocument::from(&client), whole, "seed {seed}");
+            sent = next;
+        }
+    }
+    assert!(deltas > 1_900, "{deltas}");
+}
+
+#[test]
+fn a_changed_setting_or_most_rows_need_the_whole_topology() {
+    let has_delta = |change: &dyn Fn(&mut TopologyParts)| {
+        let mut next = first();
+        change(&mut next);
+        TopologyDelta::between(&built(&first()), &built(&next)).is_some()
+    };
+    assert!(!has_delta(&|it| it.replication_factor = 2));
+    assert!(!has_delta(&|it| it.generation = 1));
+    assert!(!has_delta(&|it| it.name = "other".into()));
+    assert!(!has_delta(&|it| it.rows.truncate(8)));
+    let orphan =
+        |count: usize| move |it: &mut TopologyParts| it.rows[..count].fill(TopologyRow::default());
+    assert!(has_delta(&orphan(PARTITIONS / 2)));
+    assert!(!has_delta(&orphan(PARTITIONS / 2 + 1)));
+}
+
+#[test]
+fn a_delta_that_does_not_fit_its_base_is_refused() {
+    let apply = |field: &str, value| {
+        let mut delta = json!({
+            "cluster": "07".repeat(16), "base_epoch": 1, "epoch": 2,
+            "rows": [[5, 2, 2, [1], [1], [3]]],
+        });
+        delta[field] = value;
+        let delta: TopologyDelta = serde_json::from_value(delta).unwrap();
+        delta.apply(&built(&first())).map_err(|it| it.to_string())
+    };
+    let row = TopologyRow {
+        primary: Some(RaftId(2)),
+        replicas: vec![RaftId(1)],
+        behind: vec![RaftId(1)],
+        joining: vec![RaftId(3)],
+        epoch: Epoch(2),
+    };
+    assert_eq!(apply("later", json!(1)).unwrap().parts().rows[5], row);
+    for (field, value, error) in [
+        ("base_epoch", json!(0), "base_epoch is `0`, must be 1"),
+        ("cluster", json!("08".repeat(16)), "cluster is `0808"),
+        ("removed", json!([1]), "partition member is `1`"),
+        (
+            "rows",
+            json!([[32, 2, null, [], [], []]]),
+            "partition is `32`, must be below 32",
+        ),
+    ] {
+        let found = apply(field, value).unwrap_err();
+        assert!(found.starts_with(error), "{found}");
+    }
+}
