@@ -523,7 +523,7 @@ fn activated(state: &ClusterState) -> usize {
     here.count() + state.departed().len()
 }
 
-/// Returns whether the leader may choose the primaries anew now.
+/// Returns whether the leader may reassign the primaries now.
 pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
     let nodes = || state.nodes().map(|node| node.raft_id);
     // While a node hands its roles over and no node is eligible as primary, the present primaries stay.
@@ -577,7 +577,7 @@ fn revert(state: &ClusterState, wall: UnixMillis, decision: &mut LeaderDecision)
 }
 
 /// Switches moves whose copies are complete, unless the switch would reduce the number of live
-/// copies.
+/// replicas.
 fn switch(state: &ClusterState, wall: UnixMillis, decision: &mut LeaderDecision) {
     let stages = migrating(state, |id, _| state.can_switch(id));
     if !stages.is_empty() {

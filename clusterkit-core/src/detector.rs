@@ -217,7 +217,7 @@ pub struct Detector {
     asked: Option<Instant>,
     /// Whether the last confirmation of this leadership was too old when it was checked.
     unconfirmed: bool,
-    /// When this leadership began, until a majority confirms it for the first time.
+    /// When this leadership began, until a quorum confirms it for the first time.
     awaits_first_since: Option<Instant>,
 }
 
@@ -291,7 +291,7 @@ impl Detector {
         self.awaits_first_since = None;
     }
 
-    /// Returns whether a majority has confirmed this leader, and the last confirmation was recent when it was checked.
+    /// Returns whether a quorum has confirmed this leader, and the last confirmation was recent when it was checked.
     fn is_confirmed(&self) -> bool {
         planted!(CountUnconfirmedSilence => return !self.unconfirmed);
         !self.unconfirmed && self.awaits_first_since.is_none()

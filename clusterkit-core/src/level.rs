@@ -11,16 +11,16 @@ pub const LEVELS: &[(u32, &str)] = &[
     (0, "the first commands"),
     (
         1,
-        "the log names the leader of each term, and who asked for a change",
+        "the Raft log names the leader of each term, and who requested a change",
     ),
     (
         2,
-        "a planned change of a primary waits until its work has ended; primaries report copies that they do not reach",
+        "a planned change of a primary waits until its work has ended; primaries report unreachable replicas",
     ),
-    (3, "members have keys; the log has authorities and tokens"),
+    (3, "members have keys; the Raft log has CAs and tokens"),
     (
         4,
-        "the authority can be replaced; a new token can take the name of one that has ended; events tell what operators changed",
+        "the CA can be rotated; a new token can take the name of one that is no longer valid; events tell what operators changed",
     ),
     (
         5,

@@ -122,8 +122,8 @@ impl Coordinator {
     /// Returns whether to mark down the previous process of this leader together with the silent
     /// nodes.
     ///
-    /// That process is dead, so after a restart of all nodes its copies are as good as theirs. If
-    /// it stayed up, it would be promoted, and their copies would count as behind before it is
+    /// That process is dead, so after a restart of all nodes its replicas are as good as theirs. If
+    /// it stayed up, it would be promoted, and their replicas would count as behind before it is
     /// known whether its store is intact.
     fn may_mark_down_predecessor(&self, state: &ClusterState, me: RaftId, now: Instant) -> bool {
         state.is_live(me)
@@ -166,7 +166,7 @@ impl Coordinator {
         }
     }
 
-    /// Evicts nodes that stayed down longer than the repair delay, or earlier when too few copies
+    /// Evicts nodes that stayed down longer than the repair delay, or earlier when too few replicas
     /// remain.
     pub(super) fn evict(
         &self,
@@ -210,7 +210,7 @@ impl Coordinator {
         is_overdue.then(|| since + state.repair_delay(node))
     }
 
-    /// Removes nodes that are leaving and hold no copies. Requires another live node that sends
+    /// Removes nodes that are leaving and hold no replicas. Requires another live node that sends
     /// heartbeats (or leads): the silent ones may be dead and not marked down yet.
     pub(super) fn remove_drained(
         &self,

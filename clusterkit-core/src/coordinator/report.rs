@@ -58,7 +58,7 @@ impl Coordinator {
         (ReportReply::Counted { grant, copies }, is_news)
     }
 
-    /// Renews a lease, as far as a majority has confirmed this leader.
+    /// Renews a lease, as far as a quorum has confirmed this leader.
     fn renew(
         &mut self,
         request: &LeaseRequest,

@@ -44,7 +44,7 @@ pub struct LeaseView {
     until: Option<Instant>,
     /// When the last granted request was sent, by both clocks.
     sent: Option<(Instant, UnixMillis)>,
-    /// How many times the lease has begun anew after it had run out.
+    /// How many times the lease has restarted after it had expired.
     begun: u64,
     /// Whether the process has ended the lease itself.
     ended: bool,

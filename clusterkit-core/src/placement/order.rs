@@ -117,7 +117,7 @@ fn settled(input: &PlacementInput) -> Vec<bool> {
     settled
 }
 
-/// A step that is not in a wave yet, with the number of live copies of its row.
+/// A step that is not in a wave yet, with the number of live replicas of its row.
 struct Draft {
     step: PlanStep,
     copies: usize,
@@ -306,7 +306,7 @@ impl Planner<'_> {
     }
 }
 
-/// Sorts by urgency. Within a kind, rows with the fewest copies come first, then destinations take
+/// Sorts by urgency. Within a kind, rows with the fewest replicas come first, then destinations take
 /// turns.
 fn sort(drafts: &mut [Draft]) {
     let copies = |draft: &Draft| match draft.step.kind {

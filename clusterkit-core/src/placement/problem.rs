@@ -22,7 +22,7 @@ pub(super) struct Problem<'a> {
     pub(super) rank: Vec<u16>,
     pub(super) weight: Vec<u32>,
     pub(super) may_be_primary: Vec<bool>,
-    /// Whether a rank is absent: it keeps its copies and receives no new ones.
+    /// Whether a rank is absent: it keeps its replicas and receives no new ones.
     pub(super) absent: Vec<bool>,
     /// Whether absent nodes count as present, so that copies wait for them.
     pub(super) awaits: bool,
@@ -127,7 +127,7 @@ impl<'a> Problem<'a> {
         &self.input.nodes[usize::from(self.position[rank])]
     }
 
-    /// Returns whether `rank` may receive copies that it does not have.
+    /// Returns whether `rank` may receive replicas that it does not have.
     pub(super) fn takes_new(&self, rank: usize) -> bool {
         !self.absent[rank]
     }

@@ -10,7 +10,7 @@ use super::rows::Rows;
 
 /// Returns `input.current` after at most `limit` of the moves to `target`.
 ///
-/// Rows with the fewest usable copies come first, then lower partitions. A row is changed as a
+/// Rows with the fewest usable replicas come first, then lower partitions. A row is changed as a
 /// whole where the limit allows; otherwise some of its members are exchanged. Rows that need no
 /// copy get their final form at once.
 pub(super) fn towards(input: &PlacementInput, target: &Rows, limit: u32) -> Rows {

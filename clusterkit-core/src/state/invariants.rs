@@ -219,7 +219,7 @@ impl ClusterState {
         let authorities = 1 + usize::from(self.security.succession.is_some());
         if self.is_secured() && self.security.authorities.len() != authorities {
             return Err(format!(
-                "there are {} authorities, expected {authorities}",
+                "there are {} CAs, expected {authorities}",
                 self.security.authorities.len()
             ));
         }

@@ -1,4 +1,4 @@
-//! A client that does what those of earlier releases do, and uses no code of ours to find a key.
+//! A client that behaves like the Go library's, and uses no code of ours to find a key.
 
 use clusterkit::{HashAlgorithm, Options};
 use clusterkit_examples::kv::{KvNode, Medium};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{LIMIT, settled};
 
-/// Keys with the first four bytes of their MD5, as earlier releases compute them.
+/// Keys with the first four bytes of their MD5, as the Go library computes them.
 const KEYS: [(&str, u64); 3] = [
     ("user:1", 3_182_550_288),
     ("user:123", 2_430_271_536),

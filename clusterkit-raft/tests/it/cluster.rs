@@ -192,7 +192,7 @@ async fn no_command_overtakes_the_name_of_a_new_leader() {
     lab.shutdown().await;
 }
 
-/// Regression: the command was forwarded to the next leader, which committed it.
+/// The command must not be forwarded to the next leader, which would commit it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_decision_of_a_leader_that_was_cut_off_is_never_committed() {
     let lab = Lab::of(3, usual).await;

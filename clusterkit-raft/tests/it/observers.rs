@@ -238,7 +238,7 @@ async fn until_proposed(lab: &Lab, command: Command) {
     panic!("no leader accepted the command");
 }
 
-/// It used to wait for a leader for the whole `member_timeout`, and could not run before.
+/// The voter must not wait for a leader for the whole `member_timeout`: it cannot run until it has asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_08_a_voter_that_was_replaced_while_it_was_stopped_asks_other_nodes_soon() {
     let mut lab = Lab::with_observers(6, three).await;

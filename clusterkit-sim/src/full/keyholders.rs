@@ -31,7 +31,7 @@ impl KeyOracle {
         }
         let broken = |detail| Err(Violation::new("keys-count-as-the-log-says", detail, now));
         if let Some(node) = state.member_with(&STRANGER) {
-            return broken(format!("a stranger counts as {}", node.id));
+            return broken(format!("an unknown key passes as {}", node.id));
         }
         let trust = Trust {
             state,

@@ -56,7 +56,7 @@ fn a_node_recovers_after_its_disk_was_full() {
 
 /// The next leader must not commit the stale decisions of the deposed leader, which would mark all other nodes down.
 #[test]
-fn no_node_is_marked_down_when_a_cut_off_leader_returns() {
+fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
     for seed in 1..=3 {
         let cut = "3s cut from=n1 to=n2 both=true lasts=3s\n\
                    3s cut from=n1 to=n3 both=true lasts=3s\n";

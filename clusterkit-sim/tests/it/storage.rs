@@ -47,8 +47,7 @@ async fn the_raft_library_s_suite_passes_on_a_simulated_disk() {
     assert!(count.into_inner() > 40);
 }
 
-/// Found at the full level by seed 81: after a failed write the store accepted no more writes, but
-/// its node stayed primary.
+/// A node must not stay primary with a store that accepts no more writes after one failed write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_full_disk_refuses_writes_and_serves_again_with_space() {
     let disk = disk(1);

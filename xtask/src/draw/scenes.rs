@@ -41,28 +41,28 @@ const D_GONE: Spec = ("node-4", "", Availability::Excluded);
 const SCENES: [Scene; 4] = [
     Scene {
         file: "placement-join.svg",
-        title: "A fourth node joins three, two copies of each partition",
+        title: "A fourth node joins three, two replicas of each partition",
         before: &[A, B, C],
         after: &[A, B, C, D],
         factor: 2,
     },
     Scene {
         file: "placement-leave.svg",
-        title: "One of four nodes is gone, two copies of each partition",
+        title: "One of four nodes is gone, two replicas of each partition",
         before: &[A, B, C, D],
         after: &[A, B, C, D_GONE],
         factor: 2,
     },
     Scene {
         file: "placement-drain.svg",
-        title: "One of four nodes is drained, two copies of each partition",
+        title: "One of four nodes is drained, two replicas of each partition",
         before: &[A, B, C, D],
         after: &[A, B, C, D_DRAINING],
         factor: 2,
     },
     Scene {
         file: "placement-zones.svg",
-        title: "Five nodes without zones are put into three, three copies of each partition",
+        title: "Five nodes without zones are put into three, three replicas of each partition",
         before: &[A, B, C, D, ("node-5", "", Availability::Eligible)],
         after: &[
             ("node-1", "east", Availability::Eligible),
@@ -284,7 +284,7 @@ fn flow(input: &PlacementInput, placement: &Placement) -> anyhow::Result<String>
             430,
             node_y(at) + 18,
             FAINT,
-            &format!("copies: {was} before, {is} after"),
+            &format!("replicas: {was} before, {is} after"),
         );
     }
     Ok(svg.finish())

@@ -266,7 +266,7 @@ impl World {
             let left: Vec<RaftId> = before.in_sync().filter(is_left).collect();
             ensure(left.is_empty(), "losses-are-explained", || {
                 format!(
-                    "{id} is declared lost although {left:?} have in-sync copies: {:?}",
+                    "{id} is declared lost although {left:?} have in-sync replicas: {:?}",
                     step.command
                 )
             })?;
@@ -612,7 +612,7 @@ fn check_count(id: PartitionId, old: &Partition, new: &Partition, step: &Step<'_
     let wanted = new.members().collect::<BTreeSet<_>>().len();
     ensure(has >= had.min(wanted), "copies-do-not-drop", || {
         format!(
-            "{id}: the number of live in-sync copies fell from {had} to {has}: {:?}",
+            "{id}: the number of live in-sync replicas fell from {had} to {has}: {:?}",
             step.command
         )
     })

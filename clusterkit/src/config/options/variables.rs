@@ -143,7 +143,7 @@ variables! {
     "CLUSTERKIT_REPAIR_DELAY_MS" "MS" "How long a node may be down before its replicas are replaced. Default: 300000",
         |it, value| it.repair_delay(value.millis()?);
     "CLUSTERKIT_MOVES_IN_FLIGHT" "NUMBER" "Partitions that move at once", |it, value| it.moves_in_flight(value.number()?);
-    "CLUSTERKIT_MOVES_PER_NODE" "NUMBER" "Copies that a node receives at once", |it, value| it.moves_per_node(value.number()?);
+    "CLUSTERKIT_MOVES_PER_NODE" "NUMBER" "Replicas that a node receives at once", |it, value| it.moves_per_node(value.number()?);
     "CLUSTERKIT_COPY_DEADLINE_MS" "MS" "Timeout of a copy that makes no progress", |it, value| it.copy_deadline(value.millis()?);
     "CLUSTERKIT_CLEANUP_DEADLINE_MS" "MS" "Timeout for deleting a former replica",
         |it, value| it.cleanup_deadline(value.millis()?);

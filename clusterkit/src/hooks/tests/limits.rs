@@ -43,7 +43,7 @@ pub(super) fn gated(calls: &Calls, gate: &Gate, inside: &Inside) -> Hooks {
     })
 }
 
-/// In earlier releases, the log was not applied any more when 50 hooks were running.
+/// The Go library stops applying the Raft log while 50 hooks are running.
 #[tokio::test(start_paused = true)]
 async fn hooks_do_not_deadlock_the_apply_path_beyond_50_events() {
     let (calls, gate, inside) = (Calls::default(), Gate::closed(), Inside::default());

@@ -32,7 +32,7 @@ pub(super) fn check(step: &Step<'_>) -> Check {
         ensure(
             left >= after.config().min_in_sync as usize,
             "reports-keep-the-minimum",
-            || format!("{id}: {left} copies stay in sync after a report: {new:?}"),
+            || format!("{id}: {left} replicas stay in sync after a report: {new:?}"),
         )?;
     }
     Ok(())
