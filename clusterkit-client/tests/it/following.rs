@@ -162,7 +162,7 @@ async fn a_failed_refresh_keeps_the_current_topology() {
     assert!(
         error
             .to_string()
-            .starts_with("no node responded: 127.0.0.1:")
+            .starts_with("no node responded: no topology from 127.0.0.1:")
     );
     assert_eq!(client.topology().epoch(), Epoch(1));
 }
