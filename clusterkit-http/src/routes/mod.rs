@@ -100,7 +100,7 @@ pub struct ClusterApi {
     errors: AtomicU64,
     durations: Durations,
     topology: Arc<Rendered>,
-    delta: Arc<watch::RenderedDelta>,
+    delta: Arc<RenderedDelta>,
     cluster: Rendered,
     /// How many replicas each node should hold in the topology with this epoch.
     shares: Mutex<(Epoch, Shares)>,
@@ -139,6 +139,9 @@ impl Rendered {
         self.get(topology, || TopologyDocument::from(&**topology))
     }
 }
+
+/// The last serialized delta with its two epochs, which all watchers that keep up share.
+type RenderedDelta = Mutex<((Epoch, Epoch), Option<Bytes>)>;
 
 /// The control plane of a formed cluster, and its current view.
 struct Formed {

@@ -3,7 +3,7 @@
 //! A stream produces data only when its connection can send it. So a slow watcher does not delay others, and
 //! its next document is always the newest topology.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -19,7 +19,7 @@ use super::access::Reader;
 use super::endpoint::Endpoint;
 use super::legacy::NO_EPOCH;
 use super::params::{self, accepts, etag, none_match, not_modified, prefers};
-use super::{ClusterApi, Formed, Rendered, RouteResult};
+use super::{ClusterApi, Formed, Rendered, RenderedDelta, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
 use crate::api::{Problem, ProblemCode, TopologyDelta};
 use crate::clock;
@@ -255,9 +255,6 @@ struct Deltas {
     base: Option<Arc<Topology>>,
     rendered: Arc<RenderedDelta>,
 }
-
-/// The last serialized delta with its two epochs, which all watchers that keep up share.
-pub(super) type RenderedDelta = Mutex<((Epoch, Epoch), Option<Bytes>)>;
 
 impl Deltas {
     /// Makes `next` the base. Returns the delta to it, or `None` if the client needs the whole topology.
