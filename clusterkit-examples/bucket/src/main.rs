@@ -180,7 +180,10 @@ async fn read(bucket: State<Bucket>, key: Key, name: Path<String>) -> Result<Byt
     let items = bucket.items(&key).await?;
     // Read only durable data, which the next owner would find, too.
     let durable_only = ReadOptions::new().with_durability_filter(DurabilityLevel::Remote);
-    let found = items.database.get_with_options(name.0, &durable_only).await?;
+    let found = items
+        .database
+        .get_with_options(name.0, &durable_only)
+        .await?;
     found.ok_or(Refused(StatusCode::NOT_FOUND))
 }
 
