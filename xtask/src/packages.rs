@@ -33,8 +33,8 @@ pub(crate) fn check() -> anyhow::Result<()> {
 /// Packages the workspace and unpacks it in `directory`. Returns the path of a Cargo configuration that puts these packages
 /// in the place of those on crates.io.
 fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
-    // Building the application and the CLI verifies the packages.
-    let package = "package --workspace --no-verify --allow-dirty --locked --quiet --target-dir target/packages";
+    // This also builds each package, with its binaries, from its archive.
+    let package = "package --workspace --allow-dirty --locked --quiet --target-dir target/packages";
     run_cargo(&Vec::from_iter(package.split(' ')), &[])?;
     fs::create_dir_all(directory)?;
     let mut patches = String::from("[patch.crates-io]\n");
