@@ -535,12 +535,7 @@ impl ControlPlane for RaftControlPlane {
     }
 
     async fn changed(&self, after: u64) -> Arc<View> {
-        let mut views = self.inner.node.view.subscribe();
-        let found = views.wait_for(|view| view.version > after).await;
-        match found.ok().map(|view| Arc::clone(&view)) {
-            Some(view) => view,
-            None => std::future::pending().await,
-        }
+        self.inner.node.view.changed(after).await
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {

@@ -35,8 +35,10 @@
 
 pub mod channel;
 pub mod codec;
+mod command;
 mod control_plane;
 pub mod disk;
+pub mod engine;
 mod frames;
 mod log;
 mod member;

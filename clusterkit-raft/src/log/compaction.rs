@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::log::state_machine::data_bytes;
+use crate::command::data_bytes;
 use crate::member::shared::Local;
 
 /// A snapshot is taken when it would free this many bytes. With more custom data, it must free as much as it writes.

@@ -3,16 +3,14 @@
 //! The leader checks it before it appends a write, so `apply` is the same in all releases. `member/propose.rs` calls
 //! it.
 
-use clusterkit_core::command::{Command, Rejected};
-use clusterkit_core::config::ConfigError;
+use clusterkit_core::command::Command;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::MutexGuard;
 
 use crate::codec;
-use crate::log::state_machine::data_bytes;
+use crate::command::check_quota;
 use crate::member::shared::{Headroom, Local};
-use crate::options::DATA_TOTAL_MAX_BYTES;
 use crate::rpc::messages::ProposeAnswer;
 use crate::types::CommandBytes;
 
@@ -31,21 +29,8 @@ impl Local {
         let mut headroom = self.headroom.lock().await;
         if headroom.term != term || headroom.bytes < size {
             self.apply_submitted(term).await?;
-            let view = self.view.current();
-            let before = data_bytes(&view.state);
-            let replaced = view.state.data(&key);
-            let after = before - replaced.map_or(0, |it| key.len() + it.value.len()) + size;
-            // Data written by a release without the quota may exceed it. Such data can still shrink.
-            if after > DATA_TOTAL_MAX_BYTES.max(before) {
-                return Err(ProposeAnswer::Done(Err(Rejected::Invalid(
-                    ConfigError::new(
-                        "custom data total",
-                        format_args!("{after} bytes"),
-                        format_args!("at most {DATA_TOTAL_MAX_BYTES} bytes"),
-                    ),
-                ))));
-            }
-            let bytes = DATA_TOTAL_MAX_BYTES.saturating_sub(before);
+            let room = check_quota(&self.view.current().state, &key, value.len());
+            let bytes = room.map_err(|rejected| ProposeAnswer::Done(Err(rejected)))?;
             *headroom = Headroom { term, bytes };
         }
         headroom.bytes = headroom.bytes.saturating_sub(size);

@@ -6,11 +6,10 @@
 
 use std::fmt;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit_core::command::{Applied, Command, Rejected};
+use clusterkit_core::command::{Applied, Rejected};
 use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::state::ClusterState;
@@ -20,11 +19,11 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
 use crate::codec;
+use crate::command::{self, data_bytes};
 use crate::frames;
 use crate::log::store::decode_entry;
 use crate::log::writer::Writer;
 use crate::member::view::ViewCell;
-use crate::rt::panics::panic_text;
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{
     CommandBytes, LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -90,12 +89,6 @@ pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogI
             }
         }
     }
-}
-
-/// Returns the total size of the keys and values of the custom data in `state`.
-pub(crate) fn data_bytes(state: &ClusterState) -> usize {
-    let entries = state.data_with_prefix("");
-    entries.map(|(key, it)| key.len() + it.value.len()).sum()
 }
 
 fn load(storage: &dyn Storage) -> Result<AppliedState, StorageError> {
@@ -188,20 +181,8 @@ fn apply_command(
     index: u64,
     command: &CommandBytes,
 ) -> io::Result<Result<Applied, Rejected>> {
-    let stop = |detail: String| {
-        tracing::error!(
-            index,
-            detail,
-            "cannot apply a Raft log entry; stopping this node"
-        );
-        io::Error::other(format!("cannot apply log entry {index}: {detail}"))
-    };
-    let command: Command =
-        codec::decode("command", &command.0).map_err(|error| stop(error.to_string()))?;
-    let state = Arc::make_mut(&mut applied.state);
-    let plans = &mut applied.plans;
-    let apply = || plans.apply(state, LogIndex(index), &command);
-    catch_unwind(AssertUnwindSafe(apply)).map_err(|panic| stop(panic_text(&*panic)))
+    let AppliedState { state, plans, .. } = applied;
+    command::apply(state, plans, LogIndex(index), &command.0)
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

@@ -15,9 +15,9 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use tokio::time::Instant;
 
-use crate::codec;
+use crate::command;
 use crate::member::shared::Local;
-use crate::options::{COMMAND_MAX_BYTES, REQUEST_TIMEOUT};
+use crate::options::REQUEST_TIMEOUT;
 use crate::rpc::messages::{ProposeAnswer, ReadAnswer};
 use crate::rpc::peers::CallError;
 use crate::rt::clock;
@@ -288,21 +288,6 @@ impl Local {
     /// Encodes `command` for the log. Fails if it is too large, or if a member runs a build that does not
     /// know the command yet.
     fn encode(&self, command: &Command) -> Result<CommandBytes, ProposeError> {
-        // The feature level never falls, so a command that an old view allows is allowed.
-        let current = self.view.current().state.feature_level();
-        let needed = command.needs_level();
-        if needed > current {
-            return Err(ProposeError::NeedsLevel { needed, current });
-        }
-        let bytes = codec::encode("command", command).map_err(|error| ProposeError::Stopped {
-            reason: error.to_string(),
-        })?;
-        if bytes.len() > COMMAND_MAX_BYTES {
-            return Err(ProposeError::TooLarge {
-                size_bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
-                limit_bytes: u64::try_from(COMMAND_MAX_BYTES).unwrap_or(u64::MAX),
-            });
-        }
-        Ok(CommandBytes(bytes.into()))
+        command::encode(command, &self.view.current().state).map(CommandBytes)
     }
 }

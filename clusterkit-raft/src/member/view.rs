@@ -18,7 +18,8 @@ use crate::options::WallClock;
 /// Publishes the current view to any number of receivers.
 #[derive(Debug)]
 pub(crate) struct ViewCell {
-    this: RaftId,
+    /// The member whose topology is published.
+    this: AtomicU64,
     /// The current view, for readers that need no lock. Invariant: never older than that of `sender`.
     newest: ArcSwap<View>,
     sender: watch::Sender<Arc<View>>,
@@ -52,7 +53,7 @@ impl ViewCell {
         };
         let view = Arc::new(view);
         Self {
-            this,
+            this: AtomicU64::new(this.0),
             newest: ArcSwap::new(Arc::clone(&view)),
             sender: watch::Sender::new(view),
             committed: AtomicU64::new(0),
@@ -74,6 +75,32 @@ impl ViewCell {
         self.sender.subscribe()
     }
 
+    /// Waits for a view with a version above `after`.
+    pub(crate) async fn changed(&self, after: u64) -> Arc<View> {
+        let mut views = self.subscribe();
+        let found = views.wait_for(|view| view.version > after).await;
+        Arc::clone(&found.expect("invariant: the sender lives as long as `self`"))
+    }
+
+    /// Publishes the topology as the member `this` sees it.
+    pub(crate) fn set_member(&self, this: RaftId) {
+        self.publish(|view| {
+            self.this.store(this.0, Ordering::Relaxed);
+            view.topology = Arc::new(view.state.topology(this));
+            true
+        });
+    }
+
+    /// Publishes `state` and `role` in one view, if either changed. Calls must not overlap.
+    pub(crate) fn publish_both(&self, state: &Arc<ClusterState>, plans: &PlanHistory, role: Role) {
+        *self.lock_role() = role;
+        if self.read(|view| Arc::ptr_eq(&view.state, state)) {
+            self.publish(|_| false);
+        } else {
+            self.publish_state(state, plans, state.applied().0);
+        }
+    }
+
     /// Publishes `state`, in which the log is applied up to the index `applied`.
     pub(crate) fn publish_state(
         &self,
@@ -86,7 +113,8 @@ impl ViewCell {
                 && view.state.cluster() == state.cluster()
                 && view.state.applied() <= state.applied();
             if !same {
-                let next = state.topology_after(&view.state, &view.topology, self.this);
+                let this = RaftId(self.this.load(Ordering::Relaxed));
+                let next = state.topology_after(&view.state, &view.topology, this);
                 view.topology = Arc::new(next);
             }
             view.state = Arc::clone(state);

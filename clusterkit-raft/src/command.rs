@@ -1,0 +1,87 @@
+//! Commands as log entries: the checks before one is proposed, and applying one that is committed.
+//!
+//! Raft (`member/propose.rs`, `log/`) and external engines (`engine/`) share these rules.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clusterkit_core::command::{Applied, Command, Rejected};
+use clusterkit_core::config::ConfigError;
+use clusterkit_core::control::ProposeError;
+use clusterkit_core::explain::PlanHistory;
+use clusterkit_core::id::LogIndex;
+use clusterkit_core::state::ClusterState;
+
+use crate::codec;
+use crate::options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES};
+use crate::rt::panics::panic_text;
+
+/// Encodes `command`, if every member knows it and it fits in an entry.
+pub(crate) fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeError> {
+    // The feature level never falls, so a command that an old state allows is allowed.
+    let (needed, current) = (command.needs_level(), state.feature_level());
+    if needed > current {
+        return Err(ProposeError::NeedsLevel { needed, current });
+    }
+    let bytes = codec::encode("command", command).map_err(|error| ProposeError::Stopped {
+        reason: error.to_string(),
+    })?;
+    if bytes.len() > COMMAND_MAX_BYTES {
+        return Err(ProposeError::TooLarge {
+            size_bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
+            limit_bytes: u64::try_from(COMMAND_MAX_BYTES).unwrap_or(u64::MAX),
+        });
+    }
+    Ok(bytes.into())
+}
+
+/// Returns the total size of the keys and values of the custom data in `state`.
+pub(crate) fn data_bytes(state: &ClusterState) -> usize {
+    let entries = state.data_with_prefix("");
+    entries.map(|(key, it)| key.len() + it.value.len()).sum()
+}
+
+/// Checks that the custom data has room for a value of `value_bytes` under `key`. Returns the room before that write.
+pub(crate) fn check_quota(
+    state: &ClusterState,
+    key: &str,
+    value_bytes: usize,
+) -> Result<usize, Rejected> {
+    let before = data_bytes(state);
+    let replaced = state.data(key).map_or(0, |it| key.len() + it.value.len());
+    let after = before - replaced + key.len() + value_bytes;
+    // Data written by a release without the quota may exceed it. Such data can still shrink.
+    if after > DATA_TOTAL_MAX_BYTES.max(before) {
+        return Err(Rejected::Invalid(ConfigError::new(
+            "custom data total",
+            format_args!("{after} bytes"),
+            format_args!("at most {DATA_TOTAL_MAX_BYTES} bytes"),
+        )));
+    }
+    Ok(DATA_TOTAL_MAX_BYTES.saturating_sub(before))
+}
+
+/// Applies the entry at `index`. After an error, `state` must not be used any more.
+pub(crate) fn apply(
+    state: &mut Arc<ClusterState>,
+    plans: &mut PlanHistory,
+    index: LogIndex,
+    entry: &[u8],
+) -> io::Result<Result<Applied, Rejected>> {
+    let stop = |detail: String| {
+        let index = index.0;
+        tracing::error!(
+            index,
+            detail,
+            "cannot apply a log entry; stopping this node"
+        );
+        io::Error::other(format!("cannot apply log entry {index}: {detail}"))
+    };
+    let command: Command =
+        codec::decode("command", entry).map_err(|error| stop(error.to_string()))?;
+    let state = Arc::make_mut(state);
+    let apply = || plans.apply(state, index, &command);
+    catch_unwind(AssertUnwindSafe(apply)).map_err(|panic| stop(panic_text(&*panic)))
+}
