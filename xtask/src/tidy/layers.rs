@@ -18,8 +18,19 @@ const LAYERS: &[(&str, &[&str])] = &[
         &["clusterkit-core", "clusterkit-http", "clusterkit-tls"],
     ),
     (
+        "clusterkit-etcd",
+        &[
+            "clusterkit-core",
+            "clusterkit-raft",
+            "clusterkit-http",
+            "clusterkit-tls",
+            "clusterkit-client",
+        ],
+    ),
+    (
         "clusterkit",
         &[
+            "clusterkit-etcd",
             "clusterkit-core",
             "clusterkit-raft",
             "clusterkit-http",
@@ -56,6 +67,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clusterkit-http",
             "clusterkit",
             "clusterkit-client",
+            "clusterkit-etcd",
             "clusterkit-replica",
         ],
     ),
@@ -81,7 +93,7 @@ const WALLS: &[(&str, &[&str])] = &[
     ("openraft", &["clusterkit-raft"]),
     ("bincode", &["clusterkit-raft"]),
     ("rmp-serde", &["clusterkit-raft"]), // and tests of the core, which check that its types suit it
-    ("redb", &["clusterkit-raft"]),
+    ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     ("anyhow", &["clusterkit-examples", "xtask"]),
     ("prometheus-client", &["clusterkit-http"]),
     ("rustls", &["clusterkit-tls"]),

@@ -1,0 +1,1 @@
+//! Runs a ClusterKit cluster on an existing etcd.
