@@ -4,6 +4,7 @@
 //! example because another process uses the port, the request is rejected before its body is decoded. The headers are
 //! not proof of identity: in a secured cluster, `access.rs` authenticates the peer.
 
+use bytes::Bytes;
 use clusterkit_core::id::ClusterId;
 use clusterkit_raft::transport::{PeerError, RpcKind};
 
@@ -15,25 +16,33 @@ use crate::wire;
 
 impl ClusterApi {
     pub(super) async fn peer(&self, request: &Request, kind: RpcKind) -> RouteResult {
-        let result = self
-            .backend
-            .peer()
-            .handle(&request.caller().proof, kind, request.body().clone())
-            .await;
-        result
-            .map(|body| Response::binary(200, body))
-            .map_err(|error| {
-                let code = match &error {
-                    PeerError::Refused { .. } => ProblemCode::PeerRefused,
-                    PeerError::Malformed { .. } => ProblemCode::PeerMalformed,
-                    _ => ProblemCode::PeerUnavailable,
-                };
-                let message = match error {
-                    PeerError::Refused { reason } => reason,
-                    other => other.to_string(),
-                };
-                Problem::new(code, message)
-            })
+        let body = self
+            .call_peer(request, kind, request.body().clone())
+            .await?;
+        Ok(Response::binary(200, body))
+    }
+
+    /// Passes `body` to the node. `admit` must have accepted `head` as a request of this `kind`.
+    pub(super) async fn call_peer(
+        &self,
+        head: &Request,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, Problem> {
+        let handler = self.backend.peer();
+        let result = handler.handle(&head.caller().proof, kind, body).await;
+        result.map_err(|error| {
+            let code = match &error {
+                PeerError::Refused { .. } => ProblemCode::PeerRefused,
+                PeerError::Malformed { .. } => ProblemCode::PeerMalformed,
+                _ => ProblemCode::PeerUnavailable,
+            };
+            let message = match error {
+                PeerError::Refused { reason } => reason,
+                other => other.to_string(),
+            };
+            Problem::new(code, message)
+        })
     }
 
     /// Checks the headers of a request, before its body is read.
