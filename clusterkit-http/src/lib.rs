@@ -6,7 +6,7 @@
 //! feature off, so that they do not link the control plane.
 //!
 //! The embedded node, which implements the backend, is in the crate `clusterkit`. The rules of the cluster
-//! are in `clusterkit-core`. Public signatures contain no hyper types, except in the module `tower`.
+//! are in `clusterkit-core`. Public signatures contain no hyper types, except in the modules `tower` and `http2`.
 
 pub mod api;
 #[cfg(feature = "server")]
@@ -15,7 +15,11 @@ pub mod client;
 mod clock;
 #[cfg(feature = "server")]
 mod durations;
+#[cfg(feature = "grpc")]
+pub mod grpc;
 pub mod headers;
+#[cfg(feature = "http2")]
+pub mod http2;
 pub mod input;
 #[cfg(feature = "server")]
 mod link;
@@ -29,7 +33,7 @@ pub mod query;
 pub mod routes;
 #[cfg(feature = "server")]
 pub mod server;
-#[cfg(feature = "server")]
+#[cfg(any(feature = "server", feature = "http2"))]
 mod tasks;
 #[cfg(feature = "tower")]
 pub mod tower;

@@ -140,6 +140,18 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// Dropping the future closes what was opened.
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)>;
 
+    /// Does the same as [`connect`](Self::connect), for a connection that will speak HTTP/2. A network with TLS offers
+    /// `h2` by ALPN, and one that wraps another network forwards the call. By default, it calls `connect`.
+    ///
+    /// # Errors
+    /// As [`connect`](Self::connect).
+    ///
+    /// # Cancel safety
+    /// Dropping the future closes what was opened.
+    async fn connect_http2(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        self.connect(to).await
+    }
+
     /// Listens on `host` and `port`. An empty `host` means every interface; port 0 chooses a free port.
     ///
     /// # Errors

@@ -79,6 +79,34 @@ impl DnsCache {
         self
     }
 
+    /// Connects to the first address of `to` that accepts.
+    async fn open(&self, to: &Destination<'_>, is_http2: bool) -> io::Result<(BoxStream, Proof)> {
+        if !is_name(to.host) {
+            return self.dial(to, is_http2).await;
+        }
+        let (addresses, is_stale) = self.addresses(to.host).await;
+        let mut failure = None;
+        for address in addresses {
+            let host = &address.to_string();
+            match self.dial(&Destination { host, ..*to }, is_http2).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => failure = Some(error),
+            }
+        }
+        match failure {
+            Some(error) if is_stale || error.kind() == ErrorKind::ConnectionRefused => Err(error),
+            // The network may need the name itself, for example for a proxy or for its own TLS.
+            _ => self.dial(to, is_http2).await,
+        }
+    }
+
+    async fn dial(&self, to: &Destination<'_>, is_http2: bool) -> io::Result<(BoxStream, Proof)> {
+        match is_http2 {
+            true => self.network.connect_http2(to).await,
+            false => self.network.connect(to).await,
+        }
+    }
+
     /// Returns the addresses of the name `host`, and whether they are stale.
     async fn addresses(&self, host: &str) -> (Vec<IpAddr>, bool) {
         let entry = self.refresh(host);
@@ -146,23 +174,11 @@ fn is_name(host: &str) -> bool {
 #[async_trait]
 impl Network for DnsCache {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
-        if !is_name(to.host) {
-            return self.network.connect(to).await;
-        }
-        let (addresses, is_stale) = self.addresses(to.host).await;
-        let mut failure = None;
-        for address in addresses {
-            let host = &address.to_string();
-            match self.network.connect(&Destination { host, ..*to }).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => failure = Some(error),
-            }
-        }
-        match failure {
-            Some(error) if is_stale || error.kind() == ErrorKind::ConnectionRefused => Err(error),
-            // The network may need the name itself, for example for a proxy or for its own TLS.
-            _ => self.network.connect(to).await,
-        }
+        self.open(to, false).await
+    }
+
+    async fn connect_http2(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        self.open(to, true).await
     }
 
     async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
