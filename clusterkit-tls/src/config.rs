@@ -34,6 +34,12 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(provider)
 });
 
+/// Returns the provider for servers outside the cluster, with every suite and curve of this build.
+#[expect(deprecated, reason = "as for `PROVIDER`")]
+pub(crate) fn full_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
 pub(crate) fn provider() -> &'static CryptoProvider {
     &PROVIDER
 }
@@ -140,6 +146,17 @@ impl ServerCertVerifier for AnyIssuer {
 
 const TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
+/// The ALPN offer of an HTTP/1.1 connection.
+pub(crate) const HTTP1: &[&str] = &["http/1.1"];
+
+/// The ALPN offer of an HTTP/2 connection. With `h2` alone, a server without HTTP/2 would fail the TLS handshake, and
+/// seem unreachable.
+pub(crate) const HTTP2: &[&str] = &["h2", "http/1.1"];
+
+pub(crate) fn alpn(protocols: &[&str]) -> Vec<Vec<u8>> {
+    protocols.iter().map(|it| it.as_bytes().to_vec()).collect()
+}
+
 /// Encodes `name` as a distinguished name with only a common name.
 fn distinguished_name(name: &str) -> DistinguishedName {
     let value = |tag: u8, value: &[u8]| {
@@ -164,15 +181,18 @@ pub(crate) fn server(
             issuer_hints: issuer_hint.map(distinguished_name).into_iter().collect(),
         }))
         .with_cert_resolver(resolver);
-    config.alpn_protocols = PROTOCOLS.iter().map(|it| it.as_bytes().to_vec()).collect();
+    config.alpn_protocols = alpn(PROTOCOLS);
     // Session resumption would skip the certificate, and saves little on connections that live for hours.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Arc::new(config)
 }
 
-/// Returns a client configuration that presents the chain which `resolver` selects.
-pub(crate) fn client(resolver: Arc<dyn ResolvesClientCert>) -> Arc<ClientConfig> {
+/// Returns a client configuration that presents the chain which `resolver` selects, and offers `protocols`.
+pub(crate) fn client(
+    resolver: Arc<dyn ResolvesClientCert>,
+    protocols: &[&str],
+) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER));
     let builder = builder.with_protocol_versions(TLS13);
     let builder = builder.expect("invariant: the provider has suites for TLS 1.3");
@@ -180,7 +200,7 @@ pub(crate) fn client(resolver: Arc<dyn ResolvesClientCert>) -> Arc<ClientConfig>
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyIssuer::default()))
         .with_client_cert_resolver(resolver);
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    config.alpn_protocols = alpn(protocols);
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }

@@ -58,7 +58,7 @@ impl OwnCertificate {
 
 /// Returns the PEM text with each section on its own lines. Concatenated files may lack a line break between them, or
 /// have a byte order mark there.
-fn normalised(pem: &[u8]) -> String {
+pub(crate) fn normalised(pem: &[u8]) -> String {
     let text =
         String::from_utf8_lossy(&input::text_file(pem)).replace("-----BEGIN", "\n-----BEGIN");
     let lines = text.split(['\r', '\n']).map(input::clean);

@@ -8,6 +8,8 @@
 //! A token is an Ed25519 key, and authenticates both sides without being sent. Its holder presents a certificate signed
 //! by the token. A member presents a chain that contains an *introduction*: the CA's key, cross-signed by the token.
 //!
+//! [`TlsClient`] is ordinary TLS for servers outside the cluster, such as etcd.
+//!
 //! Public signatures contain no types of rustls, rcgen or ring.
 
 mod certificate;
@@ -19,6 +21,7 @@ mod error;
 mod external_cert;
 mod rate_limit;
 mod secured;
+mod tls_client;
 mod token;
 mod token_client;
 
@@ -29,4 +32,5 @@ pub use chain::{Anchors, certified_key, needs_reissue};
 pub use error::KeyError;
 pub use external_cert::OwnCertificate;
 pub use secured::{Authenticator, Keyring, Secured, Shown};
+pub use tls_client::TlsClient;
 pub use token::{Token, TokenError};

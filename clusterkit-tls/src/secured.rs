@@ -196,6 +196,7 @@ pub struct Secured {
     authenticator: Arc<dyn Authenticator>,
     acceptor: TlsAcceptor,
     connector: TlsConnector,
+    http2_connector: TlsConnector,
     limiter: Arc<HandshakeLimiter>,
 }
 
@@ -219,7 +220,8 @@ impl Secured {
         Self {
             network,
             acceptor: config::server(Arc::<Keyring>::clone(&keyring), token).into(),
-            connector: config::client(Arc::<Keyring>::clone(&keyring)).into(),
+            connector: config::client(Arc::<Keyring>::clone(&keyring), config::HTTP1).into(),
+            http2_connector: config::client(Arc::<Keyring>::clone(&keyring), config::HTTP2).into(),
             keyring,
             authenticator,
             limiter: Arc::default(),
@@ -249,6 +251,36 @@ impl Secured {
         Ok(Proof::Key(proof))
     }
 
+    /// Connects, and runs the client side of the handshake.
+    async fn open(
+        &self,
+        to: &Destination<'_>,
+        connector: &TlsConnector,
+    ) -> io::Result<(BoxStream, Proof)> {
+        let (stream, _) = self.network.connect(to).await?;
+        let name = self.keyring.chains.load().server_name.clone();
+        let stream = connector.connect(name, stream).await;
+        let stream = stream.map_err(|error| {
+            let text = format!(
+                "TLS handshake failed; the peer may not be a node of a secured cluster: {error}"
+            );
+            io::Error::new(error.kind(), text)
+        })?;
+        let proof = self.verify(stream.get_ref().1.peer_certificates(), true)?;
+        if let Proof::Key(proof) = &proof {
+            let accepted = self.authenticator.accept(proof, to.expect);
+            accepted.map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
+        }
+        if matches!(to.expect, Expect::Member(_)) {
+            // After a restart, this exempts members from the rate limit before they connect to this node.
+            let found = timeout(RESOLVE_TIMEOUT, self.network.resolve(to.host)).await;
+            for address in found.ok().and_then(Result::ok).unwrap_or_default() {
+                self.limiter.exempt(address);
+            }
+        }
+        Ok((Box::new(stream), proof))
+    }
+
     /// Runs the server side of the handshake, unless the caller speaks plaintext.
     async fn handshake(self, arrival: Arrival) -> io::Result<(BoxStream, Proof)> {
         let address = arrival.address.ip();
@@ -275,28 +307,11 @@ impl Secured {
 #[async_trait]
 impl Network for Secured {
     async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
-        let (stream, _) = self.network.connect(to).await?;
-        let name = self.keyring.chains.load().server_name.clone();
-        let stream = self.connector.connect(name, stream).await;
-        let stream = stream.map_err(|error| {
-            let text = format!(
-                "TLS handshake failed; the peer may not be a node of a secured cluster: {error}"
-            );
-            io::Error::new(error.kind(), text)
-        })?;
-        let proof = self.verify(stream.get_ref().1.peer_certificates(), true)?;
-        if let Proof::Key(proof) = &proof {
-            let accepted = self.authenticator.accept(proof, to.expect);
-            accepted.map_err(|reason| io::Error::new(io::ErrorKind::PermissionDenied, reason))?;
-        }
-        if matches!(to.expect, Expect::Member(_)) {
-            // After a restart, this exempts members from the rate limit before they connect to this node.
-            let found = timeout(RESOLVE_TIMEOUT, self.network.resolve(to.host)).await;
-            for address in found.ok().and_then(Result::ok).unwrap_or_default() {
-                self.limiter.exempt(address);
-            }
-        }
-        Ok((Box::new(stream), proof))
+        self.open(to, &self.connector).await
+    }
+
+    async fn connect_http2(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        self.open(to, &self.http2_connector).await
     }
 
     async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
