@@ -2,9 +2,10 @@
 //!
 //! Run [`check_storage`] and [`check_raft_storage`] on your own [`Storage`] in a test. The two implementations
 //! in this crate pass the same checks. The checks find violations of the contract, but not the loss of
-//! unsynced writes, which needs a simulated disk. [`check_golden`] checks that this build reads the formats
-//! of every feature level, and [`damaged`] generates fuzz input for decoders.
+//! unsynced writes, which needs a simulated disk. [`check_engine`] checks a control plane. [`check_golden`] checks
+//! that this build reads the formats of every feature level, and [`damaged`] generates fuzz input for decoders.
 
+mod control;
 mod damage;
 mod golden;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use openraft::testing::log::{StoreBuilder, Suite};
 
+pub use self::control::{ControlViolation, check_control_plane, check_engine};
 pub use self::damage::damaged;
 pub use self::golden::check_golden;
 #[cfg(test)]

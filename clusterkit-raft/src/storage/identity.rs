@@ -103,6 +103,13 @@ impl Identity {
         }])
     }
 
+    /// Makes the next process follow `known`, a later process of this node than the directory has seen. The gap in the
+    /// count of starts tells the cluster that the application's store may lack writes.
+    pub fn skip_incarnations(&mut self, known: Incarnation) {
+        self.active = self.active.max(known);
+        self.incarnation = self.incarnation.max(known).next(0);
+    }
+
     /// Checks that the directory belongs to `node` and, where both are known, to `cluster`.
     ///
     /// # Errors

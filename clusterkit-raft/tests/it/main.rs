@@ -6,6 +6,7 @@
 )]
 
 mod cluster;
+mod conformance;
 mod disks;
 mod failing;
 mod golden;
