@@ -96,6 +96,7 @@ const WALLS: &[(&str, &[&str])] = &[
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     ("anyhow", &["clusterkit-examples", "xtask"]),
     ("prometheus-client", &["clusterkit-http"]),
+    ("prost", &["clusterkit-http", "clusterkit-etcd"]),
     ("rustls", &["clusterkit-tls"]),
     ("ring", &["clusterkit-tls"]),
     ("rcgen", &["clusterkit-tls"]),
@@ -166,12 +167,12 @@ fn check_dependency(name: &str, may: &[&str], dependency: &Value) -> Vec<Finding
             findings.push(Finding::error(name, "layers", message));
         }
     }
-    if name == "clusterkit-http"
+    if matches!(name, "clusterkit-http" | "clusterkit-etcd")
         && target == "clusterkit-raft"
         && !of_tests
         && dependency["optional"].as_bool() != Some(true)
     {
-        let message = "clusterkit-raft must be optional, behind the `server` feature";
+        let message = "clusterkit-raft must be optional: clients use this crate without it";
         findings.push(Finding::error(name, "layers", message));
     }
     findings
@@ -224,10 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn http_keeps_raft_optional() {
+    fn crates_of_clients_keep_raft_optional() {
         let raft = |optional| json!({"name": "clusterkit-raft", "optional": optional});
         assert!(check_one("clusterkit-http", &raft(true)).is_empty());
         assert_eq!(check_one("clusterkit-http", &raft(false)).len(), 1);
+        assert_eq!(check_one("clusterkit-etcd", &raft(false)).len(), 1);
     }
 
     #[test]

@@ -52,6 +52,7 @@ const LIBRARIES: &[&str] = &[
     "clusterkit-raft/src/",
     "clusterkit-http/src/",
     "clusterkit-client/src/",
+    "clusterkit-etcd/src/",
     "clusterkit/src/",
     "clusterkit-replica/src/",
     "clusterkit-sim/src/",
@@ -65,7 +66,12 @@ const COMPLETE: &[&str] = &[
 ];
 
 /// Our crates whose types the [`COMPLETE`] ones re-export.
-const INNER: &[&str] = &["clusterkit_core", "clusterkit_raft", "clusterkit_http"];
+const INNER: &[&str] = &[
+    "clusterkit_core",
+    "clusterkit_raft",
+    "clusterkit_http",
+    "clusterkit_etcd",
+];
 
 /// Returns the names that the front page `content` re-exports. A module stands for its types.
 pub(super) fn reexported(content: &str) -> BTreeSet<String> {
