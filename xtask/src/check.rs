@@ -142,7 +142,7 @@ impl Step {
                 "lose-one-store",
             ]),
             Self::Examples => {
-                dev::check()?;
+                dev::check(crate::harness::ControlPlane::Raft)?;
                 ["sync", "async", "server-side"]
                     .into_iter()
                     .try_for_each(|strategy| xtask(&format!("example {strategy}")))

@@ -3,50 +3,133 @@
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use clap::Args;
+use anyhow::{Context, anyhow, ensure};
+use clap::{Args, ValueEnum};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
 
 use crate::clock::Stopwatch;
-use crate::harness::ProgramArgs;
+use crate::harness::{ControlPlane, Etcd, ProgramArgs};
+use crate::runtime;
 
 /// The base port of the clusters that [`check_three_nodes`] starts: above those of a developer's own cluster.
 const CHECK_PORT: u16 = 28_200;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Ctrl-C reaches `clusterkit dev` too, and a second signal would make it kill its nodes. So a signal is forwarded only
+/// if it still runs after this time.
+const FORWARD_AFTER: Duration = Duration::from_secs(3);
 
 /// Options of `cargo xtask dev`.
 #[derive(Args)]
 pub(crate) struct DevArgs {
+    /// The control plane of the cluster.
+    #[arg(long, value_enum, default_value = "raft")]
+    control_plane: ControlPlane,
     /// Options of `clusterkit dev`, such as `--nodes 5`, `--zones a,b`, `--port 29000` or `--keep DIR`.
     #[arg(allow_hyphen_values = true, value_name = "OPTION")]
     options: Vec<String>,
 }
 
-/// Replaces this process with `clusterkit dev`, so that signals and the exit code are its own.
-pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
-    let (cli, kv) = (build("clusterkit")?, build("kv")?);
-    let mut dev = Command::new(&cli);
-    dev.arg("dev").args(&args.options).arg("--").arg(kv);
-    Err(dev.exec()).with_context(|| format!("cannot run {}", cli.display()))
+impl DevArgs {
+    /// Returns the control plane, and the options of `clusterkit dev`. After the first of these, clap takes
+    /// `--control-plane` for another one.
+    fn split(&self) -> anyhow::Result<(ControlPlane, Vec<&str>)> {
+        let (mut control_plane, mut options) = (self.control_plane, Vec::new());
+        let mut words = self.options.iter().map(String::as_str);
+        while let Some(word) = words.next() {
+            let value = match word.split_once('=') {
+                Some(("--control-plane", value)) => value,
+                None if word == "--control-plane" => words.next().unwrap_or_default(),
+                _ => {
+                    options.push(word);
+                    continue;
+                }
+            };
+            control_plane = ControlPlane::from_str(value, true)
+                .map_err(|_| anyhow!("--control-plane is `{value}`, but must be raft or etcd"))?;
+        }
+        Ok((control_plane, options))
+    }
 }
 
-/// Checks that `cargo xtask dev` runs a cluster.
-pub(crate) fn check() -> anyhow::Result<()> {
+/// Runs `clusterkit dev`, and exits with its exit code. On Raft, it replaces this process.
+pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
+    let (control_plane, options) = args.split()?;
+    if control_plane == ControlPlane::Etcd {
+        Etcd::check_installed()?;
+        ensure!(
+            !options.iter().any(|option| option.starts_with("--keep")),
+            "--keep needs an etcd that outlives the cluster: set CLUSTERKIT_ETCD instead of --control-plane etcd"
+        );
+    }
+    let (cli, kv) = (build("clusterkit")?, build("kv")?);
+    let mut dev = Command::new(&cli);
+    dev.arg("dev").args(options).arg("--").arg(kv);
+    match control_plane {
+        ControlPlane::Raft => {
+            Err(dev.exec()).with_context(|| format!("cannot run {}", cli.display()))
+        }
+        ControlPlane::Etcd => std::process::exit(run_on_etcd(dev)?.code().unwrap_or(1)),
+    }
+}
+
+/// Starts etcd, and runs `dev` on it until that exits.
+fn run_on_etcd(mut dev: Command) -> anyhow::Result<ExitStatus> {
+    // From here on, a signal does not end this process before it has stopped etcd.
+    let etcd = runtime::run(async { Etcd::start() })?;
+    let urls = etcd.urls();
+    println!("etcd    {urls}");
+    for (name, _) in std::env::vars_os() {
+        // They are meant for another etcd.
+        if name.to_string_lossy().starts_with("CLUSTERKIT_ETCD_") {
+            dev.env_remove(name);
+        }
+    }
+    dev.env("CLUSTERKIT_ETCD", urls);
+    dev.env("CLUSTERKIT_ETCD_PREFIX", "/clusterkit/dev/");
+    let mut dev = dev.spawn().context("cannot run `clusterkit dev`")?;
+    let mut wait = async |timeout: Duration| {
+        let watch = Stopwatch::start();
+        while dev.try_wait()?.is_none() && watch.elapsed() < timeout {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    };
+    if runtime::run(wait(Duration::MAX)).is_err() {
+        // A second signal only ends the wait.
+        let _ = runtime::run(wait(FORWARD_AFTER));
+    }
+    if dev.try_wait()?.is_none() {
+        kill(Pid::from_raw(dev.id().try_into()?), Signal::SIGTERM)?;
+    }
+    Ok(dev.wait()?)
+}
+
+/// Checks that `cargo xtask dev` runs a cluster on `control_plane`.
+pub(crate) fn check(control_plane: ControlPlane) -> anyhow::Result<()> {
     let cli = build("clusterkit")?;
     // Built here, so that compiling does not count against the timeout.
     build("kv")?;
-    check_three_nodes(&cli, crate::workspace::cargo().arg("xtask"), None)
+    let mut xtask = crate::workspace::cargo();
+    check_three_nodes(&cli, xtask.arg("xtask"), control_plane, None)
 }
 
-/// Runs the subcommand `dev` of `launcher`, and checks with `cli` that three nodes vote and shut down cleanly.
+/// Runs the subcommand `dev` of `launcher`, and checks with `cli` that three nodes form a cluster and shut down cleanly.
 pub(crate) fn check_three_nodes(
     cli: &Path,
     launcher: &mut Command,
+    control_plane: ControlPlane,
     application: Option<&Path>,
 ) -> anyhow::Result<()> {
     launcher.args(["dev", "--port", &CHECK_PORT.to_string()]);
+    launcher.env_remove("CLUSTERKIT_ETCD");
+    if control_plane == ControlPlane::Etcd {
+        launcher.args(["--control-plane", "etcd"]);
+    }
     if let Some(application) = application {
         launcher.arg("--").arg(application);
     }
@@ -55,10 +138,12 @@ pub(crate) fn check_three_nodes(
     let formed = loop {
         let status = Command::new(cli)
             .args(["status", "--wait", "healthy", "--for", "200ms"])
-            .args(["--timeout", "5s", "--connect"])
+            .args(["--format", "json", "--timeout", "5s", "--connect"])
             .arg(format!("127.0.0.1:{}", CHECK_PORT + 1))
             .output();
-        if status.is_ok_and(|it| String::from_utf8_lossy(&it.stdout).contains("3 of 3 voters up")) {
+        let status = status.ok().filter(|it| it.status.success());
+        let status = status.and_then(|it| serde_json::from_slice(&it.stdout).ok());
+        if status.is_some_and(|status| has_three_nodes(&status, control_plane)) {
             break true;
         }
         if watch.elapsed() > BOOTSTRAP_TIMEOUT || dev.try_wait()?.is_some() {
@@ -69,8 +154,17 @@ pub(crate) fn check_three_nodes(
     let _ = dev.stdin.take().map(|mut input| input.write_all(b"q\n"));
     let exit = dev.wait()?;
     ensure!(exit.success(), "`dev` ended with {exit}");
-    ensure!(formed, "no three voters within {BOOTSTRAP_TIMEOUT:?}");
+    ensure!(formed, "no three nodes within {BOOTSTRAP_TIMEOUT:?}");
     Ok(())
+}
+
+/// Returns whether the document `/v1/status` shows three nodes that use `control_plane`.
+fn has_three_nodes(status: &Value, control_plane: ControlPlane) -> bool {
+    status["nodes"]["up"] == 3
+        && match control_plane {
+            ControlPlane::Raft => status["quorum"]["up"] == 3,
+            ControlPlane::Etcd => status["control_plane"]["name"] == "etcd",
+        }
 }
 
 fn build(binary: &str) -> anyhow::Result<PathBuf> {

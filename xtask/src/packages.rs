@@ -8,12 +8,19 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::dev::check_three_nodes;
+use crate::harness::ControlPlane;
 use crate::workspace::{cargo, root, run_cargo, run_command};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const CLI: &str = "clusterkit-cli";
-/// What the application depends on. These crates depend on all our other libraries.
-const DEPENDENCIES: [&str; 3] = ["clusterkit", "clusterkit-replica", "clusterkit-sim"];
+/// What the application depends on, with the features that need further files or crates. These crates depend on all our
+/// other libraries.
+const DEPENDENCIES: [(&str, &[&str]); 4] = [
+    ("clusterkit", &["etcd", "grpc"]),
+    ("clusterkit-etcd", &[]),
+    ("clusterkit-replica", &["redb"]),
+    ("clusterkit-sim", &[]),
+];
 
 pub(crate) fn check() -> anyhow::Result<()> {
     let (root, outside) = (root()?, tempfile::tempdir()?);
@@ -69,7 +76,8 @@ fn use_from(
     install_args: &[&str],
 ) -> anyhow::Result<()> {
     let (root, app) = (root()?, directory.join("app"));
-    let ours = DEPENDENCIES.map(|name| format!("{name} = {{ {source} }}\n"));
+    let ours = DEPENDENCIES
+        .map(|(name, features)| format!("{name} = {{ {source}, features = {features:?} }}\n"));
     let manifest = format!(
         "[package]\nname = \"app\"\nedition = \"2024\"\n\n[dependencies]\n{}\
          tokio = {{ version = \"1\", features = [\"macros\", \"rt-multi-thread\"] }}\n\
@@ -99,5 +107,10 @@ fn use_from(
     run_command(install.args(install_args))?;
 
     let (cli, app) = (directory.join("bin/clusterkit"), target.join("debug/app"));
-    check_three_nodes(&cli, &mut Command::new(&cli), Some(&app))
+    check_three_nodes(
+        &cli,
+        &mut Command::new(&cli),
+        ControlPlane::Raft,
+        Some(&app),
+    )
 }

@@ -7,6 +7,9 @@ use anyhow::{Context, ensure};
 use console::style;
 use serde_json::Value;
 
+/// With an example among the targets, cargo resolves features as for the tests, and reuses their build.
+pub(crate) const AS_IN_TESTS: [&str; 2] = ["--example", "service"];
+
 /// Returns a command that runs the cargo that started this program.
 pub(crate) fn cargo() -> Command {
     let path = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());

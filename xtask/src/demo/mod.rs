@@ -42,6 +42,7 @@ const PARTITIONS: u32 = 240;
 /// Runs the demo.
 pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
     let input = Input::read(args.input.as_deref())?;
+    args.node_args.check_tools()?;
     let binary = args.program.prepare()?;
     let mut node_args = args.node_args;
     node_args.partitions.get_or_insert(PARTITIONS);

@@ -84,6 +84,9 @@ impl Demo {
             .await?;
         let three = watch.elapsed();
         wait.finish_and_clear();
+        if let Ok(etcd) = self.cluster.etcd() {
+            say(&format!("etcd    {}", etcd.urls()));
+        }
         for member in self.cluster.members() {
             let pid = member.pid().unwrap_or_default();
             say(&format!(
@@ -137,7 +140,7 @@ impl Demo {
 
     async fn kill_leader(&mut self) -> anyhow::Result<String> {
         let leader = self.cluster.leader().await?;
-        headline(&format!("3. kill -9 {leader}, the Raft leader"));
+        headline(&format!("3. kill -9 {leader}, the leader"));
         let mark = self.cluster.mark().await?;
         let before = &mark.view;
         let most = before

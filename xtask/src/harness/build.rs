@@ -9,10 +9,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::ui::headline;
-use crate::workspace::{cargo, root};
-
-/// With an example among the targets, cargo resolves features as for the tests, and reuses their build.
-pub(super) const AS_IN_TESTS: [&str; 2] = ["--example", "service"];
+use crate::workspace::{AS_IN_TESTS, cargo, root};
 
 /// The binary that the nodes run.
 #[derive(Args)]

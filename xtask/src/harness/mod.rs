@@ -9,6 +9,7 @@ mod browser;
 mod build;
 mod containers;
 mod disk;
+mod etcd;
 mod log_lines;
 mod movement;
 mod net;
@@ -36,12 +37,13 @@ use tempfile::TempDir;
 pub(crate) use browser::Browser;
 pub(crate) use build::ProgramArgs;
 pub(crate) use containers::Containers;
+pub(crate) use etcd::Etcd;
 pub(crate) use log_lines::Line;
 use log_lines::LineCollector;
 pub(crate) use movement::{Mark, Movement};
 use net::Endpoint;
 pub(crate) use net::{Network, NetworkArg};
-pub(crate) use node_args::{NodeArgs, Store};
+pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Store};
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
@@ -79,6 +81,8 @@ pub(crate) struct Member {
     node_id: String,
     endpoint: Endpoint,
     seeds: Vec<String>,
+    control_plane: ControlPlane,
+    peer_transport: PeerTransport,
     /// Further options of its application, as environment variables.
     options: BTreeMap<&'static str, String>,
     /// The proxy in front of its key-value service, if the other nodes use one.
@@ -154,6 +158,7 @@ pub(crate) struct Cluster {
     directory: Directory,
     node_args: NodeArgs,
     members: BTreeMap<String, Member>,
+    etcd: Option<Etcd>,
     http: HttpClient,
     /// Whether `http` authenticates its requests.
     is_secured: bool,
@@ -173,13 +178,15 @@ enum Directory {
 }
 
 impl Cluster {
-    /// Prepares a cluster of processes of `binary` in a new temporary directory.
+    /// Prepares a cluster of processes of `binary` in a new temporary directory, and starts its etcd if it needs one.
     pub(crate) fn new(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("clusterkit-")
             .tempdir()
             .context("cannot create a temporary directory")?;
+        let on_etcd = node_args.control_plane == ControlPlane::Etcd;
         Ok(Self {
+            etcd: on_etcd.then(Etcd::start).transpose()?,
             binary: binary.to_owned(),
             args: node_args.args().to_vec(),
             directory: Directory::Temporary(directory),
@@ -207,8 +214,29 @@ impl Cluster {
     }
 
     /// Connects the members that are added from now on to `network`.
-    pub(crate) fn connect(&mut self, network: Network) {
+    pub(crate) fn connect(&mut self, mut network: Network) -> anyhow::Result<()> {
+        if let Some(etcd) = &self.etcd {
+            network.add_etcd(&etcd.ports())?;
+        }
         self.network = Some(network);
+        Ok(())
+    }
+
+    /// Returns the etcd of the cluster.
+    pub(crate) fn etcd(&self) -> anyhow::Result<&Etcd> {
+        self.etcd.as_ref().context("the cluster runs on Raft")
+    }
+
+    /// Returns the etcd of the cluster, to inject a fault.
+    pub(crate) fn etcd_mut(&mut self) -> anyhow::Result<&mut Etcd> {
+        self.etcd.as_mut().context("the cluster runs on Raft")
+    }
+
+    /// Returns the URLs at which the nodes reach etcd.
+    fn etcd_urls(&self) -> anyhow::Result<String> {
+        let host = self.network.as_ref().and_then(Network::etcd_host);
+        let urls = self.etcd()?.urls();
+        Ok(urls.replace("127.0.0.1", host.unwrap_or("127.0.0.1")))
     }
 
     /// Gives the members that are added from now on the same ports, each on its own host.
@@ -245,6 +273,9 @@ impl Cluster {
         if let Directory::Temporary(directory) = before {
             let _ = directory.keep();
         }
+        if let Some(etcd) = &self.etcd {
+            etcd.copy_logs(&path);
+        }
         path
     }
 
@@ -267,6 +298,8 @@ impl Cluster {
             node_id: id.to_owned(),
             endpoint,
             seeds: Vec::new(),
+            control_plane: self.node_args.control_plane,
+            peer_transport: self.node_args.peer_transport,
             options: BTreeMap::new(),
             service_proxy: None,
             data: home.join("data"),
@@ -280,12 +313,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster.
+    /// Starts the process of `id` with these seeds. Without seeds it bootstraps a cluster. On etcd it gets none.
     pub(crate) fn start(&mut self, id: &str, seeds: &[String]) -> anyhow::Result<()> {
         let binary = self.binary.clone();
         let args = self.args.clone();
         let partitions = self.node_args.partitions;
         let collector = self.collector.clone();
+        let on_etcd = self.member(id)?.control_plane == ControlPlane::Etcd;
+        let etcd = on_etcd.then(|| self.etcd_urls()).transpose()?;
         let member = self.member_mut(id)?;
         if member.process.is_some() {
             bail!("{id} is already running");
@@ -308,8 +343,13 @@ impl Cluster {
             env.push(("ADVERTISE_ADDR", member.address()));
             env.push(("KV_ADVERTISE_ADDR", member.kv_address()));
         }
-        if !member.seeds.is_empty() {
+        if let Some(urls) = etcd {
+            env.push(("CLUSTERKIT_ETCD", urls));
+        } else if !member.seeds.is_empty() {
             env.push(("JOIN_ADDR", member.seeds.join(",")));
+        }
+        if member.peer_transport == PeerTransport::Grpc {
+            env.push(("CLUSTERKIT_PEER_TRANSPORT", String::from("grpc")));
         }
         if let Some(partitions) = partitions {
             env.push(("CLUSTERKIT_PARTITIONS", partitions.to_string()));
@@ -351,6 +391,26 @@ impl Cluster {
     ) -> anyhow::Result<()> {
         let member = self.member_mut(id)?;
         member.options.insert(name, value.into());
+        Ok(())
+    }
+
+    /// Sets the control plane of `id` for its next start.
+    pub(crate) fn set_control_plane(
+        &mut self,
+        id: &str,
+        control_plane: ControlPlane,
+    ) -> anyhow::Result<()> {
+        self.member_mut(id)?.control_plane = control_plane;
+        Ok(())
+    }
+
+    /// Sets the peer transport of `id` for its next start.
+    pub(crate) fn set_peer_transport(
+        &mut self,
+        id: &str,
+        peer_transport: PeerTransport,
+    ) -> anyhow::Result<()> {
+        self.member_mut(id)?.peer_transport = peer_transport;
         Ok(())
     }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
+use super::etcd::Etcd;
+
 /// Where `kv` stores its records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Store {
@@ -24,6 +26,24 @@ pub(crate) enum Profile {
     Wan,
 }
 
+/// What orders the commands of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ControlPlane {
+    /// Embedded Raft.
+    Raft,
+    /// A local etcd of three members, which starts and ends with the cluster. Needs `etcd` and `etcdctl` on PATH.
+    Etcd,
+}
+
+/// How nodes send requests to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum PeerTransport {
+    /// The default of the library.
+    Http,
+    /// gRPC.
+    Grpc,
+}
+
 /// Options of every node in a cluster.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct NodeArgs {
@@ -37,9 +57,35 @@ pub(crate) struct NodeArgs {
     /// them evenly; otherwise the default of the library].
     #[arg(long)]
     pub(crate) partitions: Option<u32>,
+    /// The control plane of the cluster.
+    #[arg(long, value_enum, default_value = "raft")]
+    pub(crate) control_plane: ControlPlane,
+    /// How the nodes send requests to each other.
+    #[arg(long, value_enum, default_value = "http")]
+    pub(crate) peer_transport: PeerTransport,
+}
+
+impl Default for NodeArgs {
+    fn default() -> Self {
+        Self {
+            store: Store::Disk,
+            profile: Profile::Lan,
+            partitions: None,
+            control_plane: ControlPlane::Raft,
+            peer_transport: PeerTransport::Http,
+        }
+    }
 }
 
 impl NodeArgs {
+    /// Checks that the programs for these options are installed, so that no build is in vain.
+    pub(crate) fn check_tools(self) -> anyhow::Result<()> {
+        match self.control_plane {
+            ControlPlane::Raft => Ok(()),
+            ControlPlane::Etcd => Etcd::check_installed(),
+        }
+    }
+
     /// Returns the command-line arguments of a node.
     pub(super) fn args(self) -> [&'static str; 4] {
         [
@@ -61,6 +107,12 @@ impl NodeArgs {
         }
         if let Some(partitions) = self.partitions {
             shown.push_str(&format!(" --partitions {partitions}"));
+        }
+        if self.control_plane == ControlPlane::Etcd {
+            shown.push_str(" --control-plane etcd");
+        }
+        if self.peer_transport == PeerTransport::Grpc {
+            shown.push_str(" --peer-transport grpc");
         }
         shown
     }
@@ -101,20 +153,17 @@ mod tests {
 
     #[test]
     fn only_options_without_default_values_are_repeated() {
-        let usual = NodeArgs {
-            store: Store::Disk,
-            profile: Profile::Lan,
-            partitions: None,
-        };
-        assert_eq!(usual.shown(), "");
+        assert_eq!(NodeArgs::default().shown(), "");
         let other = NodeArgs {
             store: Store::Memory,
             profile: Profile::Fast,
             partitions: Some(64),
+            control_plane: ControlPlane::Etcd,
+            peer_transport: PeerTransport::Grpc,
         };
         assert_eq!(
             other.shown(),
-            " --store memory --profile fast --partitions 64"
+            " --store memory --profile fast --partitions 64 --control-plane etcd --peer-transport grpc"
         );
         assert_eq!(other.args(), ["--store", "memory", "--profile", "fast"]);
     }

@@ -201,6 +201,16 @@ impl Cluster {
         })
     }
 
+    /// Returns the document `/v1/status` of `id`.
+    pub(crate) async fn status_of(&self, id: &str) -> anyhow::Result<Value> {
+        let (status, document) = self.get_json(id, "/v1/status").await?;
+        ensure!(
+            status == 200,
+            "{id} responded {status} to /v1/status: {document}"
+        );
+        Ok(document)
+    }
+
     /// Returns the leader that `id` knows.
     pub(crate) async fn leader_seen_by(&self, id: &str) -> anyhow::Result<Option<String>> {
         let (status, document) = self.get_json(id, "/consensus/leader").await?;

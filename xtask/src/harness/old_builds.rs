@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 
-use super::build::{AS_IN_TESTS, build};
+use super::build::build;
 use crate::skipped::Skipped;
 use crate::ui::headline;
-use crate::workspace::root;
+use crate::workspace::{AS_IN_TESTS, root};
 
 /// The first commit with the frozen formats: every later build reads its files and its messages.
 const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";

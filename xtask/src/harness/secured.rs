@@ -11,9 +11,9 @@ use clusterkit_http::client::HttpRequest;
 use serde_json::json;
 
 use super::Cluster;
-use super::build::{AS_IN_TESTS, build};
+use super::build::build;
 use super::observe::REQUEST_TIMEOUT;
-use crate::workspace::root;
+use crate::workspace::{AS_IN_TESTS, root};
 
 /// Builds the tool that deletes the CA key in a data directory, and returns its path.
 pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {

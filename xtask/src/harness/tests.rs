@@ -23,8 +23,7 @@ fn cluster_of(script: &str) -> (TempDir, Cluster) {
     );
     let node_args = NodeArgs {
         store: Store::Memory,
-        profile: node_args::Profile::Lan,
-        partitions: None,
+        ..NodeArgs::default()
     };
     let mut cluster = Cluster::new(&program, node_args).unwrap();
     cluster.add("node-1").unwrap();

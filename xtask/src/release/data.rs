@@ -17,7 +17,7 @@ use clusterkit_http::query::escape;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
 
-use crate::harness::{Cluster, NodeArgs, ProgramArgs, Store};
+use crate::harness::{Cluster, NodeArgs, ProgramArgs};
 use crate::runtime;
 use crate::ui::headline;
 
@@ -56,9 +56,8 @@ async fn record_sample(
     folder: &Path,
 ) -> anyhow::Result<()> {
     let node_args = NodeArgs {
-        store: Store::Disk,
-        profile: clap::ValueEnum::from_str("lan", false).map_err(anyhow::Error::msg)?,
         partitions: Some(PARTITIONS),
+        ..NodeArgs::default()
     };
     let mut cluster = Cluster::new(kv, node_args)?;
     let join = secured.then(|| Token::generate(Grant::Join)).transpose()?;

@@ -14,6 +14,7 @@ mod crashes;
 mod cuts;
 mod dashboard;
 mod data;
+mod etcd;
 mod handshake_flood;
 mod load;
 mod restarts;
@@ -99,7 +100,7 @@ impl Test {
             let only = scenario.needs_hosts().then_some(NetworkArg::Namespaces);
             let network = Network::new(only.unwrap_or(network))?;
             kind = network.about();
-            cluster.connect(network);
+            cluster.connect(network)?;
         }
         if scenario.needs_hosts() {
             cluster.share_ports();
@@ -134,7 +135,11 @@ impl Test {
     /// Returns the number of writes and the measured times.
     pub(super) fn summary(&self) -> String {
         let registers = self.registers.as_ref().map(Registers::summary);
-        let writes = registers.unwrap_or_else(|| self.writer.summary());
+        let writes = match registers {
+            Some(registers) if self.writer.acknowledged() == 0 => registers,
+            Some(registers) => format!("{registers}; {}", self.writer.summary()),
+            None => self.writer.summary(),
+        };
         let mut summary = format!("{} nodes, {writes}", self.ids.len());
         for (what, took) in &self.figures {
             summary.push_str(&format!(", {what} {}", human(*took)));
@@ -203,6 +208,15 @@ impl Test {
             Scenario::Systemd => return self.systemd(),
             Scenario::RollingUpgrade => return self.rolling_upgrade().await,
             Scenario::RollingUpgradeKv => return self.rolling_upgrade_kv().await,
+            Scenario::MixedTransports => return self.mixed_transports().await,
+            Scenario::KillOneOfTwo => return self.kill_one_of_two().await,
+            Scenario::CutFromEtcd => return self.cut_from_etcd().await,
+            Scenario::EtcdLeaderKilled => return self.etcd_leader_killed().await,
+            Scenario::EtcdUnreachable => return self.etcd_unreachable().await,
+            Scenario::EtcdFull => return self.etcd_full().await,
+            Scenario::EtcdRestored => return self.etcd_restored().await,
+            Scenario::EtcdWrongPassword => return self.etcd_wrong_password().await,
+            Scenario::OtherControlPlane => return self.other_control_plane().await,
         }
         self.settle().await
     }
@@ -223,6 +237,18 @@ impl Test {
             self.cluster.start(id, &seeds)?;
         }
         self.healed("the cluster to form").await
+    }
+
+    /// Forms the cluster under both workloads: the registers show overlapping tokens, the records a lost write.
+    async fn form_with_both_workloads(&mut self) -> anyhow::Result<()> {
+        self.form_registers().await?;
+        self.write().await
+    }
+
+    /// Waits until the cluster has recovered, and makes the final checks of both workloads.
+    async fn settle_both_workloads(&mut self) -> anyhow::Result<()> {
+        self.settle_registers().await?;
+        self.settle().await
     }
 
     /// Counts transfers from this moment on.

@@ -14,7 +14,7 @@ mod writer;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
 use console::style;
 
@@ -85,6 +85,15 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     if args.pictures && !scenarios.contains(&Scenario::Dashboard) {
         bail!("--pictures needs --scenario dashboard");
     }
+    let skipped_for = |scenario: &Scenario| scenario.skipped_on(args.node_args.control_plane);
+    let (skipped, scenarios): (Vec<Scenario>, Vec<Scenario>) =
+        scenarios.iter().partition(|it| skipped_for(it).is_some());
+    for scenario in &skipped {
+        let (name, reason) = (scenario.name(), skipped_for(scenario).unwrap_or_default());
+        println!("  {} {name:<26} {reason}", style("skipped").yellow());
+    }
+    ensure!(!scenarios.is_empty(), "every chosen scenario is skipped");
+    args.node_args.check_tools()?;
     let first_seed = args.seed.unwrap_or_else(seed_of_now);
     let binary = if scenarios.iter().any(|scenario| scenario.needs_kv()) {
         args.program.prepare()?
@@ -131,8 +140,9 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         }
     }
     println!(
-        "\n{passed} passed, {} failed, {}",
+        "\n{passed} passed, {} failed, {} skipped, {}",
         failed.len(),
+        skipped.len(),
         human(whole.elapsed())
     );
     if !failed.is_empty() {

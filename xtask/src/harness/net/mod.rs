@@ -3,7 +3,8 @@
 //!
 //! There are two kinds with the same operations: a network namespace per node, if this machine
 //! allows them, or a proxy in this process in front of every node. Cuts affect only messages
-//! between nodes. This process reaches every node all the time, like an external client.
+//! between nodes, and between a node and etcd. This process reaches every node all the time, like an
+//! external client.
 
 mod diag;
 mod endpoint;
@@ -18,6 +19,10 @@ use clap::ValueEnum;
 pub(super) use endpoint::Endpoint;
 use namespaces::Namespaces;
 use proxy::Proxies;
+
+/// The name of etcd on the network, and the last byte of its address. Those of the nodes are below it.
+const ETCD: &str = "etcd";
+const ETCD_NUMBER: u8 = 253;
 
 /// The kind of network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,6 +51,7 @@ impl NetworkArg {
 pub(crate) struct Network {
     kind: Kind,
     endpoints: BTreeMap<String, Endpoint>,
+    etcd: Option<Endpoint>,
 }
 
 #[derive(Debug)]
@@ -68,6 +74,7 @@ impl Network {
         Ok(Self {
             kind,
             endpoints: BTreeMap::new(),
+            etcd: None,
         })
     }
 
@@ -81,13 +88,29 @@ impl Network {
 
     /// Adds `id` to the network.
     pub(super) fn add(&mut self, id: &str, ports: [u16; 2]) -> anyhow::Result<Endpoint> {
-        let number = u8::try_from(self.endpoints.len() + 1).context("at most 255 nodes")?;
+        let number = u8::try_from(self.endpoints.len() + 1).ok();
+        let number = number.filter(|number| *number < ETCD_NUMBER);
+        let number = number.context("at most 252 nodes fit on the network")?;
         let endpoint = match &mut self.kind {
             Kind::Namespaces(namespaces) => namespaces.add(number)?,
-            Kind::Proxy(proxies) => proxies.add(id, number, ports)?,
+            Kind::Proxy(proxies) => proxies.add(id, number, &ports)?,
         };
         self.endpoints.insert(id.to_owned(), endpoint.clone());
         Ok(endpoint)
+    }
+
+    /// Adds etcd, whose members listen on these loopback `ports`.
+    pub(super) fn add_etcd(&mut self, ports: &[u16]) -> anyhow::Result<()> {
+        self.etcd = Some(match &mut self.kind {
+            Kind::Namespaces(namespaces) => namespaces.add_server(ETCD, ETCD_NUMBER, ports)?,
+            Kind::Proxy(proxies) => proxies.add(ETCD, ETCD_NUMBER, ports)?,
+        });
+        Ok(())
+    }
+
+    /// Returns the host at which the nodes reach etcd.
+    pub(super) fn etcd_host(&self) -> Option<&str> {
+        self.etcd.as_ref().map(|etcd| etcd.host.as_str())
     }
 
     /// Records that the process `pid` runs the node `id`.
@@ -114,7 +137,21 @@ impl Network {
         }
     }
 
-    /// Drops all messages between `id` and the other nodes.
+    /// Drops all messages from `id` to the members of etcd.
+    pub(crate) fn cut_from_etcd(&self, id: &str) -> anyhow::Result<()> {
+        let etcd = self.etcd.as_ref().context("the cluster runs on Raft")?;
+        match &self.kind {
+            Kind::Namespaces(_) => namespaces::cut(self.endpoint(id)?, etcd),
+            Kind::Proxy(proxies) => {
+                // Without acknowledgements, TCP soon stops the other direction too.
+                proxies.cut(id, ETCD);
+                proxies.cut(ETCD, id);
+                Ok(())
+            }
+        }
+    }
+
+    /// Drops all messages between `id` and the other nodes. It still reaches etcd.
     pub(crate) fn isolate(&self, id: &str) -> anyhow::Result<()> {
         self.cut_outbound(id)?;
         self.cut_inbound(id)

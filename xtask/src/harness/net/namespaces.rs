@@ -8,6 +8,7 @@
 //! broken link. The names contain the process id of the harness. The next harness removes what a
 //! killed one has left behind.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -15,6 +16,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use anyhow::{Context, bail};
 
 use super::endpoint::Endpoint;
+use super::proxy::Proxies;
 
 /// Prefix of all names that the harness creates.
 const PREFIX: &str = "ck";
@@ -38,6 +40,8 @@ pub(super) struct Namespaces {
     third: u8,
     /// Each namespace with its link to the bridge.
     made: Vec<(String, String)>,
+    /// Forward from the bridge to servers on the loopback interface of this machine.
+    proxies: Proxies,
 }
 
 impl Namespaces {
@@ -50,6 +54,7 @@ impl Namespaces {
             third: free_subnet()?,
             name,
             made: Vec::new(),
+            proxies: Proxies::new(),
         };
         let (switch, here) = (network.switch(), network.here());
         let address = format!("{}/24", network.address(254));
@@ -80,10 +85,23 @@ impl Namespaces {
         format!("{SUBNET}.{}.{last}", self.third)
     }
 
+    /// Makes loopback `ports` of this machine reachable at an address of their own, which a cut can single out.
+    pub(super) fn add_server(
+        &mut self,
+        id: &str,
+        number: u8,
+        ports: &[u16],
+    ) -> anyhow::Result<Endpoint> {
+        let host: Ipv4Addr = self.address(number).parse()?;
+        ip(&["addr", "add", &format!("{host}/24"), "dev", &self.here()])?;
+        self.proxies.listen(id, host, ports)?;
+        Ok(Endpoint {
+            host: host.to_string(),
+            ..Endpoint::default()
+        })
+    }
+
     pub(super) fn add(&mut self, number: u8) -> anyhow::Result<Endpoint> {
-        if number > 253 {
-            bail!("at most 253 nodes fit on the network");
-        }
         let namespace = format!("{}-{number}", self.name);
         let link = format!("{}v{number:x}", self.name);
         let host = self.address(number);

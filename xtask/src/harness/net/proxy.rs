@@ -49,15 +49,20 @@ impl Proxies {
         }
     }
 
-    /// Starts a proxy for each of the `ports` of node `id`, on the current runtime.
-    pub(super) fn add(
-        &mut self,
-        id: &str,
-        number: u8,
-        ports: [u16; 2],
-    ) -> anyhow::Result<Endpoint> {
+    /// Puts the `ports` of node `id` behind proxies.
+    pub(super) fn add(&mut self, id: &str, number: u8, ports: &[u16]) -> anyhow::Result<Endpoint> {
         let host = Ipv4Addr::new(127, 77, 0, number);
-        for port in ports {
+        self.listen(id, host, ports)?;
+        Ok(Endpoint {
+            host: host.to_string(),
+            listen: NODES.to_string(),
+            namespace: None,
+        })
+    }
+
+    /// Starts a proxy on `host` for each of the loopback `ports` of `id`, on the current runtime.
+    pub(super) fn listen(&mut self, id: &str, host: Ipv4Addr, ports: &[u16]) -> anyhow::Result<()> {
+        for &port in ports {
             let listener = std::net::TcpListener::bind((host, port))
                 .with_context(|| format!("cannot listen on {host}:{port}"))?;
             listener.set_nonblocking(true)?;
@@ -69,11 +74,7 @@ impl Proxies {
             };
             self.listeners.spawn(serve(listener, port, state));
         }
-        Ok(Endpoint {
-            host: host.to_string(),
-            listen: NODES.to_string(),
-            namespace: None,
-        })
+        Ok(())
     }
 
     pub(super) fn runs_as(&self, id: &str, pid: u32) {
@@ -256,7 +257,7 @@ mod tests {
         proxies.runs_as("a", std::process::id());
         let other = TcpListener::bind((NODES, 0)).await.unwrap();
         let spare = other.local_addr().unwrap().port();
-        let endpoint = proxies.add("b", 201, [port, spare]).unwrap();
+        let endpoint = proxies.add("b", 201, &[port, spare]).unwrap();
 
         let mut a = TcpStream::connect((endpoint.host.as_str(), port))
             .await

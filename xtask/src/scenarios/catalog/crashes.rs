@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 
 use super::{FAILOVER_TIMEOUT, Test};
 use crate::clock::Stopwatch;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, PeerTransport};
 use crate::scenarios::audit;
 
 impl Test {
@@ -39,6 +39,29 @@ impl Test {
         self.failed_over(victim).await?;
         self.more_writes().await?;
         self.cluster.restart(victim)
+    }
+
+    pub(super) async fn mixed_transports(&mut self) -> anyhow::Result<()> {
+        let transports = [PeerTransport::Grpc, PeerTransport::Http];
+        for (id, transport) in self.ids.iter().zip(transports.into_iter().cycle()) {
+            self.cluster.set_peer_transport(id, transport)?;
+        }
+        self.form_with_both_workloads().await?;
+        for victim in self.ids.clone().iter().take(transports.len()) {
+            self.kill_and_restart(victim).await?;
+            self.healed(&format!("{victim} to rejoin")).await?;
+        }
+        self.settle_both_workloads().await
+    }
+
+    pub(super) async fn kill_one_of_two(&mut self) -> anyhow::Result<()> {
+        self.form_with_both_workloads().await?;
+        let leader = self.leader().await?;
+        for victim in [self.follower_of(&leader)?, leader] {
+            self.kill_and_restart(&victim).await?;
+            self.healed(&format!("{victim} to rejoin")).await?;
+        }
+        self.settle_both_workloads().await
     }
 
     pub(super) async fn pause(&mut self) -> anyhow::Result<()> {

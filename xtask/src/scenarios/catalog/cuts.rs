@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test, WRITES};
 use crate::convergence;
-use crate::harness::{Cluster, Network};
+use crate::harness::{Cluster, ControlPlane, Network};
 use crate::kv::Records;
 use crate::scenarios::audit;
 use crate::scenarios::register::{self, Registers};
@@ -164,7 +164,11 @@ impl Test {
             self.cluster.network()?.isolate(id)?;
         }
         self.heal_after(EVERY_LINK_CUT).await?;
-        self.cluster.no_node_left_since(&mark, None).await
+        match self.node_args.control_plane {
+            ControlPlane::Raft => self.cluster.no_node_left_since(&mark, None).await,
+            // etcd still confirms a leader, which cannot tell these cuts from the crash of all other nodes.
+            ControlPlane::Etcd => Ok(()),
+        }
     }
 
     async fn heal_after(&mut self, lasts: Duration) -> anyhow::Result<()> {
@@ -173,7 +177,7 @@ impl Test {
         self.settle_registers().await
     }
 
-    fn follower_of(&mut self, leader: &str) -> anyhow::Result<String> {
+    pub(super) fn follower_of(&mut self, leader: &str) -> anyhow::Result<String> {
         let followers = self.ids.iter().filter(|id| **id != leader);
         let followers: Vec<String> = followers.cloned().collect();
         Ok(self.rng.choice(&followers).context("no follower")?.clone())
@@ -217,7 +221,7 @@ impl Test {
         self.settle_registers().await
     }
 
-    async fn form_registers(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn form_registers(&mut self) -> anyhow::Result<()> {
         self.form_healthy(&self.ids.clone()).await?;
         let records = Arc::new(Records::connect(&self.cluster.seeds()).await?);
         self.registers = Some(Registers::start(&records));
@@ -234,7 +238,7 @@ impl Test {
 
     /// Waits until the other nodes have replaced `victim` and accept writes, and until the fault
     /// has lasted long enough.
-    async fn replaced_and_lasted(&mut self, victim: &str) -> anyhow::Result<()> {
+    pub(super) async fn replaced_and_lasted(&mut self, victim: &str) -> anyhow::Result<()> {
         let watch = crate::clock::Stopwatch::start();
         let others: Vec<String> = self
             .ids
@@ -263,7 +267,7 @@ impl Test {
     }
 
     /// Waits until more writes are accepted.
-    async fn more_accepted(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn more_accepted(&mut self) -> anyhow::Result<()> {
         let registers = self.registers.as_ref().context("no writer runs")?;
         let wanted = registers.accepted() + WRITES;
         let condition = async |_: &Cluster| {
@@ -279,7 +283,7 @@ impl Test {
     }
 
     /// Waits until the cluster has recovered, and checks the history of all writes.
-    async fn settle_registers(&mut self) -> anyhow::Result<()> {
+    pub(super) async fn settle_registers(&mut self) -> anyhow::Result<()> {
         self.healed("the cluster to recover").await?;
         self.more_accepted().await?;
         let registers = self.registers.as_mut().context("no writer runs")?;

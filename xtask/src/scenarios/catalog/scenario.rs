@@ -2,6 +2,8 @@
 
 use clap::ValueEnum;
 
+use crate::harness::ControlPlane;
+
 /// A scenario of `cluster-test`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(in crate::scenarios) enum Scenario {
@@ -65,6 +67,15 @@ pub(in crate::scenarios) enum Scenario {
     RollingUpgradeKv,
     Strangers,
     Systemd,
+    MixedTransports,
+    KillOneOfTwo,
+    CutFromEtcd,
+    EtcdLeaderKilled,
+    EtcdUnreachable,
+    EtcdFull,
+    EtcdRestored,
+    EtcdWrongPassword,
+    OtherControlPlane,
 }
 
 impl Scenario {
@@ -89,7 +100,7 @@ impl Scenario {
                 "several nodes join a cluster of one node at once, during writes"
             }
             Self::KillFollower => "kill -9 of a follower, restart on its disk",
-            Self::KillLeader => "kill -9 of the Raft leader, restart on its disk",
+            Self::KillLeader => "kill -9 of the leader, restart on its disk",
             Self::Pause => "SIGSTOP of a node until other nodes replace it, then SIGCONT",
             Self::KillAllRestartAll => "kill -9 of every node, restart of every node (always redb)",
             Self::WipeOneDisk => "kill -9 of a node, restart with an empty disk",
@@ -142,7 +153,9 @@ impl Scenario {
             Self::CutOffLeaderReturns => {
                 "the leader is cut off for 1 to 8 s and returns: it marks no node down"
             }
-            Self::CutEveryLink => "all links are cut for 3 s: no node is marked down",
+            Self::CutEveryLink => {
+                "all links between nodes are cut for 3 s: on Raft, no node is marked down"
+            }
             Self::TwoOfThreeDie => {
                 "kill -9 of two of three nodes: the third one reports that it is not ready"
             }
@@ -200,6 +213,72 @@ impl Scenario {
             Self::RollingUpgrade => {
                 "three nodes go from an older build to the current one; then two of three, and back"
             }
+            Self::MixedTransports => {
+                "every other node sends over gRPC: kill -9 of one node of each kind, restart"
+            }
+            Self::KillOneOfTwo => {
+                "two nodes on etcd: kill -9 of the follower, restart, then the same for the leader"
+            }
+            Self::CutFromEtcd => {
+                "the leader is cut off from etcd; then the next one from etcd and all nodes"
+            }
+            Self::EtcdLeaderKilled => {
+                "kill -9 of etcd's leader: writes continue, and no node is marked down"
+            }
+            Self::EtcdUnreachable => {
+                "SIGSTOP, then kill -9 of every etcd member: writes stop, and no node is marked down"
+            }
+            Self::EtcdFull => {
+                "etcd exceeds its quota and a node is killed: the failover follows when space is freed"
+            }
+            Self::EtcdRestored => {
+                "etcd is restored from an old backup: the cluster halts until it is recovered"
+            }
+            Self::EtcdWrongPassword => {
+                "a node starts with a wrong password for etcd; the password changes under running nodes"
+            }
+            Self::OtherControlPlane => {
+                "a data directory of etcd starts on Raft, and one of Raft on etcd: both are refused"
+            }
+        }
+    }
+
+    /// Returns why the scenario does not run on `control_plane`, or `None` if it does.
+    pub(in crate::scenarios) const fn skipped_on(
+        self,
+        control_plane: ControlPlane,
+    ) -> Option<&'static str> {
+        match (control_plane, self) {
+            (
+                ControlPlane::Raft,
+                Self::KillOneOfTwo
+                | Self::CutFromEtcd
+                | Self::EtcdLeaderKilled
+                | Self::EtcdUnreachable
+                | Self::EtcdFull
+                | Self::EtcdRestored
+                | Self::EtcdWrongPassword
+                | Self::OtherControlPlane,
+            ) => Some("needs --control-plane etcd"),
+            (ControlPlane::Etcd, Self::LoseMajority | Self::TwoOfThreeDie | Self::Alerts) => {
+                Some("on etcd, the nodes have no quorum to lose")
+            }
+            (
+                ControlPlane::Etcd,
+                Self::SeedsOneName
+                | Self::SeedsNameTheOthers
+                | Self::SeedsSelfFirst
+                | Self::SeedsSelfLast
+                | Self::SeedsInOrder
+                | Self::Strangers,
+            ) => Some("on etcd, the nodes have no seeds"),
+            (ControlPlane::Etcd, Self::RollingUpgrade | Self::RollingUpgradeKv) => {
+                Some("the older builds run only on Raft")
+            }
+            (ControlPlane::Etcd, Self::Containers | Self::Systemd) => {
+                Some("its files in `deploy` run on Raft")
+            }
+            _ => None,
         }
     }
 
@@ -207,6 +286,7 @@ impl Scenario {
     pub(super) const fn nodes(self) -> (usize, usize) {
         match self {
             Self::Form1 | Self::DashboardLarge => (1, 1),
+            Self::KillOneOfTwo => (2, 2),
             Self::Form5 => (5, 5),
             Self::JoinOneByOne | Self::JoinAllAtOnce => (4, 2),
             Self::KillTwo | Self::LoseMajority => (5, 5),
@@ -259,7 +339,15 @@ impl Scenario {
             | Self::RollingUpgrade
             | Self::RollingUpgradeKv
             | Self::Strangers
-            | Self::Systemd => (3, 3),
+            | Self::Systemd
+            | Self::MixedTransports
+            | Self::CutFromEtcd
+            | Self::EtcdLeaderKilled
+            | Self::EtcdUnreachable
+            | Self::EtcdFull
+            | Self::EtcdRestored
+            | Self::EtcdWrongPassword
+            | Self::OtherControlPlane => (3, 3),
         }
     }
 
@@ -276,7 +364,7 @@ impl Scenario {
         matches!(self, Self::SeedsOneName | Self::ServiceAsPort)
     }
 
-    /// Returns true if the scenario cuts links between nodes.
+    /// Returns true if the scenario cuts links.
     pub(super) const fn needs_network(self) -> bool {
         matches!(
             self,
@@ -287,11 +375,15 @@ impl Scenario {
                 | Self::CutFollower
                 | Self::CutOffLeaderReturns
                 | Self::CutEveryLink
+                | Self::CutFromEtcd
         )
     }
 
     /// Returns true if the name of the scenario contains the number of nodes.
     pub(super) const fn is_fixed(self) -> bool {
-        matches!(self, Self::Form1 | Self::Form3 | Self::Form5)
+        matches!(
+            self,
+            Self::Form1 | Self::Form3 | Self::Form5 | Self::KillOneOfTwo
+        )
     }
 }
