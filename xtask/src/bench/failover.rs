@@ -3,7 +3,7 @@
 //!
 //! Only this process reads the clock. It reads hooks, elections and removals from the logs of the
 //! nodes as they are written, and writes through an ordinary client. Half of the killed nodes are
-//! the Raft leader. Every few runs the bench forms a new cluster, because a node that fails
+//! the leader. Every few runs the bench forms a new cluster, because a node that fails
 //! repeatedly gets its partitions back later each time, which is not what the bench measures.
 
 use std::path::Path;
@@ -94,6 +94,24 @@ pub(crate) fn run(args: &FailoverArgs) -> anyhow::Result<()> {
         println!("{}", figures::document(&bench.runs, profile.name()));
     }
     Ok(())
+}
+
+/// Forms a cluster of three nodes, and measures the failover of its leader and then of a follower.
+pub(super) async fn of_leader_and_follower(
+    binary: &Path,
+    node_args: NodeArgs,
+) -> anyhow::Result<Vec<Run>> {
+    let mut bench = Bench {
+        binary,
+        node_args,
+        nodes: 3,
+        is_secured: false,
+        rng: fastrand::Rng::new(),
+        progress: ProgressBar::hidden(),
+        runs: Vec::new(),
+    };
+    bench.run(2).await?;
+    Ok(bench.runs)
 }
 
 /// Returns the average load of the machine over the last minute, which is printed with every

@@ -9,7 +9,7 @@ use crate::ui;
 /// The measurements of one failover run. All times start at the kill.
 #[derive(Clone, Debug)]
 pub(super) struct Run {
-    /// Whether the killed node was the Raft leader.
+    /// Whether the killed node was the leader.
     pub(super) leader: bool,
     /// Until another node became the leader, if the killed node was it.
     pub(super) elected: Option<Duration>,
@@ -46,6 +46,13 @@ pub(crate) fn percentile(times: &[Duration], percent: usize) -> Option<Duration>
     sorted.sort_unstable();
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied()
+}
+
+/// Returns the middle one of `values`, the upper one of two.
+pub(super) fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_unstable_by(f64::total_cmp);
+    sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }
 
 fn of(runs: &[&Run], measure: fn(&Run) -> Option<Duration>) -> Vec<Duration> {

@@ -3,6 +3,7 @@
 //! Each bench has its own module. Benches of single functions are in the crates that they measure.
 
 mod bare;
+mod control_plane;
 mod failover;
 mod figures;
 mod measured;
@@ -24,6 +25,8 @@ pub(crate) struct BenchArgs {
 
 #[derive(Subcommand)]
 enum What {
+    /// Compare etcd with embedded Raft, and gRPC between nodes with the default. Needs etcd.
+    ControlPlane(control_plane::ControlPlaneArgs),
     /// Kill a primary and measure the time until its successor serves.
     Failover(failover::FailoverArgs),
     /// Start empty nodes and measure the time until every partition is fully replicated.
@@ -37,6 +40,7 @@ enum What {
 /// Runs the chosen bench.
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     match &args.what {
+        What::ControlPlane(args) => control_plane::run(args),
         What::Failover(args) => failover::run(args),
         What::Settle(args) => settle::run(args),
         What::Steady(args) => steady::run(args),

@@ -17,6 +17,7 @@ use tokio::task::block_in_place;
 
 use super::bare::{self, Exchange};
 use super::failover::{Subject, load};
+use super::figures::median;
 use super::measured::Measured;
 use crate::clock::Stopwatch;
 use crate::harness::Cluster;
@@ -275,6 +276,16 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
     Ok(f64::from(done) / watch.elapsed().as_secs_f64())
 }
 
+/// Writes records to their primaries for about `lasts`, and returns the number of acknowledged writes per second.
+pub(super) fn records_per_second(
+    subject: &Subject,
+    writers: u16,
+    lasts: Duration,
+) -> anyhow::Result<f64> {
+    let what = What::Records;
+    block_in_place(|| bare_rate(subject, Load { writers, what }, lasts))
+}
+
 /// As [`rate`], with requests that are prepared before.
 fn bare_rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<f64> {
     let (records, cluster) = (&subject.records, &subject.cluster);
@@ -309,10 +320,4 @@ fn memory(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     };
     let running = cluster.members().filter_map(|member| member.pid());
     running.map(of_process).collect()
-}
-
-fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_unstable_by(f64::total_cmp);
-    sorted.get(sorted.len() / 2).copied().unwrap_or_default()
 }

@@ -1,0 +1,234 @@
+//! `cargo xtask bench control-plane`: compares etcd with embedded Raft and gRPC between nodes with the default
+//! transport, and measures the load of an idle cluster on etcd.
+//!
+//! Each measurement has a new cluster, and only one cluster runs at a time. The variants take turns, in an order that
+//! rotates with each round, so that a change in the load of the machine affects all of them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::failover::{self, Subject, load};
+use super::figures::median;
+use super::measured::Measured;
+use super::writes::records_per_second;
+use crate::clock::{Stopwatch, human};
+use crate::harness::{Cluster, ControlPlane, Etcd, Member, NodeArgs, PeerTransport};
+use crate::{runtime, ui};
+
+/// The baseline, then the variants that are compared with it.
+const VARIANTS: [(ControlPlane, PeerTransport); 3] = [
+    (ControlPlane::Raft, PeerTransport::Http),
+    (ControlPlane::Etcd, PeerTransport::Http),
+    (ControlPlane::Raft, PeerTransport::Grpc),
+];
+
+/// The name in JSON and the name for humans of each figure of a [`Round`].
+const FIGURES: [(&str, &str); 4] = [
+    ("leader_failover_ms", "failover of the leader, ms"),
+    ("follower_failover_ms", "failover of a follower, ms"),
+    ("writes_per_s", "writes per second"),
+    ("cpu_us_per_write", "CPU per write, with etcd's, us"),
+];
+
+/// The figures of one variant in one round.
+type Round = [f64; FIGURES.len()];
+
+const WRITERS: u16 = 64;
+/// Time for which writes open connections and create their keys before they are counted.
+const WARM_UP: Duration = Duration::from_secs(1);
+/// Time without a new revision after which a new cluster counts as idle.
+const QUIET: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Options of `cargo xtask bench control-plane`.
+#[derive(Args)]
+#[command(
+    mut_arg("control_plane", |it| it.hide(true)),
+    mut_arg("peer_transport", |it| it.hide(true))
+)]
+pub(crate) struct ControlPlaneArgs {
+    /// Number of rounds. Each figure is the median.
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u8).range(1..=99))]
+    rounds: u8,
+    /// Seconds for which writes are counted in each round.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    seconds: u8,
+    /// Number of nodes in the idle cluster.
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u8).range(1..=100))]
+    idle_nodes: u8,
+    /// Seconds for which the idle cluster is observed.
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..))]
+    idle_seconds: u16,
+    #[command(flatten)]
+    measured: Measured,
+}
+
+/// The load of an idle cluster. CPU is in percent of one core.
+#[derive(serde::Serialize)]
+struct Idle {
+    nodes: u8,
+    revisions: f64,
+    requests_per_s: f64,
+    etcd_cpu_percent: f64,
+    nodes_cpu_percent: f64,
+}
+
+/// Runs the bench.
+pub(crate) fn run(args: &ControlPlaneArgs) -> anyhow::Result<()> {
+    Etcd::check_installed()?;
+    let binary = args.measured.prepare()?;
+    ui::headline(&format!(
+        "bench control-plane: {} rounds, 3 nodes, {WRITERS} writers, load {}",
+        args.rounds,
+        load()
+    ));
+    let watch = Stopwatch::start();
+    let rounds = runtime::run(compare(&binary, args))?;
+    let mut document = report(&rounds);
+
+    let idle = runtime::run(idle(&binary, args))?;
+    println!(
+        "\n  {} idle nodes on etcd for {} s: {} new revisions, {:.0} requests per second; of one core, etcd's three \
+         members use {:.1} %, and all nodes {:.1} %",
+        idle.nodes,
+        args.idle_seconds,
+        idle.revisions,
+        idle.requests_per_s,
+        idle.etcd_cpu_percent,
+        idle.nodes_cpu_percent
+    );
+    println!("\n  {}; load {} at the end", human(watch.elapsed()), load());
+    if args.measured.json {
+        document.insert("idle".into(), json!(idle));
+        println!("{}", Value::Object(document));
+    }
+    Ok(())
+}
+
+/// Returns the rounds of each of the [`VARIANTS`].
+async fn compare(binary: &Path, args: &ControlPlaneArgs) -> anyhow::Result<[Vec<Round>; 3]> {
+    let bar = ui::bar("measuring", u64::from(args.rounds) * VARIANTS.len() as u64);
+    let mut rounds = [const { Vec::new() }; VARIANTS.len()];
+    for round in 0..usize::from(args.rounds) {
+        for turn in 0..VARIANTS.len() {
+            let variant = (round + turn) % VARIANTS.len();
+            let (control_plane, peer_transport) = VARIANTS[variant];
+            let node_args = NodeArgs {
+                control_plane,
+                peer_transport,
+                ..args.measured.node_args
+            };
+            let lasts = Duration::from_secs(args.seconds.into());
+            rounds[variant].push(Box::pin(measure(binary, node_args, lasts)).await?);
+            bar.inc(1);
+        }
+    }
+    bar.finish_and_clear();
+    Ok(rounds)
+}
+
+async fn measure(binary: &Path, node_args: NodeArgs, lasts: Duration) -> anyhow::Result<Round> {
+    let runs = failover::of_leader_and_follower(binary, node_args).await?;
+    let failover_ms = |of_leader: bool| {
+        let run = runs.iter().find(|run| run.leader == of_leader);
+        anyhow::Ok(run.context("a failover is missing")?.write.as_secs_f64() * 1e3)
+    };
+
+    let mut subject = Subject::form(binary, node_args, 3, false).await?;
+    subject.lines.close();
+    records_per_second(&subject, WRITERS, WARM_UP)?;
+    let mut pids = node_pids(&subject.cluster);
+    pids.extend(subject.cluster.etcd().map(Etcd::pids).unwrap_or_default());
+    let before = cpu_seconds(&pids)?;
+    let rate = records_per_second(&subject, WRITERS, lasts)?;
+    let cpu_us = (cpu_seconds(&pids)? - before) * 1e6 / (rate * lasts.as_secs_f64());
+    subject.cluster.check_alive()?;
+    Ok([failover_ms(true)?, failover_ms(false)?, rate, cpu_us])
+}
+
+/// Prints the medians, and the ratios of each variant to the baseline of the same round. Returns the same as JSON.
+fn report([raft, etcd, grpc]: &[Vec<Round>; 3]) -> Map<String, Value> {
+    let header = [
+        "",
+        "Raft",
+        "etcd",
+        "ratio (range)",
+        "Raft, gRPC",
+        "ratio (range)",
+    ];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    let mut document = Map::new();
+    for (at, (key, name)) in FIGURES.into_iter().enumerate() {
+        let middle = |rounds: &[Round]| median(&Vec::from_iter(rounds.iter().map(|it| it[at])));
+        let mut row = vec![name.to_owned(), format!("{:.0}", middle(raft))];
+        let mut figure = json!({"raft": middle(raft)});
+        for (variant, rounds) in [("etcd", etcd), ("grpc", grpc)] {
+            let ratios = rounds.iter().zip(raft).map(|(it, base)| it[at] / base[at]);
+            let mut ratios = Vec::from_iter(ratios);
+            ratios.sort_unstable_by(f64::total_cmp);
+            let (ratio, low, high) = (median(&ratios), ratios[0], ratios[ratios.len() - 1]);
+            row.push(format!("{:.0}", middle(rounds)));
+            row.push(format!("{ratio:.2} ({low:.2} to {high:.2})"));
+            figure[variant] = json!(middle(rounds));
+            figure[format!("{variant}_ratio")] = json!(ratio);
+        }
+        rows.push(row);
+        document.insert(key.into(), figure);
+    }
+    print!("{}", ui::table(&rows));
+    document
+}
+
+async fn idle(binary: &Path, args: &ControlPlaneArgs) -> anyhow::Result<Idle> {
+    let node_args = NodeArgs {
+        control_plane: ControlPlane::Etcd,
+        ..args.measured.node_args
+    };
+    let mut subject = Subject::form(binary, node_args, args.idle_nodes.into(), false).await?;
+    subject.lines.close();
+    let cluster = &mut subject.cluster;
+    let is_quiet = async |cluster: &Cluster| {
+        let before = cluster.etcd()?.counters().await?;
+        tokio::time::sleep(QUIET).await;
+        let added = cluster.etcd()?.counters().await?.revision - before.revision;
+        ensure!(added == 0.0, "{added} new revisions in {QUIET:?}");
+        Ok(())
+    };
+    let what = "the new cluster to become idle";
+    cluster.wait_until(what, IDLE_TIMEOUT, is_quiet).await?;
+
+    let (etcd, nodes) = (cluster.etcd()?, node_pids(cluster));
+    let before = etcd.counters().await?;
+    let cpu_before = [cpu_seconds(&etcd.pids())?, cpu_seconds(&nodes)?];
+    let watch = Stopwatch::start();
+    tokio::time::sleep(Duration::from_secs(args.idle_seconds.into())).await;
+    let cpu_after = [cpu_seconds(&etcd.pids())?, cpu_seconds(&nodes)?];
+    let seconds = watch.elapsed().as_secs_f64();
+    let after = etcd.counters().await?;
+    cluster.check_alive()?;
+    let percent = |of: usize| (cpu_after[of] - cpu_before[of]) / seconds * 100.0;
+    Ok(Idle {
+        nodes: args.idle_nodes,
+        revisions: after.revision - before.revision,
+        requests_per_s: (after.requests - before.requests) / seconds,
+        etcd_cpu_percent: percent(0),
+        nodes_cpu_percent: percent(1),
+    })
+}
+
+fn node_pids(cluster: &Cluster) -> Vec<u32> {
+    cluster.members().filter_map(Member::pid).collect()
+}
+
+/// Returns the CPU time that these processes have used.
+fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
+    let of_process = |&pid: &u32| {
+        let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?;
+        anyhow::Ok(Duration::from(clock.now()?).as_secs_f64())
+    };
+    pids.iter().map(of_process).sum()
+}
