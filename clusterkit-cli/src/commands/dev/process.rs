@@ -40,6 +40,8 @@ pub(super) struct NodeConfig {
     pub(super) seeds: String,
     /// The number of nodes with which the cluster starts.
     pub(super) expected: u16,
+    /// The prefix of the cluster's keys, if it runs on etcd and the user has chosen none.
+    pub(super) etcd_prefix: Option<String>,
 }
 
 #[derive(Debug)]
@@ -203,6 +205,9 @@ fn spawn(config: &NodeConfig, program: &[String]) -> Result<Child, Failure> {
         .kill_on_drop(true);
     if let Some(zone) = &config.zone {
         command.env("ZONE", zone);
+    }
+    if let Some(prefix) = &config.etcd_prefix {
+        command.env("CLUSTERKIT_ETCD_PREFIX", prefix);
     }
     command
         .spawn()

@@ -22,7 +22,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::process::{Node, NodeConfig};
 use crate::args::DevArgs;
 use crate::args::common::USUAL;
-use crate::clock::Stopwatch;
+use crate::clock::{Stopwatch, stamp};
 use crate::commands::inspect::headline;
 use crate::failure::{Answer, Failure};
 use crate::output::{note, tell};
@@ -53,6 +53,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<Answer, Failure> {
 struct Dev {
     args: DevArgs,
     directory: PathBuf,
+    etcd_prefix: Option<String>,
     nodes: Vec<Node>,
     /// The status that was printed last.
     last_status: String,
@@ -84,6 +85,7 @@ impl Dev {
             }
         }
         let mut dev = Self {
+            etcd_prefix: etcd_prefix(&directory)?,
             directory,
             nodes: Vec::new(),
             last_status: String::new(),
@@ -125,6 +127,7 @@ impl Dev {
             zone,
             seeds: seeds.join(","),
             expected: first,
+            etcd_prefix: self.etcd_prefix.clone(),
         };
         let node = Node::start(config, &self.args.program)?;
         note(format!(
@@ -317,9 +320,38 @@ impl Dev {
         }
         if self.args.keep.is_none() {
             remove(&self.directory)?;
+            if let Some(prefix) = &self.etcd_prefix {
+                note(format!(
+                    "the cluster's keys stay in etcd; to delete them:  etcdctl del --prefix {prefix}"
+                ));
+            }
         }
         Ok(Answer::Yes)
     }
+}
+
+/// Returns a prefix that belongs to the data in `directory`, if the nodes inherit an etcd but no prefix. With the default
+/// one, they would join the cluster of an earlier run, or one in production.
+fn etcd_prefix(directory: &Path) -> Result<Option<String>, Failure> {
+    let is_set = |name: &str| {
+        std::env::var_os(name).is_some_and(|value| input::is_set(name.as_ref(), &value))
+    };
+    if !is_set("CLUSTERKIT_ETCD") || is_set("CLUSTERKIT_ETCD_PREFIX") {
+        return Ok(None);
+    }
+    let file = directory.join("etcd-prefix");
+    let prefix = match std::fs::read_to_string(&file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            let prefix = format!("/clusterkit/dev-{}-{}/", stamp(), std::process::id());
+            std::fs::create_dir_all(directory)
+                .and_then(|()| std::fs::write(&file, &prefix))
+                .map(|()| prefix)
+        }
+        kept => kept,
+    };
+    let prefix = prefix
+        .map_err(|error| Failure::Refused(format!("cannot use {}: {error}", file.display())))?;
+    Ok(Some(prefix.trim().to_owned()))
 }
 
 /// Returns a client for the node with this data directory. A secured node has written a token for operators there.
