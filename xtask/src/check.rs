@@ -10,9 +10,10 @@ use clap::{Args, ValueEnum};
 use console::style;
 
 use crate::clock::{Stopwatch, human};
+use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
 use crate::skipped::Skipped;
-use crate::workspace::{self, run_cargo, run_command};
+use crate::workspace::{self, AS_IN_TESTS, run_cargo, run_command};
 use crate::{compat, dev, packages, tidy};
 
 /// Options of `cargo xtask test`.
@@ -36,13 +37,13 @@ enum Step {
     Fmt,
     /// `cargo xtask tidy`
     Tidy,
-    /// Unit and integration tests, with nextest if it is installed.
+    /// Unit and integration tests, with nextest if it is installed. Some need etcd.
     Tests,
     /// Examples in the documentation.
     Doctests,
     /// Clippy with warnings denied, for all targets.
     Clippy,
-    /// Clippy for the client alone, which must build without the server.
+    /// Clippy for the clients alone, which must build without the server.
     ClippyClient,
     /// `cargo doc` with warnings denied.
     Docs,
@@ -52,6 +53,8 @@ enum Step {
     Migrate,
     /// Short scenarios of `cluster-test`.
     Scenarios,
+    /// Short scenarios of `cluster-test` on etcd, and `cargo xtask dev` on it. Needs etcd.
+    Etcd,
     /// `cargo xtask dev`, and the three replication strategies of `cargo xtask example`.
     Examples,
     /// The dashboard in a browser. Needs chromedriver.
@@ -62,7 +65,7 @@ enum Step {
     Systemd,
     /// The Python program of `docs/hashing.md`. Needs the Python package xxhash.
     Hashing,
-    /// Lints and types of the Python files. Needs ruff and mypy.
+    /// Lints and types of the Python files, and the tests of the Python client. Needs `pip install './clients/python[test]'`.
     Python,
     /// The manual as a book. Needs mdbook.
     Book,
@@ -85,6 +88,9 @@ enum Step {
 /// The tests that run cargo belong to steps of their own.
 const OUTSIDE: &str = "outside::";
 const MIGRATED: &str = "after_its_migration";
+/// The tests that need etcd are those of modules with this name, and the integration tests of this package.
+const ETCD_MODULE: &str = "etcd::";
+const ETCD_PACKAGE: &str = "clusterkit-etcd";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
 impl Step {
@@ -101,7 +107,10 @@ impl Step {
             }
             Self::Tidy => tidy::run(cli),
             Self::Clippy => cargo("clippy --workspace --all-targets --locked -- -D warnings"),
-            Self::ClippyClient => cargo("clippy -p clusterkit-client --locked -- -D warnings"),
+            Self::ClippyClient => {
+                cargo("clippy -p clusterkit-client --locked -- -D warnings")?;
+                cargo("clippy -p clusterkit-etcd --no-default-features --locked -- -D warnings")
+            }
             Self::Migrate => {
                 cargo("fmt --manifest-path xtask/migrate/Cargo.toml --check")?;
                 run_command(converter_cargo("clippy")?.args([
@@ -113,24 +122,9 @@ impl Step {
                 run_command(&mut converter_cargo("test")?)?;
                 cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
-            Self::Tests if needs("cargo nextest --version").is_ok() => {
-                // Many tests wait for timeouts, so one test per core would leave cores idle.
-                let threads = std::thread::available_parallelism()?.get() * 3 / 2;
-                cargo(&format!(
-                    "nextest run --workspace --locked --test-threads {threads} -- --skip {OUTSIDE} --skip {MIGRATED}"
-                ))
-            }
-            Self::Tests => {
-                cargo("build --workspace --examples --locked")?;
-                cargo(&format!(
-                    "test --workspace --tests --locked -- --skip {OUTSIDE} --skip {MIGRATED}"
-                ))
-            }
+            Self::Tests => tests(),
             Self::Doctests => cargo("test --workspace --doc --locked"),
-            Self::Docs => run_cargo(
-                &["doc", "--workspace", "--no-deps", "--locked"],
-                &[("RUSTDOCFLAGS", "-D warnings")],
-            ),
+            Self::Docs => docs(),
             Self::Compat => compat::run(),
             Self::Scenarios => scenarios(&[
                 "form-3",
@@ -141,8 +135,15 @@ impl Step {
                 "copied-directory",
                 "lose-one-store",
             ]),
+            Self::Etcd => {
+                needs_etcd()?;
+                xtask(
+                    "cluster-test --control-plane etcd --scenario kill-one-of-two --scenario etcd-leader-killed",
+                )?;
+                dev::check(ControlPlane::Etcd)
+            }
             Self::Examples => {
-                dev::check(crate::harness::ControlPlane::Raft)?;
+                dev::check(ControlPlane::Raft)?;
                 ["sync", "async", "server-side"]
                     .into_iter()
                     .try_for_each(|strategy| xtask(&format!("example {strategy}")))
@@ -165,12 +166,7 @@ impl Step {
                 needs("python3 -m pip show xxhash")?;
                 run_command(&mut command("python3 xtask/check_hashing.py"))
             }
-            Self::Python => {
-                needs("ruff --version")?;
-                needs("mypy --version")?;
-                run_command(&mut command("ruff check --no-cache xtask"))?;
-                run_command(&mut command("mypy --strict --cache-dir target/mypy xtask"))
-            }
+            Self::Python => python(),
             Self::Book => {
                 needs("mdbook --version")?;
                 let book = tempfile::tempdir()?;
@@ -203,7 +199,7 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
         steps.extend(all.filter(|step| args.full || **step < Step::Clippy));
     }
     let whole = Stopwatch::start();
-    let mut results = Vec::new();
+    let (mut results, mut left) = (Vec::new(), steps.len());
     for (index, &step) in steps.iter().enumerate() {
         let title = format!("[{}/{}] {}", index + 1, steps.len(), step.name());
         println!("\n{}", style(format!("=== {title}")).bold().cyan());
@@ -214,14 +210,19 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
             println!("{} {failure:#}", style("failed:").red().bold());
         }
         let stop = failure.is_some() && args.fail_fast;
-        results.push((step, watch.elapsed(), result));
+        results.push((step.name(), watch.elapsed(), result));
+        if step == Step::Tests
+            && let Err(skipped) = needs_etcd()
+        {
+            results.push((String::from("tests on etcd"), Duration::ZERO, Err(skipped)));
+        }
+        left -= 1;
         if stop {
             break;
         }
     }
     println!("\n{}", style("=== summary").bold().cyan());
     let (summary, failed) = summarize(&results);
-    let left = steps.len() - results.len();
     println!("{summary}, {left} not run, in {}", human(whole.elapsed()));
     if let Some(first) = failed.first() {
         bail!(
@@ -233,9 +234,9 @@ pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
 }
 
 /// Returns a line for each step followed by the totals, and the names of the steps that failed.
-fn summarize(results: &[(Step, Duration, anyhow::Result<()>)]) -> (String, Vec<String>) {
+fn summarize(results: &[(String, Duration, anyhow::Result<()>)]) -> (String, Vec<String>) {
     let (mut lines, mut failed, mut skipped) = (String::new(), Vec::new(), 0);
-    for (step, took, result) in results {
+    for (name, took, result) in results {
         let verdict = match result {
             Ok(()) => style(String::from("ok")).green(),
             Err(error) if error.is::<Skipped>() => {
@@ -243,11 +244,11 @@ fn summarize(results: &[(Step, Duration, anyhow::Result<()>)]) -> (String, Vec<S
                 style(format!("skipped: {error}")).yellow()
             }
             Err(_) => {
-                failed.push(step.name());
+                failed.push(name.clone());
                 style(String::from("FAILED")).red()
             }
         };
-        lines += &format!("{:<14} {:>12}  {verdict}\n", step.name(), human(*took));
+        lines += &format!("{name:<14} {:>12}  {verdict}\n", human(*took));
     }
     let passed = results.len() - failed.len() - skipped;
     let totals = format!(
@@ -275,6 +276,70 @@ fn needs(probe: &str) -> anyhow::Result<()> {
         Ok(status) if status.success() => Ok(()),
         _ => Err(Skipped(format!("`{probe}` does not work here")).into()),
     }
+}
+
+fn needs_etcd() -> anyhow::Result<()> {
+    Etcd::check_installed().map_err(|missing| Skipped(missing.to_string()).into())
+}
+
+/// Runs the unit and integration tests. Without etcd, it leaves out those that need it.
+fn tests() -> anyhow::Result<()> {
+    let has_etcd = needs_etcd().is_ok();
+    let mut skips = format!("-- --skip {OUTSIDE} --skip {MIGRATED}");
+    if !has_etcd {
+        skips += &format!(" --skip {ETCD_MODULE}");
+    }
+    if needs("cargo nextest --version").is_ok() {
+        // Many tests wait for timeouts, so one test per core would leave cores idle.
+        let threads = std::thread::available_parallelism()?.get() * 3 / 2;
+        let mut run = format!("nextest run --workspace --locked --test-threads {threads}");
+        if !has_etcd {
+            run += &format!(" -E !(package({ETCD_PACKAGE})&binary(it))");
+        }
+        return cargo(&format!("{run} {skips}"));
+    }
+    cargo("build --workspace --examples --locked")?;
+    let mut run = String::from("test --workspace --tests --locked");
+    if !has_etcd {
+        // Also its unit tests: cargo cannot leave out one target, and would compile the package alone with other features.
+        run += &format!(" --exclude {ETCD_PACKAGE}");
+    }
+    cargo(&format!("{run} {skips}"))
+}
+
+/// Documents what `cargo doc --workspace` does, but with the dependencies that clippy has checked already.
+fn docs() -> anyhow::Result<()> {
+    let metadata = workspace::metadata(&workspace::root()?)?;
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    let targets = packages.filter_map(|package| package["targets"].as_array());
+    let mut args = vec!["doc", "--workspace", "--no-deps", "--locked", "--lib"];
+    for target in targets.flatten() {
+        if target["kind"][0] == "bin" && target["doc"] == true {
+            args.extend(["--bin", target["name"].as_str().unwrap_or_default()]);
+        }
+    }
+    args.extend(AS_IN_TESTS);
+    run_cargo(&args, &[("RUSTDOCFLAGS", "-D warnings")])
+}
+
+fn python() -> anyhow::Result<()> {
+    const CLIENT: &str = "clients/python";
+    const MYPY: &str = "mypy --strict --cache-dir target/mypy";
+    let run = |line: String| run_command(&mut command(&line));
+    needs("ruff --version")?;
+    needs("mypy --version")?;
+    run(format!("ruff check --no-cache xtask {CLIENT}"))?;
+    run(format!("ruff format --check --no-cache {CLIENT}"))?;
+    run(format!("{MYPY} xtask"))?;
+    // The tests import the installed package.
+    needs("python3 -m pip show clusterkit")?;
+    needs("python3 -m pytest --version")?;
+    run(format!(
+        "{MYPY} --config-file {CLIENT}/pyproject.toml {CLIENT}/src"
+    ))?;
+    let kv = ProgramArgs::of(false, None).prepare()?;
+    let pytest = format!("python3 -B -m pytest -q -p no:cacheprovider {CLIENT}");
+    run_command(command(&pytest).env("CLUSTERKIT_KV", kv))
 }
 
 fn cargo(line: &str) -> anyhow::Result<()> {
@@ -325,9 +390,17 @@ mod tests {
     fn a_step_without_its_tool_is_named_as_skipped_and_does_not_count_as_passed() {
         console::set_colors_enabled(false);
         let (summary, failed) = summarize(&[
-            (Step::Fmt, Duration::ZERO, needs("true")),
-            (Step::Book, Duration::ZERO, needs("no-such-tool --version")),
-            (Step::Tidy, Duration::ZERO, Err(anyhow::anyhow!("broken"))),
+            (Step::Fmt.name(), Duration::ZERO, needs("true")),
+            (
+                Step::Book.name(),
+                Duration::ZERO,
+                needs("no-such-tool --version"),
+            ),
+            (
+                Step::Tidy.name(),
+                Duration::ZERO,
+                Err(anyhow::anyhow!("broken")),
+            ),
         ]);
         let lines: Vec<&str> = summary.lines().collect();
         assert!(lines[1].starts_with("book "), "{summary}");

@@ -10,7 +10,7 @@ mod rust;
 
 use anyhow::Context;
 
-use crate::workspace::{root, run_cargo};
+use crate::workspace::{AS_IN_TESTS, root, run_cargo};
 pub(crate) use programs::freeze;
 
 /// The checked-in listing, relative to the root of the workspace.
@@ -20,7 +20,8 @@ const LISTING: &str = "compat/interface.txt";
 /// to the listing.
 pub(crate) fn run() -> anyhow::Result<()> {
     let root = root()?;
-    let compiled = run_cargo(&["check", "--workspace", "--lib", "--locked"], &[]);
+    let check = ["check", "--workspace", "--lib", "--locked"];
+    let compiled = run_cargo(&[&check[..], &AS_IN_TESTS].concat(), &[]);
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
     listing::update(&root.join(LISTING), &current)?;

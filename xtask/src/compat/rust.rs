@@ -11,7 +11,7 @@ use rustdoc_types::{Attribute, Crate, Id, ItemEnum, StructKind, VariantKind};
 use serde_json::Value;
 
 use crate::skipped::Skipped;
-use crate::workspace::{metadata, run_cargo};
+use crate::workspace::{AS_IN_TESTS, metadata, run_cargo};
 
 /// Libraries that applications do not depend on.
 const INTERNAL: [&str; 2] = ["clusterkit-examples", "compat"];
@@ -24,8 +24,9 @@ const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format json --document-
 
 pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
     let rustdoc = root.join("xtask/rustdoc-unstable").display().to_string();
+    let doc = ["doc", "--workspace", "--lib", "--no-deps", "--locked"];
     run_cargo(
-        &["doc", "--workspace", "--lib", "--no-deps", "--locked"],
+        &[&doc[..], &AS_IN_TESTS].concat(),
         &[("RUSTDOC", &rustdoc), ("RUSTDOCFLAGS", RUSTDOC_FLAGS)],
     )?;
     let metadata = metadata(root)?;
