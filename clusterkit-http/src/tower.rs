@@ -204,6 +204,11 @@ impl Handler for Unserved {
         Ok(UNSERVED_BYTES)
     }
 
+    fn streams_body(&self, head: &Request) -> bool {
+        // A client of a bidirectional call, such as reflection, would wait for the timeout of its body.
+        is_grpc(&head.headers)
+    }
+
     async fn handle(&self, _request: Request) -> Response {
         let response = self.refuse(503, "the application on this node has set no service yet");
         response.header("retry-after", "1").header(UNSEEN, "1")

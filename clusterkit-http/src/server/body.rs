@@ -6,9 +6,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -164,6 +164,23 @@ pub(super) async fn read(
         all.extend_from_slice(&data);
     }
     Ok(first.unwrap_or_else(|| all.freeze()))
+}
+
+/// Returns the body of a request as a stream, which fails after `limit` bytes. It needs no share of the budget: flow
+/// control bounds what has arrived and was not polled.
+pub(super) fn stream(body: Incoming, limit: usize) -> BoxStream<'static, io::Result<Bytes>> {
+    let chunks = body.into_data_stream();
+    let limited = stream::try_unfold((chunks, limit), move |(mut chunks, left)| async move {
+        let Some(chunk) = chunks.try_next().await.map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        let Some(left) = left.checked_sub(chunk.len()) else {
+            let message = format!("the body is larger than {limit} bytes");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        };
+        Ok(Some((chunk, (chunks, left))))
+    });
+    limited.fuse().boxed()
 }
 
 /// Reads and drops the rest of `body`, within limits.

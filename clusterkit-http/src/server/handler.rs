@@ -102,6 +102,15 @@ pub trait Handler: Send + Sync + 'static {
         RequestClass::Client
     }
 
+    /// Returns whether [`Self::handle`] gets the accepted request `head` at once, and reads its body from
+    /// [`Request::body_stream`] while it arrives. So it can respond before the request has ended. The limit of
+    /// [`Self::accept`] applies to the whole stream. The server buffers nothing and sets no timeout: the handler must
+    /// bound both. Default: false.
+    fn streams_body(&self, head: &Request) -> bool {
+        let _ = head;
+        false
+    }
+
     /// Handles `request`. For `HEAD`, the server does not send the response body.
     async fn handle(&self, request: Request) -> Response;
 
@@ -116,5 +125,12 @@ pub trait Handler: Send + Sync + 'static {
     /// Creates the response for a request that the server itself refuses, for example with status 413 or 408.
     fn refuse(&self, status: u16, message: &str) -> Response {
         Response::text(status, format!("{message}\n"))
+    }
+
+    /// Like [`Self::refuse`], for a handler whose error format depends on the request. The server calls it when it
+    /// cannot receive the body of `head`. Default: [`Self::refuse`].
+    fn refuse_body(&self, head: &Request, status: u16, message: &str) -> Response {
+        let _ = head;
+        self.refuse(status, message)
     }
 }

@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -17,16 +18,20 @@ use crate::Method;
 use crate::net::Caller;
 use crate::query::Query;
 
-/// A request whose body has been read.
+/// A request. Its body has been read, unless the handler [streams](super::Handler::streams_body) it.
 #[derive(Clone)]
 pub struct Request {
     pub(crate) method: Method,
     pub(crate) target: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
+    /// A streamed body, until the handler takes it from one of the clones.
+    pub(crate) streamed: Option<Arc<Mutex<Option<BodyStream>>>>,
     pub(crate) caller: Caller,
     pub(crate) closing: Closing,
 }
+
+type BodyStream = BoxStream<'static, io::Result<Bytes>>;
 
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -54,6 +59,7 @@ impl Request {
             target: head.uri,
             headers: head.headers,
             body: Bytes::new(),
+            streamed: None,
             caller,
             closing,
         }
@@ -83,10 +89,25 @@ impl Request {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Returns the body.
+    /// Returns the body. It is empty if the handler streams it.
     #[must_use]
     pub const fn body(&self) -> &Bytes {
         &self.body
+    }
+
+    /// Returns the body in chunks. If the handler [streams](super::Handler::streams_body) it, the sender can continue
+    /// only as fast as they are consumed.
+    ///
+    /// The stream ends with an error if the body exceeds its limit ([`io::ErrorKind::FileTooLarge`]), if the connection
+    /// breaks, or if a streamed body was taken before.
+    pub fn body_stream(&self) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin + use<> {
+        let Some(streamed) = &self.streamed else {
+            return stream::iter([Ok(self.body.clone())]).boxed();
+        };
+        let mut streamed = streamed.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken = || io::Error::other("the body of the request was taken before");
+        let failing = || stream::iter([Err(taken())]).boxed();
+        streamed.take().unwrap_or_else(failing)
     }
 
     /// Returns the remote end of the connection.

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
-use hyper::StatusCode;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
+use hyper::{StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -252,9 +252,9 @@ impl Shared {
         self.handler.refuse(500, message)
     }
 
-    fn too_large(&self, limit: usize) -> Response {
+    fn too_large(&self, head: &Request, limit: usize) -> Response {
         let message = format!("the body is larger than {limit} bytes");
-        self.handler.refuse(413, &message)
+        self.handler.refuse_body(head, 413, &message)
     }
 
     async fn dispatch(
@@ -266,6 +266,7 @@ impl Shared {
     ) -> Response {
         let (mut head, incoming) = request.into_parts();
         let upgrade = head.extensions.remove::<OnUpgrade>();
+        let is_http2 = head.version == Version::HTTP_2;
         let address = state.caller.address.ip();
         let closing = Closing(self.closing.clone());
         let mut request = Request::begin(method, head, state.caller.clone(), closing);
@@ -274,9 +275,12 @@ impl Shared {
             let is_admitted = in_flight.admit(self.handler.classify(&request));
             is_admitted.then_some(limit).ok_or_else(overloaded)
         });
+        let is_streamed = self.handler.streams_body(&request);
         let limit = match accepted {
             Ok(limit) => limit,
             Err(refusal) if incoming.is_end_stream() => return *refusal,
+            // The sender of a stream may wait for a response before it ends its request.
+            Err(refusal) if is_streamed && is_http2 => return *refusal,
             Err(refusal) => {
                 // Most senders read the response only after they have sent their request.
                 let _ = timeout(REJECTED_BODY_TIMEOUT, body::read(incoming, 0, &mut share)).await;
@@ -293,6 +297,13 @@ impl Shared {
             let response = Response::empty(101).header("connection", "upgrade");
             return response.header("upgrade", link::PROTOCOL);
         }
+        // A body that announces more than the limit is refused below, like any other.
+        if is_streamed && incoming.size_hint().lower() <= limit as u64 {
+            in_flight.begin();
+            let streamed = body::stream(incoming, limit);
+            request.streamed = Some(Arc::new(Mutex::new(Some(streamed))));
+            return self.handler.handle(request).await;
+        }
         let read = body::read(incoming, limit, &mut share);
         let (status, message) = match timeout(BODY_TIMEOUT, read).await {
             Ok(Ok(body)) => {
@@ -300,7 +311,7 @@ impl Shared {
                 request.body = body;
                 return self.handler.handle(request).await;
             }
-            Ok(Err(ReadError::TooLarge)) => return self.too_large(limit).closing(),
+            Ok(Err(ReadError::TooLarge)) => return self.too_large(&request, limit).closing(),
             Ok(Err(ReadError::Broken)) => {
                 let message = "the body ended early or is not valid HTTP/1.1";
                 (400, String::from(message))
@@ -314,7 +325,9 @@ impl Shared {
                 format!("the body did not arrive within {BODY_TIMEOUT:?}"),
             ),
         };
-        self.handler.refuse(status, &message).closing()
+        self.handler
+            .refuse_body(&request, status, &message)
+            .closing()
     }
 }
 

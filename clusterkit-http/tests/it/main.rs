@@ -20,5 +20,6 @@ mod peers;
 mod placement;
 mod raft;
 mod raw;
+mod streamed;
 mod unauthenticated;
 mod watch;

@@ -34,7 +34,7 @@ impl Shared {
             let mut in_flight = usage.request(&self.clock);
             // The caller may have been removed from the cluster since its last message.
             let refusal = match self.handler.accept(&head) {
-                Ok(limit) => (length > limit).then(|| self.too_large(limit)),
+                Ok(limit) => (length > limit).then(|| self.too_large(&head, limit)),
                 Err(refusal) => Some(*refusal),
             };
             if let Some(refusal) = refusal {
