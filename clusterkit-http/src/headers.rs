@@ -10,6 +10,8 @@ pub const TO: &str = "x-clusterkit-to";
 pub const WIRE: &str = "x-clusterkit-wire";
 /// The epoch of the topology that was used to create a response or to route a request.
 pub const EPOCH: &str = "x-clusterkit-epoch";
+/// The `code` of the error document, in the trailers of a failed gRPC call.
+pub const CODE: &str = "x-clusterkit-code";
 /// The revision of a value of custom data. `If-Match` compares it.
 pub const REVISION: &str = "x-clusterkit-revision";
 /// The name of the operator who requests a change, in a cluster without tokens. A secured cluster uses the name of the

@@ -16,7 +16,7 @@ mod clock;
 #[cfg(feature = "server")]
 mod durations;
 #[cfg(feature = "grpc")]
-pub mod grpc;
+mod grpc;
 pub mod headers;
 #[cfg(feature = "http2")]
 pub mod http2;

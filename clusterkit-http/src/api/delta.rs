@@ -30,11 +30,11 @@ pub struct TopologyDelta {
     pub removed: Vec<RaftId>,
     /// The partitions that have changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    rows: Vec<Row>,
+    pub(crate) rows: Vec<Row>,
 }
 
 /// `[partition, epoch, primary, replicas, behind, joining]`: an array, because field names would double its size.
-type Row = (PartitionId, Epoch, Option<RaftId>, Ids, Ids, Ids);
+pub(crate) type Row = (PartitionId, Epoch, Option<RaftId>, Ids, Ids, Ids);
 type Ids = Vec<RaftId>;
 
 impl TopologyDelta {
@@ -131,7 +131,7 @@ fn is_same_row(a: &Topology, b: &Topology, partition: PartitionId) -> bool {
         && ids(a.joining(partition)).eq(ids(b.joining(partition)))
 }
 
-fn row(topology: &Topology, partition: PartitionId) -> Row {
+pub(crate) fn row(topology: &Topology, partition: PartitionId) -> Row {
     (
         partition,
         topology.partition_epoch(partition),

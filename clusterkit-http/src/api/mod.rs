@@ -5,7 +5,7 @@
 //! back, to a [`clusterkit_core::topology::Topology`].
 
 pub mod compat;
-mod delta;
+pub(crate) mod delta;
 mod events;
 mod operations;
 mod placement;

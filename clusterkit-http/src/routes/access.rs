@@ -163,6 +163,11 @@ impl Reader {
             Access::Plain { .. } | Access::Unproven(_) | Access::Later(_) => false,
         }
     }
+
+    /// Returns whether the node still serves the state of its cluster, which ends when it is removed.
+    pub(super) fn is_served(&self) -> bool {
+        self.backend.control().is_some()
+    }
 }
 
 impl ClusterApi {

@@ -3,83 +3,118 @@
 //! The `ETag` of a value is the Raft log index of its last write. With `If-Match`, a write succeeds only if the value
 //! still has this `ETag`. With `If-None-Match: *`, it succeeds only if there is no value. All nodes accept writes.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit_core::command::Expected;
+use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::config::{DATA_KEY_MAX_BYTES, DATA_KEYS_MAX};
 use clusterkit_core::id::LogIndex;
+use clusterkit_core::state::DataEntry;
 
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
-use crate::api::v1::{DataKeyDocument, DataListDocument};
+use crate::api::v1::{ChangedDocument, DataKeyDocument, DataListDocument};
 use crate::api::{Problem, ProblemCode};
 use crate::headers;
 use crate::server::{Request, Response};
 
 /// The default number of keys on a page.
-const PAGE_DEFAULT: usize = 100;
+pub(super) const PAGE_DEFAULT: usize = 100;
+/// The numbers of keys that a page may have.
+pub(super) const PAGE_SIZES: RangeInclusive<usize> = 1..=DATA_KEYS_MAX;
 
 impl ClusterApi {
     pub(super) async fn data(&self, request: &Request, key: String) -> RouteResult {
-        if key.is_empty() || key.len() > DATA_KEY_MAX_BYTES {
-            let limit = format!("1 to {DATA_KEY_MAX_BYTES} bytes");
-            return Err(Problem::invalid("key", &key, limit));
-        }
-        let formed = self.formed()?;
         let value = match request.method() {
             Method::Put => Some(Arc::from(&request.body()[..])),
-            Method::Delete => {
-                if request.header("if-match").is_none() && formed.view.state.data(&key).is_none() {
-                    return Err(unknown(&key));
-                }
-                None
-            }
+            Method::Delete => None,
             _ => return self.data_value(request, &key).await,
         };
-        let operator = self.operator(request)?;
-        let expected = expected(request)?;
-        let written = self
-            .backend
-            .write_data(key, value, expected, operator.as_deref());
+        let written = self.write_data(request, key, value, expected(request)?);
         let applied = written.await?;
-        let etag = format!("\"{}\"", applied.index);
-        let response = self.changed(&applied).await?;
+        let response = Response::json(200, &ChangedDocument::from(&applied));
         Ok(if request.method() == Method::Put {
-            response.header("etag", etag)
+            response.header("etag", format!("\"{}\"", applied.index))
         } else {
             response
         })
     }
 
     async fn data_value(&self, request: &Request, key: &str) -> RouteResult {
-        let formed = self.formed()?;
-        // With `consistent`, the response includes all writes that were committed before the request.
-        let view = if params::flag(request, "consistent")? {
-            formed.control.read_barrier().await?;
-            formed.control.view()
-        } else {
-            formed.view
-        };
-        let entry = view.state.data(key).ok_or_else(|| unknown(key))?;
+        let is_consistent = params::flag(request, "consistent")?;
+        let entry = self.read_data(key, is_consistent).await?;
         let etag = format!("\"{}\"", entry.version);
         if params::none_match(request, &etag) {
             return Ok(params::not_modified(&etag));
         }
-        Ok(Response::binary(200, Bytes::copy_from_slice(&entry.value))
+        Ok(Response::binary(200, Bytes::from_owner(entry.value))
             .header("etag", etag)
             .header(headers::REVISION, entry.version.to_string()))
     }
 
     pub(super) fn data_list(&self, request: &Request) -> RouteResult {
-        let limit = params::number(request, "limit", PAGE_DEFAULT, &(1..=DATA_KEYS_MAX))?;
+        let limit = params::number(request, "limit", PAGE_DEFAULT, &PAGE_SIZES)?;
         let prefix = params::key(request, "prefix")?.unwrap_or_default();
-        let after = params::key(request, "after")?;
+        let after = params::key(request, "after")?.unwrap_or_default();
+        Ok(Response::json(
+            200,
+            &self.list_data(&prefix, &after, limit)?,
+        ))
+    }
+
+    /// Writes `value` for the sender of `head`; `None` deletes the key. Returns after this node has applied the change.
+    pub(super) async fn write_data(
+        &self,
+        head: &Request,
+        key: String,
+        value: Option<Arc<[u8]>>,
+        expected: Expected,
+    ) -> Result<Applied, Problem> {
+        check_key(&key)?;
+        let formed = self.formed()?;
+        let needs_key = value.is_none() && !matches!(expected, Expected::Version(_));
+        if needs_key && formed.view.state.data(&key).is_none() {
+            return Err(unknown(&key));
+        }
+        let operator = self.operator(head)?;
+        let written = self
+            .backend
+            .write_data(key, value, expected, operator.as_deref());
+        let applied = written.await?;
+        self.wait_applied(&*formed.control, applied.index).await;
+        Ok(applied)
+    }
+
+    /// Returns the entry of `key`. With `is_consistent`, it includes all writes that were committed before the call.
+    pub(super) async fn read_data(
+        &self,
+        key: &str,
+        is_consistent: bool,
+    ) -> Result<DataEntry, Problem> {
+        check_key(key)?;
+        let formed = self.formed()?;
+        let view = if is_consistent {
+            formed.control.read_barrier().await?;
+            formed.control.view()
+        } else {
+            formed.view
+        };
+        view.state.data(key).cloned().ok_or_else(|| unknown(key))
+    }
+
+    /// Returns up to `limit` keys that have `prefix` and sort after `after`.
+    pub(super) fn list_data(
+        &self,
+        prefix: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<DataListDocument, Problem> {
         let view = self.formed()?.view;
         let mut entries = view
             .state
-            .data_with_prefix(&prefix)
-            .filter(|(key, _)| after.as_deref().is_none_or(|after| *key > after));
+            .data_with_prefix(prefix)
+            .filter(|(key, _)| *key > after);
         let page = entries
             .by_ref()
             .take(limit)
@@ -89,12 +124,19 @@ impl ClusterApi {
                 value_bytes: entry.value.len(),
             })
             .collect();
-        let document = DataListDocument {
+        Ok(DataListDocument {
             entries: page,
             has_more: entries.next().is_some(),
-        };
-        Ok(Response::json(200, &document))
+        })
     }
+}
+
+fn check_key(key: &str) -> Result<(), Problem> {
+    if key.is_empty() || key.len() > DATA_KEY_MAX_BYTES {
+        let limit = format!("1 to {DATA_KEY_MAX_BYTES} bytes");
+        return Err(Problem::invalid("key", key, limit));
+    }
+    Ok(())
 }
 
 fn expected(request: &Request) -> Result<Expected, Problem> {

@@ -7,6 +7,8 @@ use percent_encoding::percent_decode_str;
 
 use super::ui::File;
 use crate::api::Problem;
+#[cfg(feature = "grpc")]
+use crate::grpc::method::Rpc;
 use crate::transport::PEER_PATH;
 use crate::{Method, input};
 
@@ -55,6 +57,9 @@ pub(super) enum Endpoint {
     Token(String),
     Peer(RpcKind),
     Ui(File),
+    /// A gRPC method. [`Self::resolve`] does not find it, because the node may leave its path to the application.
+    #[cfg(feature = "grpc")]
+    Grpc(Rpc),
 }
 
 /// The endpoints without a value in their path. An endpoint is named after its first path.
@@ -112,6 +117,15 @@ impl Endpoint {
                 | Self::Leader
                 | Self::ConsensusStats
         )
+    }
+
+    /// Returns whether a client's request with `method` leaves the cluster unchanged.
+    pub(super) const fn only_reads(&self, method: Method) -> bool {
+        match self {
+            #[cfg(feature = "grpc")]
+            Self::Grpc(rpc) => !matches!(rpc, Rpc::PutData | Rpc::DeleteData | Rpc::Peer(_)),
+            _ => matches!(method, Method::Get | Method::Head),
+        }
     }
 
     /// Returns the endpoint of `path`, `None` if there is none. Ignores a trailing slash, like the Go releases.
@@ -186,6 +200,8 @@ impl Endpoint {
             Self::Data(_) => "/v1/data/KEY",
             Self::Token(_) => "/v1/tokens/NAME",
             Self::Ui(_) => "/ui",
+            #[cfg(feature = "grpc")]
+            Self::Grpc(rpc) => rpc.name(),
             fixed => {
                 let row = FIXED.iter().find(|(_, endpoint)| endpoint == fixed);
                 row.map_or("none", |(path, _)| path)
@@ -231,6 +247,8 @@ impl Endpoint {
             | Self::Rebalance
             | Self::RotateAuthority
             | Self::Peer(_) => &[Method::Post],
+            #[cfg(feature = "grpc")]
+            Self::Grpc(_) => &[Method::Post],
             Self::Drain(_) | Self::Handover(_) | Self::RestartIntent(_) => {
                 &[Method::Post, Method::Delete]
             }
@@ -285,6 +303,8 @@ impl Endpoint {
             | Self::Join
             | Self::Peer(_)
             | Self::Ui(_) => return None,
+            #[cfg(feature = "grpc")]
+            Self::Grpc(_) => return None,
         })
     }
 }

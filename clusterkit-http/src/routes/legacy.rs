@@ -114,8 +114,8 @@ impl ClusterApi {
             return Ok(not_modified(&etag));
         }
         let document = self
-            .cluster
-            .get(topology, || self.cluster_document(topology));
+            .rendered
+            .legacy(topology, || self.cluster_document(topology));
         Ok(Response::json_bytes(200, document)
             .header("etag", etag)
             .header("cache-control", "no-cache"))

@@ -8,6 +8,8 @@ mod access;
 mod admin;
 mod data;
 mod endpoint;
+#[cfg(feature = "grpc")]
+mod grpc;
 mod legacy;
 mod metrics;
 #[cfg(feature = "openapi")]
@@ -18,6 +20,7 @@ mod params;
 mod peer;
 mod permissions;
 mod placement;
+mod rendered;
 mod ui;
 mod watch;
 
@@ -29,22 +32,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::control::{ControlPlane, Leadership, View};
 use clusterkit_core::coordinator::fair_shares;
 use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
-use clusterkit_core::topology::Topology;
 use clusterkit_raft::transport::RpcKind;
-use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 use tracing::{Instrument as _, Span};
 
-use crate::api::{LeaderHint, Problem, ProblemCode, TopologyDocument};
+use crate::api::{LeaderHint, Problem, ProblemCode};
 use crate::backend::Backend;
 use crate::clock;
+#[cfg(feature = "grpc")]
+use crate::grpc::{codec, method::PEER_SERVICE, method::Rpc, response};
 use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
 use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES};
 use crate::{Durations, Method, headers, input, trace};
@@ -52,6 +54,7 @@ use endpoint::Endpoint;
 #[cfg(feature = "openapi")]
 pub use openapi::openapi;
 use permissions::Requirement;
+use rendered::Rendered;
 
 /// How long in-flight requests may continue after shutdown has begun.
 const CLOSING_GRACE: Duration = Duration::from_millis(200);
@@ -65,13 +68,17 @@ const JSON_BYTES: usize = (1 << 20) + (64 << 10);
 /// The largest body of a peer request, except for a snapshot, which contains all custom data.
 const PEER_BYTES: usize = 64 << 20;
 
+/// Maximum number of open gRPC health watches. They need no token, so they must not use up [`ApiLimits::watchers`].
+#[cfg(feature = "grpc")]
+const HEALTH_WATCHERS_MAX: usize = 256;
+
 /// The limits of [`ClusterApi`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ApiLimits {
     /// Maximum number of open watches, which are streams and long polls. Further requests get 429. Default 4,096.
     pub watchers: usize,
-    /// Time between two comments on an idle stream. They let both ends notice a dead connection.
+    /// Time between two keep-alives on an idle stream. They let both ends notice a dead connection.
     /// Default 5 s.
     pub keep_alive_interval: Duration,
 }
@@ -99,9 +106,12 @@ pub struct ClusterApi {
     requests: AtomicU64,
     errors: AtomicU64,
     durations: Durations,
-    topology: Arc<Rendered>,
-    delta: Arc<RenderedDelta>,
-    cluster: Rendered,
+    rendered: Arc<Rendered>,
+    /// Whether the gRPC services for clients are served.
+    #[cfg(feature = "grpc")]
+    serves_grpc: bool,
+    #[cfg(feature = "grpc")]
+    health_watchers: Arc<Semaphore>,
     /// How many replicas each node should hold in the topology with this epoch.
     shares: Mutex<(Epoch, Shares)>,
 }
@@ -115,33 +125,6 @@ impl fmt::Debug for ClusterApi {
             .finish_non_exhaustive()
     }
 }
-
-/// Keeps the last serialized document, so that all watchers of an epoch share it.
-#[derive(Default)]
-struct Rendered(Mutex<Option<(Arc<Topology>, Bytes)>>);
-
-impl Rendered {
-    fn get<T: Serialize>(&self, topology: &Arc<Topology>, render: impl FnOnce() -> T) -> Bytes {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((known, document)) = &*last
-            && known.epoch() == topology.epoch()
-            && known.cluster() == topology.cluster()
-        {
-            return document.clone();
-        }
-        let written = serde_json::to_vec(&render());
-        let document = Bytes::from(written.expect("invariant: our documents can be written"));
-        *last = Some((Arc::clone(topology), document.clone()));
-        document
-    }
-
-    fn topology(&self, topology: &Arc<Topology>) -> Bytes {
-        self.get(topology, || TopologyDocument::from(&**topology))
-    }
-}
-
-/// The last serialized delta with its two epochs, which all watchers that keep up share.
-type RenderedDelta = Mutex<((Epoch, Epoch), Option<Bytes>)>;
 
 /// The control plane of a formed cluster, and its current view.
 struct Formed {
@@ -162,11 +145,22 @@ impl ClusterApi {
             requests: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             durations: Durations::of_requests(),
-            topology: Arc::default(),
-            delta: Arc::default(),
-            cluster: Rendered::default(),
+            rendered: Arc::default(),
+            #[cfg(feature = "grpc")]
+            serves_grpc: false,
+            #[cfg(feature = "grpc")]
+            health_watchers: Arc::new(Semaphore::new(HEALTH_WATCHERS_MAX)),
             shares: Mutex::default(),
         }
+    }
+
+    /// Sets whether the gRPC services for clients are served: `clusterkit.v1.Cluster`, health and reflection.
+    /// Otherwise, which is the default, their paths belong to the application. `clusterkit.v1.Peer` is always served.
+    #[cfg(feature = "grpc")]
+    #[must_use]
+    pub const fn grpc(mut self, on: bool) -> Self {
+        self.serves_grpc = on;
+        self
     }
 
     /// Returns the number of requests served.
@@ -190,9 +184,16 @@ impl ClusterApi {
     /// Returns whether only other nodes use `path`.
     #[cfg(feature = "tower")]
     pub(crate) fn is_for_nodes(&self, path: &str) -> bool {
-        let endpoint = Endpoint::resolve(path);
-        path.starts_with(PEER_PATH)
-            || matches!(endpoint, Ok(Some(Endpoint::Join | Endpoint::Peer(_))))
+        is_peer_path(path) || matches!(Endpoint::resolve(path), Ok(Some(Endpoint::Join)))
+    }
+
+    /// Like [`Endpoint::resolve`], but also finds the gRPC methods that this node serves.
+    fn endpoint(&self, path: &str) -> Result<Option<Endpoint>, Problem> {
+        #[cfg(feature = "grpc")]
+        if let Some(rpc) = Rpc::resolve(path, self.serves_grpc) {
+            return Ok(Some(Endpoint::Grpc(rpc)));
+        }
+        Endpoint::resolve(path)
     }
 
     /// Returns the application's handler if `path` is not the cluster's.
@@ -201,7 +202,7 @@ impl ClusterApi {
         if RESERVED.iter().any(|prefix| path.starts_with(prefix)) {
             return None;
         }
-        match Endpoint::resolve(path) {
+        match self.endpoint(path) {
             Ok(None) => self.backend.program(),
             _ => None,
         }
@@ -210,7 +211,7 @@ impl ClusterApi {
     /// Authorises a request, and returns its maximum body size.
     fn admit(&self, head: &Request) -> Result<usize, Problem> {
         self.check_origin(head)?;
-        let endpoint = Endpoint::resolve(head.path())?;
+        let endpoint = self.endpoint(head.path())?;
         // An unauthenticated caller must not learn whether a path exists.
         self.check_access(head, endpoint.as_ref())?;
         Ok(match endpoint {
@@ -219,14 +220,23 @@ impl ClusterApi {
                 EXEMPT_BODY_BYTES
             }
             Some(Endpoint::Peer(kind)) if head.method() == Method::Post => {
-                self.check_sender(head, kind)?;
-                match kind {
-                    RpcKind::Snapshot => SNAPSHOT_MAX_BYTES,
-                    _ => PEER_BYTES,
-                }
+                self.admit_peer(head, kind)?
+            }
+            #[cfg(feature = "grpc")]
+            Some(Endpoint::Grpc(Rpc::Peer(kind))) if head.method() == Method::Post => {
+                self.admit_peer(head, kind)? + codec::OVERHEAD_BYTES
             }
             Some(Endpoint::Data(_)) => DATA_VALUE_MAX_BYTES,
             _ => JSON_BYTES,
+        })
+    }
+
+    /// Checks the headers of a peer request, and returns its maximum body size.
+    fn admit_peer(&self, head: &Request, kind: RpcKind) -> Result<usize, Problem> {
+        self.check_sender(head, kind)?;
+        Ok(match kind {
+            RpcKind::Snapshot => SNAPSHOT_MAX_BYTES,
+            _ => PEER_BYTES,
         })
     }
 
@@ -234,7 +244,7 @@ impl ClusterApi {
         if let Some(application) = self.application(request.path()) {
             return Ok(application.handle(request.clone()).await);
         }
-        let Some(endpoint) = Endpoint::resolve(request.path())? else {
+        let Some(endpoint) = self.endpoint(request.path())? else {
             if let Some(redirect) = ui::redirect_root(request.path()) {
                 return Ok(redirect);
             }
@@ -295,6 +305,8 @@ impl ClusterApi {
             Endpoint::Tokens => self.tokens(request).await,
             Endpoint::Token(name) => self.revoke(request, &name).await,
             Endpoint::Peer(kind) => self.peer(request, kind).await,
+            #[cfg(feature = "grpc")]
+            Endpoint::Grpc(rpc) => self.call(request, rpc).await,
         }
     }
 
@@ -385,7 +397,15 @@ impl ClusterApi {
     }
 
     fn problem_response(&self, head: &Request, problem: Problem) -> Response {
-        to_response(&self.with_hints(head, problem))
+        let problem = self.with_hints(head, problem);
+        #[cfg(feature = "grpc")]
+        if head.method() == Method::Post
+            && codec::is_supported(head.header("content-type"))
+            && Rpc::resolve(head.path(), self.serves_grpc).is_some()
+        {
+            return response::error(&problem);
+        }
+        to_response(&problem)
     }
 
     fn method_not_allowed(&self, request: &Request, endpoint: &Endpoint) -> Response {
@@ -401,12 +421,34 @@ impl ClusterApi {
             .header("allow", allowed)
     }
 
-    fn count(&self, response: &Response) {
+    /// Counts a response. A failed gRPC call counts with the HTTP status of its problem.
+    fn count(&self, status: u16) {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        if response.status() >= 400 {
+        if status >= 400 {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
     }
+}
+
+/// Returns whether `path` is that of a request between nodes, on any transport.
+fn is_peer_path(path: &str) -> bool {
+    #[cfg(feature = "grpc")]
+    if path.starts_with(PEER_SERVICE) {
+        return true;
+    }
+    path.starts_with(PEER_PATH)
+}
+
+/// Returns the problem for a request that the server refuses with `status`.
+fn refusal(status: u16, message: &str) -> Problem {
+    let code = match status {
+        400 => ProblemCode::BadRequest,
+        408 => ProblemCode::RequestTimeout,
+        413 => ProblemCode::BodyTooLarge,
+        429 => ProblemCode::TooMany,
+        _ => ProblemCode::Internal,
+    };
+    Problem::new(code, message)
 }
 
 fn to_response(problem: &Problem) -> Response {
@@ -427,17 +469,15 @@ fn leader_hint(view: &View) -> Option<LeaderHint> {
 /// receives Raft entries, so a request that waits for one would only delay the shutdown.
 ///
 /// Peer and application requests wait for no entry. They get until the server's own shutdown timeout.
-async fn abort_on_shutdown(request: &Request, is_application: bool) -> Problem {
-    if is_application || request.path().starts_with(PEER_PATH) {
+async fn abort_on_shutdown(request: &Request, is_application: bool, only_reads: bool) -> Problem {
+    if is_application || is_peer_path(request.path()) {
         return pending().await;
     }
     request.closing().closed().await;
     tokio::time::sleep(CLOSING_GRACE).await;
-    match request.method() {
-        Method::Get | Method::Head => {
-            Problem::new(ProblemCode::ShuttingDown, "this node is shutting down")
-        }
-        _ => Problem::new(
+    match only_reads {
+        true => Problem::new(ProblemCode::ShuttingDown, "this node is shutting down"),
+        false => Problem::new(
             ProblemCode::OutcomeUnknown,
             "this node is shutting down: the change may or may not have been applied",
         ),
@@ -453,16 +493,25 @@ impl Handler for ClusterApi {
             None => self.admit(head),
         };
         let limit = admitted.map_err(|problem| {
-            let refusal = self.problem_response(head, problem);
-            self.count(&refusal);
-            Box::new(refusal)
+            self.count(problem.status());
+            Box::new(self.problem_response(head, problem))
         })?;
         application.map_or(Ok(limit), |application| application.accept(head))
     }
 
+    fn streams_body(&self, head: &Request) -> bool {
+        #[cfg(feature = "grpc")]
+        if let Some(rpc) = Rpc::resolve(head.path(), self.serves_grpc) {
+            return matches!(rpc, Rpc::Reflection | Rpc::ReflectionV1Alpha);
+        }
+        let application = self.application(head.path());
+        application.is_some_and(|application| application.streams_body(head))
+    }
+
     async fn handle(&self, request: Request) -> Response {
         let begun_at = clock::now();
-        let found = Endpoint::resolve(request.path());
+        let found = self.endpoint(request.path());
+        let only_reads = matches!(&found, Ok(Some(it)) if it.only_reads(request.method()));
         // Peers know each other already, and unauthenticated callers need not learn node ids.
         let is_named = matches!(&found, Ok(Some(endpoint))
             if matches!(Requirement::of(endpoint, request.method()), Requirement::Client(_)));
@@ -472,25 +521,26 @@ impl Handler for ClusterApi {
             _ => "none",
         };
         // Peer messages are too frequent to trace, and no client waits for them.
-        let span = match request.path().starts_with(PEER_PATH) {
+        let span = match is_peer_path(request.path()) {
             true => Span::none(),
             false => tracing::info_span!("request", endpoint),
         };
         trace::adopt(&span, &request.headers);
+        let is_application = endpoint == APPLICATION_LABEL;
         let result = async {
             tokio::select! {
                 biased;
                 result = self.route(&request) => result,
-                problem = abort_on_shutdown(&request, endpoint == APPLICATION_LABEL) => Err(problem),
+                problem = abort_on_shutdown(&request, is_application, only_reads) => Err(problem),
             }
         };
         let result = result.instrument(span).await;
-        let response = match result {
-            Ok(response) => response,
-            Err(problem) => self.problem_response(&request, problem),
+        let (status, response) = match result {
+            Ok(response) => (response.status(), response),
+            Err(problem) => (problem.status(), self.problem_response(&request, problem)),
         };
-        self.count(&response);
-        let class = match response.status() {
+        self.count(status);
+        let class = match status {
             ..300 => "2xx",
             300..400 => "3xx",
             400..500 => "4xx",
@@ -510,15 +560,12 @@ impl Handler for ClusterApi {
     }
 
     fn refuse(&self, status: u16, message: &str) -> Response {
-        let code = match status {
-            400 => ProblemCode::BadRequest,
-            408 => ProblemCode::RequestTimeout,
-            413 => ProblemCode::BodyTooLarge,
-            429 => ProblemCode::TooMany,
-            _ => ProblemCode::Internal,
-        };
-        let response = to_response(&Problem::new(code, message));
-        self.count(&response);
-        response
+        self.count(status);
+        to_response(&refusal(status, message))
+    }
+
+    fn refuse_body(&self, head: &Request, status: u16, message: &str) -> Response {
+        self.count(status);
+        self.problem_response(head, refusal(status, message))
     }
 }

@@ -319,6 +319,8 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Join => ("Add a node", schema::<JoinReplyDocument>(s)),
         // Only nodes and browsers use these.
         Endpoint::Peer(_) | Endpoint::Ui(_) => ("", Value::Null),
+        #[cfg(feature = "grpc")]
+        Endpoint::Grpc(_) => ("", Value::Null),
     };
     let body = match endpoint {
         Endpoint::Node(_) if posts => Some((JSON, body::<NodeChangeDocument>())),

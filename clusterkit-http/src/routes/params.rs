@@ -68,10 +68,25 @@ where
         .parse()
         .ok()
         .filter(|number| range.contains(number))
-        .ok_or_else(|| {
-            let limit = format!("a whole number from {} to {}", range.start(), range.end());
-            Problem::invalid(name, &text, limit)
-        })
+        .ok_or_else(|| out_of_range(name, &text, range))
+}
+
+/// Returns `number`, the value of the field `name`, if it is in `range`.
+#[cfg(feature = "grpc")]
+pub(super) fn within(
+    name: &str,
+    number: usize,
+    range: &RangeInclusive<usize>,
+) -> Result<usize, Problem> {
+    match range.contains(&number) {
+        true => Ok(number),
+        false => Err(out_of_range(name, number, range)),
+    }
+}
+
+fn out_of_range(name: &str, value: impl Display, range: &RangeInclusive<impl Display>) -> Problem {
+    let limit = format!("a whole number from {} to {}", range.start(), range.end());
+    Problem::invalid(name, value, limit)
 }
 
 /// Returns the boolean parameter `name`, or `false` if it is missing.

@@ -5,6 +5,8 @@ use clusterkit_raft::transport::RpcKind;
 
 use super::endpoint::Endpoint;
 use crate::Method;
+#[cfg(feature = "grpc")]
+use crate::grpc::method::Rpc;
 
 /// What a request requires of its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +21,6 @@ pub(super) const READ: Requirement = Requirement::Client(Permission::Read);
 
 impl Requirement {
     pub(super) fn of(endpoint: &Endpoint, method: Method) -> Self {
-        let reads = matches!(method, Method::Get | Method::Head);
         match endpoint {
             Endpoint::Health | Endpoint::Ready | Endpoint::Authority | Endpoint::Ui(_) => {
                 Self::Public
@@ -28,7 +29,17 @@ impl Requirement {
             // Custom data may hold secrets.
             Endpoint::Data(_) | Endpoint::DataList => Self::Client(Permission::Data),
             Endpoint::Tokens => Self::Client(Permission::Operate),
-            _ if reads => Self::Client(Permission::Read),
+            #[cfg(feature = "grpc")]
+            Endpoint::Grpc(rpc) => match rpc {
+                Rpc::HealthCheck | Rpc::HealthWatch => Self::Public,
+                Rpc::GetTopology | Rpc::Watch | Rpc::Locate | Rpc::GetStatus => READ,
+                Rpc::Reflection | Rpc::ReflectionV1Alpha | Rpc::Unknown => READ,
+                Rpc::GetData | Rpc::PutData | Rpc::DeleteData | Rpc::ListData => {
+                    Self::Client(Permission::Data)
+                }
+                Rpc::Peer(kind) => Self::Node(*kind),
+            },
+            _ if endpoint.only_reads(method) => Self::Client(Permission::Read),
             _ => Self::Client(Permission::Operate),
         }
     }

@@ -138,13 +138,16 @@ fn requested_partition(
             "left out beside `partition`",
         ));
     }
-    let number = text.strip_prefix("partition-").unwrap_or(&text);
+    parse_partition(&text, topology).map(Some)
+}
+
+/// Returns the partition that `text` names, if it exists.
+pub(super) fn parse_partition(text: &str, topology: &Topology) -> Result<PartitionId, Problem> {
+    let number = text.strip_prefix("partition-").unwrap_or(text);
     let last = topology.partition_count().saturating_sub(1);
     let known = number.parse().ok().filter(|number| *number <= last);
-    known
-        .map(|number| Some(PartitionId(number)))
-        .ok_or_else(|| {
-            let limit = format!("a whole number from 0 to {last}");
-            Problem::invalid("partition", &text, limit)
-        })
+    known.map(PartitionId).ok_or_else(|| {
+        let limit = format!("a whole number from 0 to {last}");
+        Problem::invalid("partition", text, limit)
+    })
 }

@@ -3,7 +3,7 @@
 //! A stream produces data only when its connection can send it. So a slow watcher does not delay others, and
 //! its next document is always the newest topology.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -13,15 +13,16 @@ use clusterkit_core::id::{Epoch, EventSeq};
 use clusterkit_core::topology::Topology;
 use futures_util::{Stream, stream};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::access::Reader;
 use super::endpoint::Endpoint;
 use super::legacy::NO_EPOCH;
 use super::params::{self, accepts, etag, none_match, not_modified, prefers};
-use super::{ClusterApi, Formed, Rendered, RenderedDelta, RouteResult};
+use super::rendered::{Encoding, Rendered};
+use super::{ClusterApi, Formed, RouteResult};
 use crate::api::v1::{EventDocument, EventsDocument, event_kinds};
-use crate::api::{Problem, ProblemCode, TopologyDelta};
+use crate::api::{Problem, ProblemCode};
 use crate::clock;
 use crate::server::{Request, Response};
 
@@ -47,7 +48,8 @@ impl ClusterApi {
         if none_match(request, &etag) {
             return not_modified(&etag);
         }
-        Response::json_bytes(200, self.topology.topology(&view.topology))
+        let document = self.rendered.topology(Encoding::Json, &view.topology);
+        Response::json_bytes(200, document)
             .header("etag", etag)
             .header("cache-control", "no-cache")
     }
@@ -58,25 +60,36 @@ impl ClusterApi {
             return self.long_poll(request, after).await;
         }
         let interval_ms = params::number(request, "interval_ms", 0, &(0..=INTERVAL_MAX_MS))?;
-        let Formed { control, view } = self.formed()?;
-        let permit = self.watcher()?;
-        let deltas = prefers(request, "deltas").then(|| Deltas {
-            base: (view.topology.epoch() == after).then(|| Arc::clone(&view.topology)),
-            rendered: Arc::clone(&self.delta),
-        });
         let watch = TopologyWatch {
             interval: Duration::from_millis(interval_ms),
-            next_at: clock::now(),
-            reader: self.reader(request),
-            control,
-            rendered: Arc::clone(&self.topology),
-            deltas,
-            known: after,
-            keep_alive: self.limits.keep_alive_interval,
-            _permit: permit,
+            sends_deltas: prefers(request, "deltas"),
+            ..self.open_watch(request, after, Encoding::Json)?
         };
         Ok(Response::stream(200, EVENT_STREAM, topologies(watch))
             .header("cache-control", "no-store"))
+    }
+
+    /// Opens a watch with deltas for the sender of `head`, which has the epoch `after`.
+    pub(super) fn open_watch(
+        &self,
+        head: &Request,
+        after: Epoch,
+        encoding: Encoding,
+    ) -> Result<TopologyWatch, Problem> {
+        let Formed { control, view } = self.formed()?;
+        Ok(TopologyWatch {
+            _permit: self.watcher()?,
+            reader: self.reader(head),
+            control,
+            rendered: Arc::clone(&self.rendered),
+            encoding,
+            sends_deltas: true,
+            known: after,
+            base: (view.topology.epoch() == after).then(|| Arc::clone(&view.topology)),
+            interval: Duration::ZERO,
+            next_at: clock::now(),
+            keep_alive: self.limits.keep_alive_interval,
+        })
     }
 
     async fn long_poll(&self, request: &Request, after: Epoch) -> RouteResult {
@@ -101,7 +114,7 @@ impl ClusterApi {
         }
         // The token of the caller may have been revoked meanwhile.
         self.check_access(request, Some(&Endpoint::Watch))?;
-        let document = self.topology.topology(&view.topology);
+        let document = self.rendered.topology(Encoding::Json, &view.topology);
         Ok(Response::json_bytes(200, document).header("etag", etag(view.topology.epoch())))
     }
 
@@ -205,14 +218,16 @@ impl Kinds {
     }
 }
 
-/// A watch of the topology.
-struct TopologyWatch {
+/// A watch of the topology, over HTTP or gRPC. It needs no history: a slow client gets one delta over several epochs.
+pub(super) struct TopologyWatch {
     reader: Reader,
     control: Arc<dyn ControlPlane>,
     rendered: Arc<Rendered>,
-    /// `None` unless the client has asked for deltas.
-    deltas: Option<Deltas>,
+    encoding: Encoding,
+    sends_deltas: bool,
+    /// The epoch that the client has, and its topology if this node knows it.
     known: Epoch,
+    base: Option<Arc<Topology>>,
     /// The minimum interval between two documents, and when the next one may be sent.
     interval: Duration,
     next_at: Instant,
@@ -220,55 +235,67 @@ struct TopologyWatch {
     _permit: OwnedSemaphorePermit,
 }
 
+/// What a watch sends next.
+pub(super) enum Update {
+    Topology(Bytes),
+    Delta(Bytes),
+    KeepAlive,
+}
+
+impl TopologyWatch {
+    /// Waits for the next update. Fails if the client may no longer read, or if the node was removed.
+    pub(super) async fn next(&mut self) -> Result<Update, Problem> {
+        sleep_until(self.next_at).await;
+        let is_newer = |view: &View| view.topology.epoch() > self.known;
+        let view = wait_for_view(&*self.control, self.keep_alive, is_newer).await;
+        if !self.reader.may_read() {
+            let message = "the credentials of this watch are no longer valid";
+            return Err(Problem::new(ProblemCode::Unauthorized, message));
+        }
+        let Some(view) = view else {
+            let message = "this node is no longer a member of the cluster";
+            return match self.reader.is_served() {
+                true => Ok(Update::KeepAlive),
+                false => Err(Problem::new(ProblemCode::NotReady, message)),
+            };
+        };
+        let next = &view.topology;
+        self.known = next.epoch();
+        self.next_at = clock::now() + self.interval;
+        let base = self.base.replace(Arc::clone(next));
+        let base = base.filter(|_| self.sends_deltas);
+        let delta = base.and_then(|base| self.rendered.delta(self.encoding, &base, next));
+        Ok(match delta {
+            Some(delta) => Update::Delta(delta),
+            None => Update::Topology(self.rendered.topology(self.encoding, next)),
+        })
+    }
+}
+
 fn topologies(watch: TopologyWatch) -> impl Stream<Item = Bytes> + Send {
     stream::unfold(watch, |mut watch| async move {
-        sleep_until(watch.next_at).await;
-        let mut view = watch.control.view();
-        while view.topology.epoch() <= watch.known {
-            let newer = watch.control.changed(view.version);
-            match timeout(watch.keep_alive, newer).await {
-                Ok(newer) => view = newer,
-                Err(_) if watch.reader.may_read() => return Some((KEEP_ALIVE, watch)),
-                Err(_) => return None,
-            }
-        }
-        if !watch.reader.may_read() {
-            return None;
-        }
-        watch.known = view.topology.epoch();
-        watch.next_at = clock::now() + watch.interval;
-        let delta = watch
-            .deltas
-            .as_mut()
-            .and_then(|it| it.advance(&view.topology));
-        let (kind, written) = match delta {
-            Some(delta) => ("delta", delta),
-            None => ("topology", watch.rendered.topology(&view.topology)),
+        let part = match watch.next().await.ok()? {
+            Update::Topology(document) => event("topology", watch.known.value(), &document),
+            Update::Delta(document) => event("delta", watch.known.value(), &document),
+            Update::KeepAlive => KEEP_ALIVE,
         };
-        Some((event(kind, watch.known.value(), &written), watch))
+        Some((part, watch))
     })
 }
 
-/// The state of a watch that sends deltas. It needs no history: a slow client gets one delta over several epochs.
-struct Deltas {
-    /// The topology that the client has, if this node knows it.
-    base: Option<Arc<Topology>>,
-    rendered: Arc<RenderedDelta>,
-}
-
-impl Deltas {
-    /// Makes `next` the base. Returns the delta to it, or `None` if the client needs the whole topology.
-    fn advance(&mut self, next: &Arc<Topology>) -> Option<Bytes> {
-        let base = self.base.replace(Arc::clone(next))?;
-        let epochs = (base.epoch(), next.epoch());
-        let mut last = self.rendered.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.0 != epochs {
-            let delta = TopologyDelta::between(&base, next);
-            let written = delta.and_then(|delta| serde_json::to_vec(&delta).ok());
-            *last = (epochs, written.map(Bytes::from));
-        }
-        last.1.clone()
+/// Returns the first view that `is_wanted`, or `None` after `limit`. Other views do not extend the wait.
+async fn wait_for_view(
+    control: &dyn ControlPlane,
+    limit: Duration,
+    is_wanted: impl Fn(&View) -> bool,
+) -> Option<Arc<View>> {
+    let deadline = clock::deadline(limit);
+    let mut view = control.view();
+    while !is_wanted(&view) {
+        let newer = timeout_at(deadline, control.changed(view.version));
+        view = newer.await.ok()?;
     }
+    Some(view)
 }
 
 /// A stream of events.
@@ -290,17 +317,14 @@ async fn next_events(mut feed: Feed) -> Option<(Bytes, Feed)> {
     if feed.ended {
         return None;
     }
-    let mut view = feed.control.view();
-    while view.state.last_event() <= feed.cursor {
-        match timeout(feed.keep_alive, feed.control.changed(view.version)).await {
-            Ok(newer) => view = newer,
-            Err(_) if feed.reader.may_read() => return Some((KEEP_ALIVE, feed)),
-            Err(_) => return None,
-        }
-    }
+    let has_events = |view: &View| view.state.last_event() > feed.cursor;
+    let view = wait_for_view(&*feed.control, feed.keep_alive, has_events).await;
     if !feed.reader.may_read() {
         return None;
     }
+    let Some(view) = view else {
+        return feed.reader.is_served().then_some((KEEP_ALIVE, feed));
+    };
     let (events, missed) = view.state.events_after(feed.cursor);
     if missed {
         // The watcher was too slow and must start again from the topology.

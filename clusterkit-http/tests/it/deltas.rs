@@ -19,7 +19,7 @@ fn node(id: u64) -> Arc<Node> {
     Arc::new(Node::new(RaftId(id), spec, NOW))
 }
 
-fn first() -> TopologyParts {
+pub(crate) fn first() -> TopologyParts {
     let row = TopologyRow {
         primary: Some(RaftId(1)),
         ..TopologyRow::default()
@@ -36,12 +36,12 @@ fn first() -> TopologyParts {
     }
 }
 
-fn built(parts: &TopologyParts) -> Topology {
+pub(crate) fn built(parts: &TopologyParts) -> Topology {
     Topology::new(parts.clone()).unwrap()
 }
 
 /// Changes one thing, so that each field is also the only difference between two topologies.
-fn mutate(parts: &mut TopologyParts, rng: &mut Rng) {
+pub(crate) fn mutate(parts: &mut TopologyParts, rng: &mut Rng) {
     parts.epoch = Epoch(parts.epoch.0 + 1);
     let at = rng.usize(..parts.nodes.len());
     let id = parts.nodes[at].raft_id;

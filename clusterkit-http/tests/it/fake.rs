@@ -31,9 +31,9 @@ use clusterkit_http::api::v1::{
     ExplainDocument, PlanDocument, PlansDocument, RebalanceDocument, StatusDocument,
 };
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
+use clusterkit_http::backend::{Access, Backend, NodeInfo, PeerIdentity};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
-use clusterkit_http::server::{RunningServer, Server, ServerLimits};
+use clusterkit_http::server::{Handler, Request, RunningServer, Server, ServerLimits};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 use tokio::sync::watch;
 
@@ -86,6 +86,15 @@ impl Memory {
         };
         let state = self.state.lock().unwrap();
         self.publish(&state);
+    }
+
+    /// Publishes `topology`, whatever the state is.
+    pub(crate) fn show(&self, topology: Topology) {
+        let version = self.versions.fetch_add(1, Ordering::SeqCst) + 1;
+        let leadership = *self.leadership.lock().unwrap();
+        let mut view = view_of(&self.state.lock().unwrap(), leadership, version);
+        view.topology = Arc::new(topology);
+        self.views.send_replace(Arc::new(view));
     }
 
     pub(crate) fn topology(&self) -> Arc<Topology> {
@@ -185,6 +194,9 @@ pub(crate) struct FakeNode {
     pub(crate) has_majority: AtomicBool,
     pub(crate) legacy: bool,
     pub(crate) peers: Arc<Peers>,
+    /// How every caller is authenticated.
+    pub(crate) access: Mutex<Access>,
+    pub(crate) application: Mutex<Option<Arc<dyn Handler>>>,
 }
 
 /// Echoes the body of a peer request, or returns an error if the test requests one.
@@ -214,6 +226,14 @@ impl PeerHandler for Peers {
 
 #[async_trait]
 impl Backend for FakeNode {
+    fn program(&self) -> Option<Arc<dyn Handler>> {
+        self.application.lock().unwrap().clone()
+    }
+
+    fn access(&self, _: &Request) -> Access {
+        self.access.lock().unwrap().clone()
+    }
+
     fn control(&self) -> Option<Arc<dyn ControlPlane>> {
         let control = Arc::clone(&self.control) as Arc<dyn ControlPlane>;
         self.joined.load(Ordering::SeqCst).then_some(control)
@@ -469,6 +489,7 @@ pub(crate) struct Cluster {
     pub(crate) copies: u32,
     pub(crate) hash: HashAlgorithm,
     pub(crate) legacy: bool,
+    pub(crate) grpc: bool,
     pub(crate) limits: ApiLimits,
     pub(crate) server_limits: ServerLimits,
 }
@@ -481,6 +502,7 @@ impl Default for Cluster {
             copies: 3,
             hash: HashAlgorithm::Md5,
             legacy: false,
+            grpc: true,
             limits: ApiLimits::default(),
             server_limits: ServerLimits::default(),
         }
@@ -533,9 +555,11 @@ impl Cluster {
             has_majority: AtomicBool::new(true),
             legacy: self.legacy,
             peers: Arc::default(),
+            access: Mutex::new(Access::Open),
+            application: Mutex::default(),
         });
         let backend = Arc::clone(&node) as Arc<dyn Backend>;
-        let api = Arc::new(ClusterApi::new(backend, self.limits));
+        let api = Arc::new(ClusterApi::new(backend, self.limits).grpc(self.grpc));
         let server = Server::bind("127.0.0.1:0").await.unwrap();
         let server = server.serve(Arc::clone(&api) as _, self.server_limits);
         let address = server.local_addr().to_string();

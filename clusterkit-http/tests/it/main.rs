@@ -13,6 +13,11 @@ mod deltas;
 mod exchange;
 mod fake;
 mod formats;
+mod generated;
+mod grpc;
+#[path = "../../../tests/grpc_client.rs"]
+mod grpc_client;
+mod grpc_watch;
 mod links;
 mod net;
 mod operations;
