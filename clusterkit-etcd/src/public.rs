@@ -65,3 +65,57 @@ impl PublicKeys {
         (vec![addresses, document], bytes)
     }
 }
+
+#[cfg(test)]
+#[cfg(feature = "engine")]
+mod tests {
+    use std::sync::Arc;
+
+    use clusterkit_core::hash::{HashAlgorithm, HashConfig};
+    use clusterkit_core::id::{ClusterId, DiskId, NodeId, RaftId};
+    use clusterkit_core::node::{Node, NodeSpec, NodeStatus};
+    use clusterkit_core::time::UnixMillis;
+    use clusterkit_core::topology::{Topology, TopologyParts, TopologyRow};
+    use clusterkit_http::api::TopologyDocument;
+
+    use super::*;
+    use crate::client::messages::RequestOp;
+
+    fn topology(partitions: usize) -> Topology {
+        let node = |(id, status)| {
+            let name = NodeId::new(format!("node-{id}")).unwrap();
+            let spec = NodeSpec::new(name, DiskId::from_bytes([0; 16]), &format!("host:{id}"));
+            let mut node = Node::new(RaftId(id), spec, UnixMillis(0));
+            node.status = status;
+            Arc::new(node)
+        };
+        Topology::new(TopologyParts {
+            cluster: ClusterId::from_bytes([7; 16]),
+            name: String::from("test"),
+            generation: 0,
+            epoch: Epoch(5),
+            hash: HashConfig::new(HashAlgorithm::Md5),
+            replication_factor: 1,
+            nodes: [(1, NodeStatus::Down), (2, NodeStatus::Active)]
+                .map(node)
+                .into(),
+            rows: vec![TopologyRow::default(); partitions],
+        })
+        .unwrap()
+    }
+
+    #[test]
+    fn live_addresses_are_always_published_and_the_topology_only_if_it_is_small() {
+        let keys = PublicKeys::new("/a/");
+        let json = r#"{"epoch":5,"addresses":["host:2"]}"#;
+        let addresses = RequestOp::put("/a/public/addresses", json);
+        let small = topology(4);
+        let document = serde_json::to_vec(&TopologyDocument::from(&small)).unwrap();
+        let bytes = json.len() + document.len();
+        let put = RequestOp::put("/a/public/topology", document);
+        assert_eq!(keys.publish(&small), (vec![addresses.clone(), put], bytes));
+        let delete = RequestOp::delete("/a/public/topology");
+        let large = keys.publish(&topology(65_536));
+        assert_eq!(large, (vec![addresses, delete], json.len()));
+    }
+}

@@ -8,4 +8,4 @@ mod engine;
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
 mod published;
-mod source; // TEMP
+mod source;
