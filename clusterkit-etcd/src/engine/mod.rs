@@ -1,1 +1,54 @@
-//! The control plane on etcd.
+//! The control plane on etcd: an ordered log of commands, and the election of a leader.
+//!
+//! Every node appends to the log itself, and follows it with a watch. Entries are ordered by their revision in etcd.
+//! Safety rests on comparisons inside etcd's transactions, never on timers or on etcd's leases:
+//!
+//! - Every write compares the *guard*: `log/root` has the value that the writer knows, and the last entry that it has
+//!   applied is there. So nobody writes to a log that was trimmed, halted or restored without its knowledge.
+//! - The leader's writes and confirmations also compare `log/leader`. A new term changes that key, so it is ordered
+//!   after everything that the previous leader has committed or confirmed.
+//!
+//! `layout` has the keys, `append` and `follow` the log, `election` and `leadership` the leader, `snapshot` the
+//! trimming, and `recovery` the way out of a restore.
+
+mod append;
+mod blob;
+mod election;
+mod follow;
+mod handle;
+mod known;
+mod layout;
+mod leadership;
+mod link;
+mod publisher;
+mod recovery;
+mod shared;
+mod snapshot;
+mod start;
+mod tasks;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
+
+use crate::options::Etcd;
+use follow::Follower;
+use handle::EtcdLog;
+use shared::Shared;
+
+#[async_trait]
+impl ControlEngine for Etcd {
+    fn name(&self) -> &str {
+        "etcd"
+    }
+
+    async fn open(&self, context: EngineContext) -> Result<Arc<dyn ExternalLog>, EngineError> {
+        let client = self.client().map_err(|it| EngineError::Fatal(it.into()))?;
+        let prefix = self.prefix_of(&context.cluster_name);
+        let shared = Arc::new(Shared::new(client, &prefix, context));
+        let position = recovery::load_checkpoint(&shared).await?;
+        let follower = Follower::open(Arc::clone(&shared), position).await?;
+        Ok(Arc::new(EtcdLog::start(shared, follower)))
+    }
+}

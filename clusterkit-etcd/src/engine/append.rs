@@ -1,0 +1,179 @@
+//! Appends a command to the log at most once, and waits for what is committed. `follow.rs` applies the entries.
+//!
+//! Each proposal has its own key, so proposers do not conflict, and a repeated transaction finds its own entry. A
+//! request that etcd receives after that entry was trimmed fails the comparison of `root`.
+
+use bytes::Bytes;
+use clusterkit_core::command::{Applied, Command};
+use clusterkit_core::control::ProposeError;
+
+use super::blob;
+use super::layout::{self, Leader, Root, Stored, holds, written_at};
+use super::link::{RETRY_TIMEOUT, Sent};
+use super::shared::Shared;
+use crate::client::EtcdError;
+use crate::client::messages::{Compare, RequestOp, TxnRequest};
+use crate::clock;
+
+/// A larger command becomes a blob, which bounds the size of a page of entries.
+const INLINE_MAX_BYTES: usize = 32 << 10;
+
+/// Makes an append depend on the `leader` record. If a comparison fails, the error is `NotLeading`.
+#[derive(Default)]
+pub(super) struct Fence {
+    term: u64,
+    pub(super) compare: Vec<Compare>,
+    /// Executed together with the append.
+    pub(super) also: Vec<RequestOp>,
+}
+
+impl Fence {
+    pub(super) fn new(shared: &Shared, leader: &Stored<Leader>) -> Self {
+        Self {
+            term: leader.value.term,
+            compare: vec![holds(&shared.keys.leader, Some(leader))],
+            also: Vec::new(),
+        }
+    }
+}
+
+/// Commits `command`, and returns the result of applying it here. The view shows it by then.
+pub(super) async fn append(
+    shared: &Shared,
+    command: &Command,
+    fence: &Fence,
+) -> Result<Applied, ProposeError> {
+    let command = shared.context.state.encode(command)?;
+    let id = shared.next_id();
+    let mut outcome = shared.expect(&id);
+    let outcome = match commit(shared, &id, &command, fence).await {
+        Ok(()) => {
+            let applied = shared.hurrying(outcome).await;
+            applied.and_then(Result::ok).ok_or_else(|| {
+                let reason = String::from("etcd has the command, but this node has not applied it");
+                ProposeError::Unknown { reason }
+            })?
+        }
+        Err(error) => outcome.try_recv().map_err(|_| error)?,
+    };
+    outcome.map_err(ProposeError::Rejected)
+}
+
+/// Writes the entry `id`, in as many segments as it takes.
+async fn commit(
+    shared: &Shared,
+    id: &str,
+    command: &Bytes,
+    fence: &Fence,
+) -> Result<(), ProposeError> {
+    let (keys, deadline) = (&shared.keys, clock::now() + RETRY_TIMEOUT);
+    while clock::now() < deadline {
+        let known = shared.running().await?;
+        if let Some(reason) = known.exclusion() {
+            let reason = reason.to_owned();
+            return Err(ProposeError::Stopped { reason });
+        }
+        let Some(root) = &known.log.root else {
+            let reason = format!("the prefix {:?} in etcd has no cluster", keys.prefix);
+            return Err(ProposeError::NoLeader { reason });
+        };
+        let name = layout::name(root.value.segment, id);
+        let value = match command.len() {
+            ..=INLINE_MAX_BYTES => Some(command.clone()),
+            _ => {
+                let written = blob::write(shared, root, name.clone(), command).await;
+                let blob = written.map_err(|error| unavailable(&error))?;
+                blob.map(|blob| Stored::new(blob).bytes)
+            }
+        };
+        if let Some(value) = value {
+            let (entry, last) = (keys.entry(&name), known.log.position.last.as_ref());
+            let last = last.map_or_else(|| keys.barrier.clone(), |it| keys.entry(&it.name));
+            let absent = vec![written_at(&entry, 0)];
+            let txn = TxnRequest {
+                compare: [shared.guard(&known), absent, fence.compare.clone()].concat(),
+                success: [keys.append(&name, value), fence.also.clone()].concat(),
+                failure: [&entry, &keys.root, &last]
+                    .map(|it| RequestOp::get(it))
+                    .into(),
+            };
+            let sent = shared.link.send(&txn).await;
+            let response = sent.result.as_ref().map_err(|it| failed(&sent, it))?;
+            if response.succeeded || !response.kvs(0).is_empty() {
+                return Ok(());
+            }
+            // No comparison that has failed ever holds again, so no earlier attempt can commit from now on.
+            let current = response.kvs(1).first();
+            let current = current.and_then(|it| Stored::<Root>::parse(it).ok());
+            let last = response.kvs(2).first().map_or(0, |it| it.mod_revision);
+            let is_guard_met =
+                current.as_ref() == Some(root) && last == known.log.position.revision();
+            if is_guard_met {
+                return Err(ProposeError::NotLeading { term: fence.term });
+            }
+            if sent.is_uncertain && !current.is_some_and(|it| keeps(&it.value, &root.value)) {
+                let reason = "etcd's response was lost, and the log was trimmed or restored since";
+                let reason = reason.to_owned();
+                return Err(ProposeError::Unknown { reason });
+            }
+        }
+        shared
+            .catch_up(|now| now.log.root != known.log.root || now.is_halted())
+            .await;
+    }
+    Err(shared.behind())
+}
+
+/// Returns whether `current` directly follows `root`, and so still has all entries that were written under it.
+fn keeps(current: &Root, root: &Root) -> bool {
+    (current.cluster, current.generation, current.segment)
+        == (root.cluster, root.generation, root.segment + 1)
+}
+
+/// Waits until this node has applied everything that was committed before the call.
+pub(super) async fn read_barrier(shared: &Shared) -> Result<(), ProposeError> {
+    let keys = &shared.keys;
+    let deadline = clock::now() + RETRY_TIMEOUT;
+    while clock::now() < deadline {
+        let known = shared.running().await?;
+        // Not a mere read: in some versions of etcd, a member that was paused can serve a stale one.
+        let txn = TxnRequest {
+            compare: shared.guard(&known),
+            success: vec![RequestOp::get(&keys.head), RequestOp::delete(&keys.barrier)],
+            failure: Vec::new(),
+        };
+        let response = match shared.link.send(&txn).await.result {
+            Ok(response) => response,
+            Err(error) => {
+                // Callers retry at once, and some errors are immediate.
+                tokio::time::sleep(shared.context.heartbeat).await;
+                return Err(unavailable(&error));
+            }
+        };
+        if response.succeeded {
+            let root = known.log.root.as_ref();
+            let index = root.map_or(0, |root| root.value.index(response.kvs(0).first()));
+            let applied = shared.catch_up(|now| now.log.position.index >= index).await;
+            return applied.map(drop).ok_or_else(|| shared.behind());
+        }
+        shared
+            .catch_up(|now| now.log.root != known.log.root || now.is_halted())
+            .await;
+    }
+    Err(shared.behind())
+}
+
+/// Returns the error for a request that has not changed the state.
+pub(super) fn unavailable(error: &EtcdError) -> ProposeError {
+    let reason = error.to_string();
+    ProposeError::NoLeader { reason }
+}
+
+/// Returns the error for a transaction that would have changed the state.
+pub(super) fn failed(sent: &Sent, error: &EtcdError) -> ProposeError {
+    let reason = error.to_string();
+    match sent.is_uncertain {
+        true => ProposeError::Unknown { reason },
+        false => ProposeError::NoLeader { reason },
+    }
+}

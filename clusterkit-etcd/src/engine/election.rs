@@ -1,0 +1,199 @@
+//! Decides when a member claims the leadership, and when a leader gives it up. Sans-IO: time is an argument.
+//!
+//! A member whose lease is not renewed writes a *doubt* to etcd. A leader that reaches etcd deletes all doubts with its
+//! next confirmation. A member whose doubt stays claims the leadership. So a member that is only cut off from the
+//! leader cannot depose it. Safety rests on comparisons in etcd, never on these timers. `leadership.rs` is the driver.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clusterkit_core::id::{Incarnation, RaftId};
+use clusterkit_core::time::Instant;
+
+/// A member that is not a standby waits for this many election timeouts, and a random part of a third as many.
+const OBSERVER_TIMEOUTS: u32 = 10;
+
+/// The longest that a live leader needs to delete a doubt after etcd has recovered, in election timeouts.
+const RECOVERY_TIMEOUTS: u32 = 3;
+
+/// The longest backoff between two doubts.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// The election timer of a member that is not the leader.
+#[derive(Debug)]
+pub(super) struct Election {
+    timeout: Duration,
+    /// The time after which a member that is not a standby doubts.
+    observer_timeout: Duration,
+    /// The start of the timer: the last renewal, change of leader, or failed attempt.
+    since: Instant,
+    responded_at: Instant,
+    /// Added to the timeout. Only a renewal resets it, so that members that cannot reach each other calm down.
+    backoff: Duration,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    Following,
+    /// The doubt is being written, perhaps in several attempts.
+    Doubting {
+        since: Instant,
+    },
+    Doubted {
+        revision: i64,
+        at: Instant,
+        took: Duration,
+    },
+}
+
+/// What the `leader` record means for a member that it does not name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Incumbent {
+    /// A process that may be alive.
+    Other,
+    /// An earlier process of this member.
+    Predecessor,
+    /// No member, or a process that has ended or was removed.
+    Vacant,
+}
+
+/// What a member does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Nothing before this time.
+    Wait(Instant),
+    /// Write the doubt. `is_silent`: the leader has not responded at all.
+    Doubt { is_silent: bool },
+    /// Claim the leadership, if the doubt of this revision is still there.
+    Claim { doubt: Option<i64> },
+}
+
+impl Election {
+    /// Starts the timer. `random` is in `0.0..1.0`.
+    pub(super) fn new(timeout: Duration, random: f64, now: Instant) -> Self {
+        let observer_timeout = (timeout * OBSERVER_TIMEOUTS).mul_f64(1.0 + random / 3.0);
+        Self {
+            timeout,
+            observer_timeout,
+            since: now,
+            responded_at: now,
+            backoff: Duration::ZERO,
+            phase: Phase::Following,
+        }
+    }
+
+    /// Returns the next step.
+    pub(super) fn poll(&mut self, incumbent: Incumbent, is_standby: bool, now: Instant) -> Step {
+        if let (Incumbent::Other, Phase::Doubted { revision, at, took }) = (incumbent, self.phase) {
+            // A slow write shows that etcd delays the leader too. An observer doubts too rarely to notice that.
+            let longest = self.timeout * RECOVERY_TIMEOUTS;
+            let grace = match is_standby {
+                true => longest.min(self.timeout / 2 + took * 2),
+                false => longest,
+            };
+            let doubt = Some(revision);
+            return match now < at + grace {
+                true => Step::Wait(at + grace),
+                false => Step::Claim { doubt },
+            };
+        }
+        let timeout = match (incumbent, is_standby) {
+            (Incumbent::Predecessor, _) | (Incumbent::Vacant, true) => Duration::ZERO,
+            (Incumbent::Vacant, false) | (Incumbent::Other, true) => self.timeout,
+            (Incumbent::Other, false) => self.observer_timeout,
+        };
+        let due = self.since + timeout + self.backoff;
+        if now < due {
+            return Step::Wait(due);
+        }
+        if incumbent != Incumbent::Other {
+            return Step::Claim { doubt: None };
+        }
+        if matches!(self.phase, Phase::Following) {
+            self.phase = Phase::Doubting { since: now };
+        }
+        let is_silent = now >= self.responded_at + self.timeout;
+        Step::Doubt { is_silent }
+    }
+
+    /// Records a response of the leader.
+    pub(super) fn responded(&mut self, renewed: bool, now: Instant) {
+        self.responded_at = now;
+        if renewed {
+            self.backoff = Duration::ZERO;
+            self.restart(now);
+        }
+    }
+
+    /// Restarts the timer, for a new leader.
+    pub(super) fn restart(&mut self, now: Instant) {
+        (self.since, self.responded_at) = (now, now);
+        self.phase = Phase::Following;
+    }
+
+    /// Records that etcd has stored the doubt.
+    pub(super) fn doubted(&mut self, revision: i64, now: Instant) {
+        if let Phase::Doubting { since } = self.phase {
+            let (at, took) = (now, now.saturating_since(since));
+            self.phase = Phase::Doubted { revision, at, took };
+            self.back_off();
+        }
+    }
+
+    /// Records that a claim has failed.
+    pub(super) fn lost(&mut self, now: Instant) {
+        if !matches!(self.phase, Phase::Doubted { .. }) {
+            self.back_off();
+        }
+        (self.since, self.phase) = (now, Phase::Following);
+    }
+
+    /// Records that this process did not run for `pause`. It could receive no response then, so that time is not
+    /// held against the leader.
+    pub(super) fn paused(&mut self, pause: Duration, now: Instant) {
+        self.since = now.min(self.since + pause);
+        self.responded_at = now.min(self.responded_at + pause);
+        if let Phase::Doubted { at, .. } = &mut self.phase {
+            *at = now.min(*at + pause);
+        }
+    }
+
+    fn back_off(&mut self) {
+        self.backoff = (self.backoff * 2).max(self.timeout).min(BACKOFF_MAX);
+    }
+}
+
+/// The members that have called a leader silent.
+///
+/// A leader that reaches only etcd would mark all other nodes down. Doubts of members that still get responses are not
+/// counted: a slow etcd causes them, and would delay any other leader as well.
+#[derive(Debug, Default)]
+pub(super) struct Complaints(BTreeMap<RaftId, (Incarnation, Instant)>);
+
+impl Complaints {
+    /// Records that a process has called the leader silent. The complaint is valid until `until`.
+    pub(super) fn record(&mut self, member: RaftId, process: Incarnation, until: Instant) {
+        self.0.insert(member, (process, until));
+    }
+
+    /// Returns the process that should lead instead, if more than half of the `standbys` complain. The leader is one of
+    /// them. Those that are down count only if they complain.
+    pub(super) fn successor(
+        &mut self,
+        standbys: &[RaftId],
+        is_live: impl Fn(RaftId) -> bool,
+        now: Instant,
+    ) -> Option<(RaftId, Incarnation)> {
+        self.0
+            .retain(|member, (_, until)| now < *until && standbys.contains(member));
+        let counts = |member: &&RaftId| is_live(**member) || self.0.contains_key(member);
+        let is_majority = self.0.len() * 2 > standbys.iter().filter(counts).count();
+        let best = self.0.iter().min_by_key(|(member, _)| !is_live(**member));
+        best.filter(|_| is_majority)
+            .map(|(member, (process, _))| (*member, *process))
+    }
+}

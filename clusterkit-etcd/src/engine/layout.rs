@@ -1,0 +1,227 @@
+//! The keys of one cluster in etcd, and their values. docs/formats.md describes them for operators.
+
+use bytes::Bytes;
+use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::client::messages::{Compare, CompareResult, KeyValue, RequestOp, Target};
+
+/// The version of this layout.
+pub(super) const FORMAT: u32 = 1;
+
+/// The keys below one prefix.
+#[derive(Debug)]
+pub(super) struct Keys {
+    pub(super) prefix: String,
+    /// The prefix of the keys that nodes watch.
+    pub(super) log: String,
+    pub(super) root: String,
+    /// Written with every entry, so that its version counts the entries.
+    pub(super) head: String,
+    pub(super) leader: String,
+    /// Never exists. Deleting it sends a transaction through etcd's log, and adds no revision.
+    pub(super) barrier: String,
+    pub(super) entries: String,
+    pub(super) blobs: String,
+    pub(super) doubts: String,
+}
+
+impl Keys {
+    pub(super) fn new(prefix: &str) -> Self {
+        let key = |name| format!("{prefix}{name}");
+        Self {
+            prefix: key(""),
+            log: key("log/"),
+            root: key("log/root"),
+            head: key("log/head"),
+            leader: key("log/leader"),
+            barrier: key("log/barrier"),
+            entries: key("log/entry/"),
+            blobs: key("blob/"),
+            doubts: key("doubt/"),
+        }
+    }
+
+    pub(super) fn entry(&self, name: &str) -> String {
+        format!("{}{name}", self.entries)
+    }
+
+    pub(super) fn chunk(&self, name: &str, number: usize) -> String {
+        format!("{}{name}/{number:04x}", self.blobs)
+    }
+
+    /// Returns the segment and the id in the key of an entry.
+    pub(super) fn parse_entry<'a>(&self, key: &'a [u8]) -> Option<(u64, &'a str)> {
+        let name = str::from_utf8(key).ok()?.strip_prefix(&self.entries)?;
+        let (segment, id) = name.split_once('/')?;
+        Some((u64::from_str_radix(segment, 16).ok()?, id))
+    }
+
+    /// Returns the comparisons that `root` is current, and that the log contains `position`.
+    pub(super) fn guard(&self, root: Option<&Stored<Root>>, position: &Position) -> Vec<Compare> {
+        let mut guard = vec![holds(&self.root, root)];
+        if let Some(last) = &position.last {
+            guard.push(written_at(&self.entry(&last.name), last.revision));
+        }
+        guard
+    }
+
+    /// Returns the operations that append an entry.
+    pub(super) fn append(&self, name: &str, value: Bytes) -> Vec<RequestOp> {
+        let head = RequestOp::put(&self.head, Bytes::new());
+        vec![RequestOp::put(&self.entry(name), value), head]
+    }
+}
+
+/// Returns the name of an entry or a blob. With an empty `id`, it precedes all names of the segment.
+pub(super) fn name(segment: u64, id: &str) -> String {
+    format!("{segment:016x}/{id}")
+}
+
+/// Returns the comparison that `key` has the value `record`, or is absent.
+pub(super) fn holds<T>(key: &str, record: Option<&Stored<T>>) -> Compare {
+    match record {
+        Some(it) => Compare::new(key, CompareResult::Equal, Target::Value(it.bytes.clone())),
+        None => written_at(key, 0),
+    }
+}
+
+/// Returns the comparison that `key` was last written at `revision`. 0 means that it is absent.
+pub(super) fn written_at(key: &str, revision: i64) -> Compare {
+    Compare::new(key, CompareResult::Equal, Target::ModRevision(revision))
+}
+
+/// A JSON value and its exact bytes in etcd, which transactions compare.
+#[derive(Clone, Debug)]
+pub(super) struct Stored<T> {
+    pub(super) value: T,
+    pub(super) bytes: Bytes,
+}
+
+impl<T> PartialEq for Stored<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Stored<T> {
+    pub(super) fn new(value: T) -> Self {
+        let bytes = serde_json::to_vec(&value).expect("invariant: records are plain data");
+        let bytes = bytes.into();
+        Self { value, bytes }
+    }
+
+    pub(super) fn parse(kv: &KeyValue) -> Result<Self, String> {
+        let value = serde_json::from_slice(&kv.value).map_err(|error| {
+            let key = String::from_utf8_lossy(&kv.key);
+            format!("the key {key:?} in etcd is not readable: {error}")
+        })?;
+        let bytes = kv.value.clone();
+        Ok(Self { value, bytes })
+    }
+}
+
+/// The value of `log/root`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Root {
+    pub(super) format: u32,
+    pub(super) cluster: ClusterId,
+    pub(super) generation: u64,
+    /// The index of the last entry is this plus the version of `log/head`.
+    pub(super) base: u64,
+    /// The segment of new entries. It and the one before it are kept.
+    pub(super) segment: u64,
+    /// Covers at least the segments that are not kept.
+    pub(super) snapshot: Option<Snapshot>,
+    /// Set once a member has noticed that etcd has lost entries.
+    pub(super) halted: Option<Witness>,
+}
+
+impl Root {
+    /// Returns the root of an empty log.
+    pub(super) const fn new(cluster: ClusterId) -> Self {
+        Self {
+            format: FORMAT,
+            cluster,
+            generation: 0,
+            base: 0,
+            segment: 0,
+            snapshot: None,
+            halted: None,
+        }
+    }
+
+    /// Returns the index of the entry with which `head` was written.
+    pub(super) fn index(&self, head: Option<&KeyValue>) -> u64 {
+        self.base + head.map_or(0, |head| head.version.unsigned_abs())
+    }
+}
+
+/// The encoded state after the entry at `position`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    pub(super) blob: Blob,
+    pub(super) position: Position,
+}
+
+/// Of the members that have applied entries which etcd has lost, the one with the highest index.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Witness {
+    pub(super) member: RaftId,
+    pub(super) node: String,
+    pub(super) index: u64,
+}
+
+/// How much of the log a state contains.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) index: u64,
+    /// The total size of the commands so far.
+    pub(super) bytes: u64,
+    pub(super) segment: u64,
+    /// `None` until the first entry of a generation.
+    pub(super) last: Option<LastEntry>,
+}
+
+impl Position {
+    /// Returns the revision of the last entry, or 0.
+    pub(super) fn revision(&self) -> i64 {
+        self.last.as_ref().map_or(0, |last| last.revision)
+    }
+}
+
+/// Identifies a history: another one may reach the same index and revision, but not with this entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct LastEntry {
+    pub(super) name: String,
+    pub(super) revision: i64,
+}
+
+/// Refers to a value that is stored in chunks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Blob {
+    pub(super) name: String,
+    pub(super) length: usize,
+    /// XXH3 with 64 bits.
+    pub(super) checksum: u64,
+}
+
+/// The value of `log/leader`. It names a process, so a restarted member needs a new term.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Leader {
+    pub(super) term: u64,
+    /// `None` while a new node adopts the cluster.
+    pub(super) member: Option<RaftId>,
+    pub(super) incarnation: Incarnation,
+}
+
+/// The value of a key below `doubt/`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Doubt {
+    /// `None` for a new node.
+    pub(super) member: Option<RaftId>,
+    pub(super) incarnation: Incarnation,
+    /// Whether the leader has not responded at all.
+    pub(super) silent: bool,
+}
