@@ -5,6 +5,7 @@
 )]
 
 mod calls;
+mod conformance;
 mod connecting;
 mod following;
 mod libraries;
