@@ -1,0 +1,39 @@
+"""Topology-aware client of a ClusterKit cluster: finds the node that serves a key, also after a failover."""
+
+from ._client import Client
+from ._errors import (
+    CallError,
+    ClosedError,
+    ClusterKitError,
+    ConnectError,
+    NoTargetError,
+    RefusedError,
+    TopologyError,
+    UnknownOutcomeError,
+    UnservedError,
+)
+from ._http import Response
+from ._outcome import AttemptError, Outcome, classify
+from ._topology import Node, ReadFrom, Row, Target, Topology
+
+__all__ = [
+    "AttemptError",
+    "CallError",
+    "Client",
+    "ClosedError",
+    "ClusterKitError",
+    "ConnectError",
+    "NoTargetError",
+    "Node",
+    "Outcome",
+    "ReadFrom",
+    "RefusedError",
+    "Response",
+    "Row",
+    "Target",
+    "Topology",
+    "TopologyError",
+    "UnknownOutcomeError",
+    "UnservedError",
+    "classify",
+]

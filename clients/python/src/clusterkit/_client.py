@@ -1,0 +1,181 @@
+"""`Client`: the public interface to the follower, the calls and the HTTP pool."""
+
+import itertools
+import random
+from collections.abc import Callable, Iterable, Mapping
+from os import PathLike
+from time import monotonic
+from typing import TypeVar
+from urllib.parse import quote, urlencode
+
+import grpc
+
+from ._call import Call
+from ._errors import ClosedError, NoTargetError
+from ._follower import Follower
+from ._http import HttpPool, Response
+from ._limits import CircuitBreaker, RetryBudget
+from ._outcome import EPOCH_HEADER, AttemptError, Outcome
+from ._settings import check_seconds, load_ca, parse_seeds, parse_token
+from ._topology import ReadFrom, Target, Topology
+
+T = TypeVar("T")
+
+
+class Client:
+    """A client of one cluster. Threads may share it. Close it, or use it in a `with` statement."""
+
+    def __init__(
+        self,
+        seeds: str | Iterable[str],
+        *,
+        token: str | None = None,
+        ca_file: str | PathLike[str] | None = None,
+        deadline: float = 5,
+        attempt_timeout: float = 1,
+        wait_for_seeds: float = 0,
+        request_timeout: float = 2,
+        idle_timeout: float = 30,
+        verify_interval: float = 30,
+    ) -> None:
+        """Fetches the topology from the first seed (`host:port`) that responds, and starts to watch for changes.
+
+        Args:
+            token: The bearer token for a secured cluster. It needs `ca_file`.
+            ca_file: The `ca.pem` of a secured cluster. With it, all connections use TLS.
+            deadline: The seconds that a call may take, including its retries.
+            attempt_timeout: The seconds that one attempt of an idempotent call may take.
+            wait_for_seeds: The seconds for which seeds are retried. With 0, each is tried once.
+            request_timeout: The seconds that one request for the topology may take.
+            idle_timeout: The seconds for which the watched node may send nothing, not even a keep-alive.
+            verify_interval: The seconds between two comparisons of the watched node with a second one.
+
+        Raises:
+            ValueError: An argument is invalid.
+            OSError: `ca_file` cannot be read.
+            ConnectError: No seed returned a topology.
+            TopologyError: The cluster uses a hash that this version does not know.
+        """
+        check_seconds(0, wait_for_seeds=wait_for_seeds)
+        check_seconds(0.001, deadline=deadline, attempt_timeout=attempt_timeout, request_timeout=request_timeout)
+        check_seconds(0.01, idle_timeout=idle_timeout, verify_interval=verify_interval)
+        self._deadline, self._attempt_timeout = deadline, attempt_timeout
+        self._authorization: dict[str, str] = {}
+        credentials, tls = None, None
+        if ca_file is not None:
+            pem, tls = load_ca(ca_file)
+            credentials = grpc.ssl_channel_credentials(pem)
+        if token is not None:
+            if credentials is None:
+                raise ValueError("token needs ca_file, the cluster's `ca.pem`: it is sent only to verified nodes")
+            token = parse_token(token)
+            credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
+            self._authorization["authorization"] = f"Bearer {token}"
+        self._http, self._budget, self._breaker = HttpPool(tls), RetryBudget(), CircuitBreaker()
+        self._turns = itertools.count(random.getrandbits(32))
+        self._follower = Follower(parse_seeds(seeds), credentials, request_timeout)
+        try:
+            self._follower.start(wait_for_seeds, idle_timeout, verify_interval)
+        except BaseException:
+            self.close()
+            raise
+
+    def __enter__(self) -> "Client":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends the watch and closes all connections. Running calls make no further attempt."""
+        self._follower.close()
+        self._http.close()
+
+    @property
+    def topology(self) -> Topology:
+        """The current snapshot. Lookups that must agree with each other should use one snapshot."""
+        return self._follower.topology
+
+    def wait_until(self, condition: Callable[[Topology], bool], timeout: float | None = None) -> bool:
+        """Waits for a topology that satisfies `condition`. Returns false after `timeout` seconds or `close`."""
+        return self._follower.wait_until(condition, timeout)
+
+    def locate(self, key: str | bytes) -> Target:
+        """Returns the primary of `key` without a request, or raises `NoTargetError`."""
+        topology = self.topology
+        partition = topology.partition(key)
+        for target in topology.targets(partition):
+            return target
+        raise NoTargetError(f"partition {partition} has no primary at epoch {topology.epoch}")
+
+    def channel(self, address: str) -> grpc.Channel:
+        """Returns the client's gRPC channel to a node or its service, with the CA and the token. Do not close it."""
+        return self._follower.channel(address)
+
+    def call(
+        self,
+        key: str | bytes,
+        attempt: Callable[[Target, float], T],
+        *,
+        idempotent: bool = False,
+        read_from: ReadFrom = ReadFrom.PRIMARY,
+        deadline: float | None = None,
+    ) -> T:
+        """Runs `attempt(target, timeout)` until it returns, its error is final, or the deadline has passed.
+
+        `attempt` must end within `timeout` seconds, because nothing can interrupt it. An error that `classify` does
+        not know ends the call unchanged. Only an `idempotent` call is retried after it may have been executed.
+
+        Raises:
+            CallError: Its subclass says whether the call may have taken effect.
+            ClosedError: The client was closed before the call.
+        """
+        deadline = self._deadline if deadline is None else deadline
+        check_seconds(0.001, deadline=deadline)
+        if self._follower.is_closed:
+            raise ClosedError("the client is closed")
+        return Call(
+            self._follower,
+            self._budget,
+            self._breaker,
+            partition=self.topology.partition(key),
+            idempotent=idempotent,
+            read_from=ReadFrom(read_from),
+            turn=next(self._turns),
+            until=monotonic() + deadline,
+            attempt_timeout=self._attempt_timeout,
+        ).send(attempt)
+
+    def request(
+        self,
+        key: str | bytes,
+        method: str,
+        path: str,
+        *,
+        params: Mapping[str, str | bytes] | None = None,
+        body: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        service: str | None = None,
+        idempotent: bool = False,
+        read_from: ReadFrom = ReadFrom.PRIMARY,
+        deadline: float | None = None,
+    ) -> Response:
+        """Sends an HTTP request as a `call`, with the token and the epoch of the partition.
+
+        It goes to the address that the node announces as `service`, or without one to the node's own port. `params`
+        are added to the query string. A status such as 404 raises `RefusedError`, which has it in `status`.
+        """
+        if params:
+            path += ("&" if "?" in path else "?") + urlencode(params, quote_via=quote)
+        given = {name.lower(): value for name, value in (headers or {}).items()}
+
+        def attempt(target: Target, timeout: float) -> Response:
+            address = target.node.address if service is None else target.node.services.get(service)
+            if address is None:
+                raise AttemptError(
+                    f"service is {service!r}, must be one of {list(target.node.services)}", Outcome.FATAL
+                )
+            all_headers = {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}
+            return self._http.send(address, method, path, body, all_headers, timeout)
+
+        return self.call(key, attempt, idempotent=idempotent, read_from=read_from, deadline=deadline)

@@ -1,0 +1,203 @@
+"""Tests against real `kv` processes in a secured cluster. `CLUSTERKIT_KV` is the path of the binary."""
+
+import itertools
+import json
+import os
+import queue
+import re
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from fakes import LIMIT, connect
+
+import clusterkit
+from clusterkit._http import HttpPool
+from clusterkit._settings import load_ca
+from clusterkit.v1 import clusterkit_pb2 as pb
+
+WRITERS = 4
+
+
+class Kv:
+    """One node on a free port. Its log goes to the output of the test."""
+
+    def __init__(self, stack, directory, name, **variables):
+        binary = os.environ.get("CLUSTERKIT_KV") or pytest.fail("set CLUSTERKIT_KV to the path of the binary `kv`")
+        self.directory = directory / name
+        environment = {
+            "NODE_ID": name,
+            "HTTP_ADDR": "127.0.0.1:0",
+            "KV_PORT": "0",
+            "DATA_DIR": str(self.directory),
+            "CLUSTERKIT_GRPC": "true",
+            "CLUSTERKIT_PARTITIONS": "8",
+            "CLUSTERKIT_KEY_GROUPS": "true",
+            "NO_COLOR": "1",
+            **variables,
+        }
+        self.process = subprocess.Popen([Path(binary).resolve()], env=environment, stderr=subprocess.PIPE, text=True)
+        started = queue.SimpleQueue()
+        self._reader = threading.Thread(target=self._read_log, args=(name, started))
+        self._reader.start()
+        stack.callback(self.kill)
+        self.address = started.get(timeout=LIMIT)
+        assert self.address, f"{name} exited with {self.process.wait()}"
+
+    def _read_log(self, name, started):
+        with self.process.stderr as log:
+            for line in log:
+                print(name, line, end="")
+                if found := re.search(r'started http="([^"]+)"', line):
+                    started.put(found[1])
+        started.put(None)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+        self._reader.join()
+
+    def file(self, name):
+        """Returns the path of a file that the node publishes, once it is there."""
+        eventually((self.directory / name).exists)
+        return self.directory / name
+
+
+def eventually(condition):
+    until = time.monotonic() + LIMIT
+    while not condition():
+        assert time.monotonic() < until, "waited too long"
+        time.sleep(0.05)
+
+
+def rpc(client, address, name, request, response_type, timeout=LIMIT):
+    method = client.channel(address).unary_unary(f"/clusterkit.v1.Cluster/{name}")
+    return response_type.FromString(method(request.SerializeToString(), timeout=timeout))
+
+
+def wait_until_a_node_may_fail(client, node):
+    def may_fail():
+        status = rpc(client, node.address, "GetStatus", pb.GetStatusRequest(), pb.GetStatusResponse)
+        return status.state == "healthy" and status.nodes.up == 3 and status.may_fail.nodes == 1
+
+    eventually(may_fail)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Three nodes, and a token with the role `data`. The last test kills one of them."""
+    directory = tmp_path_factory.mktemp("cluster")
+    with ExitStack() as stack:
+        first = Kv(stack, directory, "node-1", SECURE="true")
+        nodes = {"node-1": first}
+        for name in ("node-2", "node-3"):
+            nodes[name] = Kv(stack, directory, name, JOIN_ADDR=first.address, TOKEN_FILE=str(first.file("join-token")))
+        ca_file, operator = first.file("ca.pem"), first.file("operator").read_text()
+        with connect(first.address, token=operator, ca_file=ca_file, wait_for_seeds=LIMIT) as client:
+            wait_until_a_node_may_fail(client, first)
+        http = HttpPool(load_ca(ca_file)[1])
+        stack.callback(http.close)
+        headers = {"authorization": f"Bearer {operator.strip()}", "content-type": "application/json"}
+        created = http.send(first.address, "POST", "/v1/tokens", b'{"name":"python","grant":"data"}', headers, LIMIT)
+        credentials = {"token": json.loads(created.body)["token"], "ca_file": ca_file}
+
+        def accepts(node):
+            try:
+                connect(node.address, wait_for_seeds=1, **credentials).close()
+            except clusterkit.ConnectError:
+                return False
+            return True
+
+        eventually(lambda: all(map(accepts, nodes.values())))
+        yield SimpleNamespace(first=first, nodes=nodes, credentials=credentials)
+
+
+def test_the_example_of_the_readme_runs(cluster):
+    readme = (Path(__file__).parent.parent / "README.md").read_text(encoding="utf-8")
+    (example,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    first, token = cluster.first, cluster.credentials["token"]
+    environment = {**os.environ, "SEEDS": first.address, "TOKEN": token, "DATA_DIR": str(first.directory)}
+    run = subprocess.run([sys.executable, "-c", example], env=environment, capture_output=True, timeout=LIMIT)
+    assert run.returncode == 0, run.stderr.decode()
+    partition, value, status = run.stdout.decode().splitlines()
+    assert (partition, json.loads(value), status) == ("1", {"key": "user:1", "value": "Ada"}, "404")
+
+
+def test_a_grpc_call_has_the_token_and_the_nodes_agree_on_partitions(cluster):
+    with connect(cluster.first.address, **cluster.credentials) as client:
+        for key in ("", "ä", "{user:1}:cart", *map(str, range(20))):
+
+            def attempt(target, timeout, key=key):
+                request = pb.LocateRequest(key=key)
+                return rpc(client, target.node.address, "Locate", request, pb.LocateResponse, timeout)
+
+            assert client.call(key, attempt, idempotent=True).partition == client.topology.partition(key)
+
+
+def test_nothing_is_sent_to_a_server_that_cannot_be_verified(cluster, tmp_path):
+    first, credentials = cluster.first, cluster.credentials
+    with pytest.raises(clusterkit.ConnectError, match="UNAUTHENTICATED"):
+        connect(first.address, ca_file=credentials["ca_file"])
+    with ExitStack() as stack:
+        other = Kv(stack, tmp_path, "other", SECURE="true")
+        # Had the request been sent, the node would respond with UNAUTHENTICATED and 401.
+        with pytest.raises(clusterkit.ConnectError, match=r"UNAVAILABLE.*failed to connect"):
+            connect(other.address, **credentials)
+        with pytest.raises(clusterkit.AttemptError, match="CERTIFICATE_VERIFY_FAILED") as raised:
+            HttpPool(load_ca(credentials["ca_file"])[1]).send(other.address, "GET", "/kv/stats", None, {}, LIMIT)
+        assert raised.value.outcome is clusterkit.Outcome.UNAVAILABLE
+
+
+def test_no_acknowledged_write_is_lost_when_a_primary_is_killed(cluster, caplog):
+    acknowledged, stop = [], threading.Event()
+
+    def write(writer):
+        for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
+            # Writer 0 writes only to the partition whose primary is killed.
+            key = f"{writer}:{number}" if writer else f"{{hot}}:{number}"
+            client.request(key, "PUT", "/kv/set", params={"key": key}, body=key.encode(), idempotent=True)
+            acknowledged.append(key)
+
+    def wait_for_hot_writes():
+        before = len(acknowledged)
+        eventually(
+            lambda: any(it.done() for it in writers) or sum("{hot}" in key for key in acknowledged[before:]) >= 20
+        )
+
+    with connect(cluster.first.address, **cluster.credentials) as client:
+        wait_until_a_node_may_fail(client, cluster.first)
+        victim = client.locate("hot").node.id
+    # The victim is the only seed, so the client must have learned the other addresses.
+    seed = cluster.nodes[victim].address
+    with (
+        connect(seed, **cluster.credentials) as client,
+        connect(seed, **cluster.credentials) as observer,
+        ThreadPoolExecutor() as pool,
+    ):
+        writers = [pool.submit(write, writer) for writer in range(WRITERS)]
+        try:
+            wait_for_hot_writes()
+            cluster.nodes[victim].kill()
+            wait_for_hot_writes()
+        finally:
+            stop.set()
+        for writer in writers:
+            writer.result()
+        promoted = client.locate("hot")
+        assert promoted.node.id != victim
+        # The observer makes no calls, so only its watch can tell it about the failover.
+        assert observer.wait_until(lambda it: it.rows[promoted.partition].epoch >= promoted.epoch, LIMIT)
+        assert "unusable update" not in caplog.text
+
+        def read(key):
+            response = client.request(key, "GET", "/kv/get", params={"key": key}, idempotent=True)
+            return json.loads(response.body)["value"]
+
+        assert list(pool.map(read, acknowledged)) == acknowledged
+        print(f"read {len(acknowledged)} acknowledged writes back")
