@@ -94,7 +94,7 @@ pub(crate) enum Command {
     Remove(RemoveArgs),
     /// Recover from the permanent loss of quorum. Name the surviving nodes with --connect.
     Recover {
-        /// The permanently lost nodes. Name none if most nodes were restored from backups.
+        /// The permanently lost nodes. Name none if etcd, or most nodes, were restored from backups.
         #[arg(value_parser = node_id())]
         lost: Vec<String>,
         /// Only show which data is lost.

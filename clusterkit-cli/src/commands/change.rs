@@ -8,7 +8,7 @@ use clusterkit_http::Method;
 use clusterkit_http::api::v1::{
     ChangedDocument, LimitDocument, NodeChangeDocument, NodeDetailDocument, OperationDocument,
     OperationsDocument, PauseRequest, PausesDocument, RebalanceDocument, RecoveryDocument,
-    RecoveryRequest,
+    RecoveryRequest, StatusDocument,
 };
 use clusterkit_http::api::{ProblemCode, counted};
 use clusterkit_http::input::escaped;
@@ -266,7 +266,7 @@ pub(crate) async fn recover(
         let (node, known_at) = (&it.node, local(&it.known_at));
         if names.is_empty() {
             return format!(
-                "the cluster continues from the Raft log of {node}, which last heard from it at {known_at}: later writes may be lost"
+                "the cluster continues from the state of {node}, which last heard from it at {known_at}: later writes may be lost"
             );
         }
         format!(
@@ -287,10 +287,14 @@ pub(crate) async fn recover(
     if is_sure {
         tell(&question);
     }
+    let status = cluster.get::<StatusDocument>("/v1/status").await?;
     let accepted: Document<RecoveryDocument> = cluster
         .change(Method::Post, "/v1/recovery", Some(&request))
         .await?;
     cluster.show(&accepted, |it| {
+        if !status.read.control_plane.is_raft() {
+            return String::from("The cluster continues. No node needs a restart.");
+        }
         if names.is_empty() {
             return format!(
                 "The process of {} exits: start it again, unless a supervisor does. The other nodes follow it by themselves.",

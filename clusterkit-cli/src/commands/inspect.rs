@@ -117,17 +117,17 @@ fn describe(status: &StatusDocument) -> String {
         format!("{known}{} of {} up{zones}", nodes.up, nodes.total),
     );
     let leader = status.leader.as_deref().unwrap_or("none known");
-    let (up, voters) = (
-        status.quorum.up,
-        counted(status.quorum.voters.len(), "voter"),
-    );
+    let voters = match status.quorum.voters.len() {
+        _ if !status.control_plane.is_raft() => String::new(),
+        voters => format!(", {} of {} up", status.quorum.up, counted(voters, "voter")),
+    };
     let standbys = match status.quorum.standbys.len() {
         0 => String::new(),
         standbys => format!(", {}", counted(standbys, "standby")),
     };
     line(
-        "raft",
-        format!("{known}leader {leader}, {up} of {voters} up{standbys}"),
+        &escaped(&status.control_plane.name).to_string(),
+        format!("{known}leader {leader}{voters}{standbys}"),
     );
     let spare = match status.may_fail.nodes {
         0 => String::from("no node"),

@@ -34,6 +34,9 @@ pub struct StatusDocument {
     pub may_fail: SpareDocument,
     /// The voters.
     pub quorum: QuorumDocument,
+    /// The control plane.
+    #[serde(default)]
+    pub control_plane: ControlPlaneDocument,
     /// The id of the leader, if this node knows one.
     pub leader: Option<String>,
     /// The epoch of the topology that was evaluated.
@@ -99,6 +102,34 @@ pub struct SpareDocument {
     pub limited_by: String,
 }
 
+/// The control plane of the cluster.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ControlPlaneDocument {
+    /// `raft`, `etcd`, or the name of the application's own engine. Only Raft has voters.
+    pub name: String,
+    /// Why a control plane other than Raft commits nothing for the responding node.
+    pub trouble: Option<String>,
+}
+
+impl Default for ControlPlaneDocument {
+    fn default() -> Self {
+        Self {
+            name: String::from("raft"),
+            trouble: None,
+        }
+    }
+}
+
+impl ControlPlaneDocument {
+    /// Returns whether this is embedded Raft.
+    #[must_use]
+    pub fn is_raft(&self) -> bool {
+        self.name == "raft"
+    }
+}
+
 /// The Raft voters.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,8 +183,17 @@ impl StatusDocument {
                 up: up.count(),
                 standbys: names(&votes.standbys),
             },
+            control_plane: ControlPlaneDocument::default(),
             leader: leader.map(|leader| view.state.name_of(leader)),
             epoch: view.topology.epoch(),
         }
+    }
+
+    /// Names the control plane, which is Raft by default.
+    #[must_use]
+    pub fn on_control_plane(mut self, name: &str, trouble: Option<String>) -> Self {
+        let name = name.to_owned();
+        self.control_plane = ControlPlaneDocument { name, trouble };
+        self
     }
 }

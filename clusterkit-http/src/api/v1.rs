@@ -24,7 +24,8 @@ pub use super::security::{
     TokensDocument,
 };
 pub use super::status::{
-    NodeTotals, PartitionTotals, QuorumDocument, SpareDocument, StatusDocument,
+    ControlPlaneDocument, NodeTotals, PartitionTotals, QuorumDocument, SpareDocument,
+    StatusDocument,
 };
 use super::topology::MemberDocument;
 

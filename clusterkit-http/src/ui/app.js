@@ -100,7 +100,7 @@ function paintAll() {
 }
 
 function paintVerdict() {
-  const { state, since, text, next, quorum, may_fail: spare, leader } = status;
+  const { state, since, text, next, quorum, may_fail: spare, leader, control_plane: control } = status;
   const mark = MARKS[state] ?? MARKS.degraded;
   // The id of a node keeps its spelling.
   const title = cluster.nodes.some(node => text.startsWith(node.id)) ? text : sentence(text).slice(0, -1);
@@ -121,7 +121,7 @@ function paintVerdict() {
   const up = cluster.nodes.filter(node => node.status !== "down").length;
   const zones = new Set(cluster.nodes.map(node => node.zone ?? "")).size;
   const facts = [["Nodes", `${quorum.ok ? `${up} of ${cluster.nodes.length} up` : `${cluster.nodes.length}, last known`}${zones > 1 ? `, ${zones} zones` : ""}`], ["Leader", leader ?? "none"],
-    ["Voters", some(quorum.voters)], ...quorum.standbys?.length ? [["Standbys", some(quorum.standbys)]] : [], ["May still fail", spare.nodes ? `any ${count(spare.nodes, "node")}, limited by ${spare.limited_by}` : `no node, limited by ${spare.limited_by}`]];
+    control.name === "raft" ? ["Voters", some(quorum.voters)] : ["Control plane", control.name], ...quorum.standbys?.length ? [["Standbys", some(quorum.standbys)]] : [], ["May still fail", spare.nodes ? `any ${count(spare.nodes, "node")}, limited by ${spare.limited_by}` : `no node, limited by ${spare.limited_by}`]];
   show($("facts"), facts, () => facts.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
 }
 

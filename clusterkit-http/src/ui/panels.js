@@ -35,7 +35,7 @@ export async function node(cluster, { node: id }, { leader, voters }, act) {
   const mayStop = leader ? call("GET", `/v1/may-stop?nodes=${encodeURIComponent(id)}`) : { risks: [{ text: "the cluster has no leader" }] };
   const [{ present }, { risks }] = await Promise.all([call("GET", `/v1/explain?node=${encodeURIComponent(id)}`), isUp ? mayStop : { risks: [] }]);
   const share = present.reasons.find(it => it.reason === "share" && it.node === id);
-  const role = id === leader ? "leader" : voters.includes(id) ? "voter" : "non-voter";
+  const role = id === leader ? "leader" : voters.includes(id) ? "voter" : voters.length ? "non-voter" : "member";
   const facts = { Status: `${node.status} since ${time(node.status_since)}`, Role: role, Primary: `of ${count(node.primaries, "partition")}`,
     Replicas: share ? `${number(node.copies)}, share ${range(share.floor, share.ceil)}` : number(node.copies),
     Zone: node.zone || "none", Weight: node.weight, Address: node.address };
