@@ -98,6 +98,20 @@ pub enum StartError {
         /// What to do.
         advice: &'static str,
     },
+    /// The data directory belongs to a cluster on another control plane. Nothing was changed.
+    #[error(
+        "the data directory {} belongs to a cluster on {found}, but this node is configured for {configured}: a cluster cannot \
+         change its control plane. Configure {found} again, or use another data directory",
+        path.display()
+    )]
+    OtherControlPlane {
+        /// The directory.
+        path: PathBuf,
+        /// The control plane of the directory's cluster: `raft`, or the name of an engine.
+        found: String,
+        /// The control plane in the options.
+        configured: String,
+    },
     /// The keys of the node cannot be read or generated.
     #[error("the keys of the node cannot be used")]
     Keys {

@@ -55,6 +55,19 @@ pub mod metrics {
     pub use clusterkit_http::metrics::{Counters, Gauges};
 }
 
+/// The interface for a control plane other than embedded Raft: see [`Options::control_plane`].
+pub mod engine {
+    pub use clusterkit_core::command::{Applied, Command, Rejected};
+    pub use clusterkit_core::control::{Confirmation, ControlPlane, Leadership};
+    pub use clusterkit_core::id::DiskId;
+    pub use clusterkit_core::lease::LeaseTiming;
+    pub use clusterkit_raft::engine::{
+        ControlEngine, EngineContext, EngineError, ExternalLog, LocalState,
+    };
+    pub use clusterkit_raft::testing::{ControlViolation, check_control_plane, check_engine};
+    pub use clusterkit_raft::{WallClock, codec};
+}
+
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue};
 pub use admin::placement::{Explained, RebalanceReport};
@@ -90,6 +103,8 @@ pub use clusterkit_core::state::ClusterState;
 pub use clusterkit_core::text::describe;
 pub use clusterkit_core::time::{Instant, UnixMillis};
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
+#[cfg(feature = "etcd")]
+pub use clusterkit_etcd as etcd;
 #[doc(hidden)]
 pub use clusterkit_http::metrics::Metric;
 pub use clusterkit_http::net;

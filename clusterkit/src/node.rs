@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use clusterkit_core::control::{ControlPlane, ControlStats, View};
+use clusterkit_core::control::{ControlStats, View};
 use clusterkit_core::event::ClusterHealth;
 use clusterkit_core::id::{Epoch, Incarnation, NodeId, PartitionId, RaftId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
@@ -484,7 +484,7 @@ impl ClusterKit {
     /// Returns the stream of events that are committed from now on.
     #[must_use]
     pub fn events(&self) -> EventStream {
-        let control: Arc<dyn ControlPlane> = self.inner.raft.control().clone();
+        let control = self.inner.raft.control().plane();
         let after = control.view().state.last_event();
         let me = self.inner.raft.control().raft_id();
         EventStream::new(control, me, after, self.inner.local.stop.clone())

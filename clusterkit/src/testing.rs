@@ -318,7 +318,8 @@ impl TestCluster {
             let most = node.inner().settings.max_voters as usize;
             let wanted = self.nodes.len().min(most);
             // Their number is odd.
-            node.metrics().log.voters.len() >= wanted - (wanted + 1) % 2
+            node.inner().settings.engine.is_some()
+                || node.metrics().log.voters.len() >= wanted - (wanted + 1) % 2
         };
         let waiting = async {
             let mut ticks = interval(Duration::from_millis(5));

@@ -11,7 +11,6 @@ use std::time::Duration;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::command::Applied;
 use clusterkit_core::config::ConfigError;
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
 use clusterkit_core::id::{LogIndex, NodeId};
 use clusterkit_core::intent::{DeclaredIntent, Intent};

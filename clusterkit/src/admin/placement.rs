@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use clusterkit_core::adjust::{Adjustment, MayStop, may_stop, what_if};
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::config::ConfigError;
-use clusterkit_core::control::{ControlPlane, ProposeError};
+use clusterkit_core::control::ProposeError;
 use clusterkit_core::coordinator::{PlanRequest, plan_request, promotions_without};
 use clusterkit_core::event::LeaveReason;
 use clusterkit_core::event::PlanTrigger;
@@ -24,6 +24,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_raft::{Execution, order_recovery, withdraw_recovery};
 
 use crate::error::NodeError;
+use crate::member::control::Control;
 use crate::member::inner::Inner;
 
 /// The result of a rebalance, or of a preview.
@@ -262,15 +263,22 @@ impl Inner {
         Ok(command)
     }
 
-    /// Orders a recovery: at its next start, this node continues without the nodes `lost`. Returns the partitions whose
-    /// last writes are lost then. With `dry_run`, orders nothing.
+    /// Orders a recovery: this node continues without the nodes `lost`, on Raft at its next start. Returns the partitions
+    /// whose last writes are lost then. With `dry_run`, orders nothing.
     pub(crate) async fn give_up(
         &self,
         lost: &[NodeId],
         dry_run: bool,
     ) -> Result<Vec<PartitionId>, NodeError> {
-        if self.ownership.has_lease() {
-            return Err(NodeError::HasMajority);
+        let external = self.raft.try_control().and_then(Control::external);
+        match external {
+            Some(log) if log.is_halted() => {}
+            // Any surviving node can lead, so only a log that has lost entries needs a recovery.
+            Some(log) if let Some(reason) = log.trouble() => {
+                return Err(ProposeError::NoLeader { reason }.into());
+            }
+            None if !self.ownership.has_lease() => {}
+            _ => return Err(NodeError::HasMajority),
         }
         let state = Arc::clone(&self.view().state);
         let mut members = Vec::new();
@@ -288,6 +296,10 @@ impl Inner {
         futures_util::future::try_join_all(checks).await?;
         let without = state.without_complete_copy(|node| !members.contains(&node));
         if dry_run {
+            return Ok(without);
+        }
+        if let Some(log) = external {
+            log.recover(&members).await?;
             return Ok(without);
         }
         let (storage, at) = (Arc::clone(&self.local.storage), self.clock.wall());

@@ -17,6 +17,7 @@ use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_core::text::clean;
 use clusterkit_http::net::{DnsCache, Network};
 use clusterkit_raft::disk::{Directory, OsDirectory};
+use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_raft::{Execution, STANDBYS_MAX};
 
@@ -29,6 +30,7 @@ use crate::hooks::{HookSettings, Hooks, Subscriber};
 use crate::ownership::program_store::ProgramStore;
 use crate::service::handlers::{Answerer, Answerers, Program};
 
+mod control;
 #[cfg(feature = "clap")]
 mod flags;
 mod protection;
@@ -36,6 +38,7 @@ mod protection;
 mod tests;
 mod variables;
 
+pub(crate) use control::RAFT;
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
 pub(crate) use protection::{KEYS, Protection, Reception, has_keys, read_file};
@@ -75,6 +78,7 @@ pub struct Options {
     zone: String,
     weight: u32,
     feature_level: u32,
+    control: control::Choice,
     max_voters: u32,
     standbys: u32,
     profile: Profile,
@@ -118,6 +122,8 @@ pub struct Settings {
     pub(crate) zone: String,
     pub(crate) weight: u32,
     pub(crate) feature_level: u32,
+    /// The control plane, unless it is Raft.
+    pub(crate) engine: Option<Arc<dyn ControlEngine>>,
     pub(crate) max_voters: u32,
     pub(crate) standbys: u32,
     pub(crate) timing: Timing,
@@ -230,6 +236,7 @@ impl Options {
             zone: String::new(),
             weight: 1,
             feature_level: FEATURE_LEVEL,
+            control: control::Choice::default(),
             max_voters: 5,
             standbys: STANDBYS_MAX,
             profile: Profile::default(),
@@ -727,6 +734,7 @@ impl Options {
             zone: clean(&self.zone).to_owned(),
             weight: self.weight,
             feature_level: self.feature_level,
+            engine: self.engine()?,
             max_voters: self.max_voters,
             standbys: self.standbys,
             timing,

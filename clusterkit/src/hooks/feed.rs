@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::hooks::{Answers, HookOrder};
 use clusterkit_core::id::{ClusterId, EventSeq, RaftId};
 use clusterkit_raft::Execution;
@@ -25,7 +24,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
     let (Some(me), Some(cluster)) = (inner.local.raft_id(), inner.local.cluster()) else {
         return;
     };
-    let control = Arc::clone(inner.raft.control());
+    let control = inner.raft.control().plane();
     let cursor_file = CursorFile::new(
         Arc::clone(&inner.settings.directory),
         inner.settings.environment.execution,

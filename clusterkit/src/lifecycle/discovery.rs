@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::control::View;
 use clusterkit_core::member::joining::{ClusterSearch, Greeting, KNOWN_MAX, Peer, SearchState};
 use clusterkit_core::member::{GREET_EVERY, IDENTIFY_LIMIT, Input, ROUND_PAUSE};
 use clusterkit_core::node::Node;

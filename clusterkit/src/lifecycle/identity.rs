@@ -4,11 +4,15 @@ use std::sync::Arc;
 
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_raft::RaftControlPlane;
-use clusterkit_raft::storage::{Identity, Storage, StorageError};
+use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
 
+use crate::config::options::RAFT;
 use crate::error::StartError;
 use crate::member::local::LocalNode;
 use crate::security::credentials::Credentials;
+
+/// The storage key of the name of the control plane. Without it, that is Raft.
+const ENGINE_KEY: &str = "engine";
 
 /// The part of its identity that a directory forgets, besides its membership.
 pub(super) enum Forget {
@@ -20,6 +24,35 @@ pub(super) enum Forget {
     /// Its disk id, which this new one replaces. The directory is stale: its Raft log lacks entries that the member has
     /// acknowledged.
     Disk(DiskId),
+}
+
+/// Checks that the cluster of the data directory runs on the control plane `name`. A directory without a cluster takes
+/// that name.
+pub(super) fn claim_for_control_plane(
+    storage: &dyn Storage,
+    identity: Option<&Identity>,
+    name: &str,
+) -> Result<(), StartError> {
+    let failed = |source: StorageError| StartError::Storage {
+        path: storage.location(),
+        source: Box::new(source),
+    };
+    let recorded = storage.meta(ENGINE_KEY).map_err(failed)?;
+    let found = String::from_utf8_lossy(recorded.as_deref().unwrap_or(RAFT.as_bytes()));
+    if found == name {
+        return Ok(());
+    }
+    if identity.is_some_and(|it| it.cluster.is_some()) {
+        return Err(StartError::OtherControlPlane {
+            path: storage.location(),
+            found: found.into_owned(),
+            configured: name.to_owned(),
+        });
+    }
+    let (key, value) = (ENGINE_KEY, name.to_owned().into());
+    storage
+        .write(&[WriteOp::SetMeta { key, value }])
+        .map_err(failed)
 }
 
 /// Records in the data directory that it belongs to the member `raft_id` of `cluster`.

@@ -6,7 +6,6 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::health::Health;
 use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::unsettled;
@@ -174,7 +173,14 @@ impl Inner {
             return None;
         }
         let leadership = self.view().leadership;
+        let control = self.raft.control();
+        let trouble = control.trouble();
         let why = match leadership.leader {
+            _ if let Some(trouble) = &trouble => trouble,
+            _ if leadership.is_leader && control.raft().is_none() => {
+                "the control plane does not confirm this leader"
+            }
+            None if control.raft().is_none() => "no leader is known",
             _ if leadership.is_leader => "this leader cannot reach a quorum",
             Some(_) => "the leader has not renewed its lease",
             None => "no leader is known, so a quorum may be down or unreachable",

@@ -71,8 +71,11 @@ impl Discovery {
         let (last, this) = (self.rejoin_state().last, self.local.spec.incarnation);
         // A later process that follows a member has superseded it, which the driver handles.
         let is_other = known < this || (known > this && self.local.phase() < Phase::Member);
-        if is_other && last.is_some_and(|last| known > last) {
-            self.raft.control().report_reversion(format!(
+        if is_other
+            && last.is_some_and(|last| known > last)
+            && let Some(raft) = self.raft.control().raft()
+        {
+            raft.report_reversion(format!(
                 "the data directory is stale: the cluster knows the later incarnation {known} of this node"
             ));
         }
@@ -129,9 +132,7 @@ impl Discovery {
             Rejoin::SameMember(known) => {
                 tracing::warn!("the cluster was recovered: rejoining with a stale data directory");
                 let mut identity = self.local.identity();
-                identity.active = identity.active.max(known);
-                // The gap in the count of starts tells the cluster that the application's store may lack writes.
-                identity.incarnation = identity.incarnation.max(known).next(0);
+                identity.skip_incarnations(known);
                 identity.save(storage).map_err(failed)?;
                 clear_reverted(storage).map_err(failed)?;
             }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
-use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::coordinator::promotions_without;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::departure::{Step, next_step};

@@ -1,9 +1,10 @@
 //! From options to a running node: opens the storage, binds the ports, and builds the parts of the node.
 //!
-//! `membership.rs` then resumes, bootstraps or joins, and `settle.rs` waits for the cluster. Order matters: the node
-//! writes nothing before its options are validated and its port is bound, and proposes nothing before it knows which
-//! member its data directory belongs to.
+//! `membership.rs` (on Raft) or `external.rs` then resumes, bootstraps or joins, and `settle.rs` waits for the cluster.
+//! Order matters: the node writes nothing before its options are validated and its port is bound, and proposes nothing
+//! before it knows which member its data directory belongs to.
 
+mod external;
 mod membership;
 mod outcome;
 mod reminder;
@@ -12,7 +13,6 @@ mod settle;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::{DiskId, Incarnation};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
@@ -26,7 +26,7 @@ use crate::config::address::{self, HostPort};
 use crate::config::environment::Environment;
 use crate::config::options::Settings;
 use crate::error::StartError;
-use crate::lifecycle::identity::forget_member;
+use crate::lifecycle::identity::{claim_for_control_plane, forget_member};
 use crate::lifecycle::timing::Steps;
 use crate::member::inner::Inner;
 use crate::member::peer_addresses::Routes;
@@ -110,6 +110,7 @@ async fn open(
             .check(&*storage, &settings.id, None)
             .map_err(at_storage)?;
     }
+    claim_for_control_plane(&*storage, identity.as_ref(), settings.control_plane_name())?;
     let credentials = Credentials::of(&settings, &storage, identity.as_ref())?;
     external_cert::load(&settings, credentials.as_deref()).map_err(StartError::Config)?;
     if let Some(credentials) = &credentials {
@@ -153,9 +154,13 @@ async fn open(
     ));
     let server = server::serve(server, &inner);
     let mut steps = Steps::begin(&inner.clock);
-    let became = match (identity.cluster, identity.raft_id) {
-        (Some(cluster), Some(raft_id)) => resume(&inner, cluster, raft_id, &mut steps).await,
-        _ => bootstrap_or_join(&inner, &mut steps).await,
+    let became = match (
+        &inner.settings.engine,
+        identity.cluster.zip(identity.raft_id),
+    ) {
+        (Some(engine), _) => external::enter(&inner, &**engine, &mut steps).await,
+        (None, Some((cluster, raft_id))) => resume(&inner, cluster, raft_id, &mut steps).await,
+        (None, None) => bootstrap_or_join(&inner, &mut steps).await,
     };
     let (became, driver) = match became {
         Ok(driver) => (settle(&inner, &mut steps).await, Some(driver)),

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::command::Command;
-use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::coordinator::PlanRequest;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, Ownership};
-use clusterkit_core::member::message::{Refusal, ReportReply};
+use clusterkit_core::member::message::{JoinReply, Refusal, ReportReply};
 use clusterkit_core::member::{
     Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
     Receiver, RequestId, Ticket, Time,
@@ -76,6 +76,8 @@ struct Driver<'a> {
     pending_acks: Vec<oneshot::Sender<()>>,
     wakes_at: Instant,
     heartbeats: LastHeartbeats,
+    /// The highest number of a granted lease request. A leader without a confirmation repeats it.
+    last_grant: Option<u64>,
 }
 
 impl<'a> Driver<'a> {
@@ -91,11 +93,12 @@ impl<'a> Driver<'a> {
             pending_acks: Vec::new(),
             wakes_at: Instant::ZERO,
             heartbeats: LastHeartbeats::default(),
+            last_grant: None,
         }
     }
 
     async fn run(mut self) {
-        let control = Arc::clone(self.inner.raft.control());
+        let control = self.inner.raft.control().clone();
         let mut health = self.inner.health.subscribe();
         health.mark_changed();
         let mut suspends = SuspendDetector::default();
@@ -123,11 +126,8 @@ impl<'a> Driver<'a> {
                 self.member.handle(Input::Health(report), time);
             }
             if let Some(Ended::Done(Some(input))) = done {
-                if let Input::Replied { reply, .. } = &input
-                    && matches!(reply, Ok(PeerReply::Report(ReportReply::Counted { .. })))
-                    && let Some(leader) = control.view().leadership.leader
-                {
-                    self.heartbeats.note(leader, time.now);
+                if let Input::Replied { reply: Ok(it), .. } = &input {
+                    self.note_reply(it, time.now);
                 }
                 self.member.handle(input, time);
             }
@@ -152,6 +152,26 @@ impl<'a> Driver<'a> {
                 });
             }
         }
+    }
+
+    /// Records that the leader is alive, if `reply` is from it.
+    fn note_reply(&mut self, reply: &PeerReply, now: Instant) {
+        let control = self.inner.raft.control();
+        let grant = match reply {
+            PeerReply::Report(ReportReply::Counted { grant, .. }) => {
+                if let Some(leader) = control.view().leadership.leader {
+                    self.heartbeats.note(leader, now);
+                }
+                grant.map(|grant| grant.number)
+            }
+            PeerReply::Report(ReportReply::Unknown)
+            | PeerReply::Join(JoinReply::Admitted { .. } | JoinReply::Later { .. }) => None,
+            _ => return,
+        };
+        if let Some(log) = control.external() {
+            log.leader_responded(grant > self.last_grant);
+        }
+        self.last_grant = self.last_grant.max(grant);
     }
 
     fn take_view(&mut self, view: &Arc<View>, time: Time) {
@@ -499,8 +519,11 @@ impl Inner {
 
     /// Keeps the health of this node up to date with stalls of the Raft store. Never returns.
     async fn watch_raft_disk(&self) {
+        let Some(raft) = self.raft.control().raft() else {
+            return std::future::pending().await;
+        };
         for is_stalled in [true, false].into_iter().cycle() {
-            self.raft.control().wait_stalled(is_stalled).await;
+            raft.wait_stalled(is_stalled).await;
             self.health.send_modify(|it| it.raft_stalled = is_stalled);
         }
     }

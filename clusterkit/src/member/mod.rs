@@ -1,6 +1,7 @@
 //! The running member: the driver of core's `Member`, its shared state, and its RPCs with peers.
 
 pub(crate) mod codec;
+pub(crate) mod control;
 pub(crate) mod driver;
 pub(crate) mod handle;
 pub(crate) mod inner;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::{Greeting, SearchState};
 use clusterkit_core::member::message::{JoinRequest, Report, ReportReply};
@@ -13,6 +12,7 @@ use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::member::codec::{decode, encode, read_message, unavailable};
+use crate::member::control::Control;
 use crate::member::inner::Inner;
 use crate::member::local::Phase;
 
@@ -29,6 +29,11 @@ impl PeerHandler for Peers {
                     true => None,
                     false => Some(decode(kind, &body)?),
                 };
+                // Only a node on Raft searches for its cluster. Unless it is refused, it joins, and waits for the Raft log.
+                let searches = |it: &Greeting| matches!(it.standing, SearchState::Looking { .. });
+                if self.0.settings.engine.is_some() && request.as_ref().is_some_and(searches) {
+                    return Err(self.not_on_raft());
+                }
                 let trusted = request.as_ref().filter(|it| self.trusts(proof, it));
                 if let Some(request) = trusted {
                     self.0.discovery.handle_greeting(request).await;
@@ -83,7 +88,8 @@ impl PeerHandler for Peers {
                     .handle_request(proof, kind, &body, last_contact)
                     .await
             }
-            raft => match self.0.raft.try_control() {
+            _ if self.0.settings.engine.is_some() => Err(self.not_on_raft()),
+            raft => match self.0.raft.try_control().and_then(Control::raft) {
                 // This is a long poll. It must not delay a shutdown.
                 Some(control) if raft == RpcKind::Follow => tokio::select! {
                     biased;
@@ -98,6 +104,13 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
+    fn not_on_raft(&self) -> PeerError {
+        let name = self.0.settings.control_plane_name();
+        let reason =
+            format!("the control plane of this cluster is {name}, and the sender uses raft");
+        PeerError::Refused { reason }
+    }
+
     /// Returns whether the sender of `greeting` is the node that it describes. A removed node gets a response, but its
     /// greeting is ignored.
     fn trusts(&self, proof: &Proof, greeting: &Greeting) -> bool {

@@ -3,16 +3,16 @@
 use std::sync::{Arc, OnceLock};
 
 use clusterkit_core::command::{Applied, Command};
-use clusterkit_core::control::{ControlPlane, ProposeError, View};
-use clusterkit_raft::RaftControlPlane;
+use clusterkit_core::control::{ProposeError, View};
 use tracing::Instrument as _;
 
+use crate::member::control::Control;
 use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
 
 /// The control plane of this node. It opens when the node becomes a member, which is after the server has started.
 pub(crate) struct RaftHandle {
-    control: OnceLock<Arc<RaftControlPlane>>,
+    control: OnceLock<Control>,
     clock: Arc<dyn Clock>,
     measured: Arc<Measured>,
 }
@@ -27,20 +27,22 @@ impl RaftHandle {
     }
 
     /// Returns the control plane, or `None` before the node is a member.
-    pub(crate) fn try_control(&self) -> Option<&Arc<RaftControlPlane>> {
+    pub(crate) fn try_control(&self) -> Option<&Control> {
         self.control.get()
     }
 
     /// Returns the control plane of a node that has started.
-    pub(crate) fn control(&self) -> &Arc<RaftControlPlane> {
+    pub(crate) fn control(&self) -> &Control {
         self.control
             .get()
             .expect("invariant: a started node has opened its control plane")
     }
 
-    pub(crate) fn set_control(&self, control: Arc<RaftControlPlane>) {
-        let fsyncs = self.measured.fsyncs.clone();
-        control.observe_fsyncs(move |took| fsyncs.record(&[], took));
+    pub(crate) fn set_control(&self, control: Control) {
+        if let Some(raft) = control.raft() {
+            let fsyncs = self.measured.fsyncs.clone();
+            raft.observe_fsyncs(move |took| fsyncs.record(&[], took));
+        }
         let first = self.control.set(control).is_ok();
         assert!(first, "invariant: the control plane is opened once");
     }

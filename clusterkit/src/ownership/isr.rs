@@ -2,7 +2,7 @@
 //! `min_in_sync`, after which the state machine tracks eligible replicas.
 
 use clusterkit_core::command::{Command, Rejected};
-use clusterkit_core::control::{ControlPlane, ProposeError};
+use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::{Epoch, LogIndex, PartitionId, RaftId};
 use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::member::Input;

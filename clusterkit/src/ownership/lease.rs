@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::control::View;
 use clusterkit_core::id::{ClusterId, PartitionId};
 use clusterkit_core::lease::{Farewell, LeaseView, NoToken, OwnershipToken};
 use clusterkit_core::member::Input;

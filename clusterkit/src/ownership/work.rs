@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
-use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::KeyId;
 use clusterkit_core::level::AUTHORITY_CHANGES;
 use clusterkit_core::security::{Authority, Succession};

@@ -16,7 +16,6 @@ use clusterkit_core::security::{Authority, Grant, Permission, Security};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::net::Network;
-use clusterkit_raft::RaftControlPlane;
 use clusterkit_raft::codec;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::{Identity, Storage, StorageError, WriteOp};
@@ -109,7 +108,7 @@ pub(crate) struct Credentials {
     directory: Arc<dyn Directory>,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    control: OnceLock<Arc<RaftControlPlane>>,
+    control: OnceLock<Arc<dyn ControlPlane>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -278,7 +277,7 @@ impl Credentials {
     }
 
     /// Authenticates callers against the Raft state of this node from now on.
-    pub(crate) fn follow(&self, control: Arc<RaftControlPlane>) {
+    pub(crate) fn follow(&self, control: Arc<dyn ControlPlane>) {
         // A process opens its Raft log once.
         let _ = self.control.set(control);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::control::View;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};

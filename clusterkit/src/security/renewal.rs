@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::command::Command;
-use clusterkit_core::control::{ControlPlane, ProposeError, View};
+use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::security::{Proof, Security, Signer, Standing};
@@ -36,7 +36,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
     let Some(credentials) = manager.credentials.clone() else {
         return;
     };
-    let control = Arc::clone(manager.raft.control());
+    let control = manager.raft.control().clone();
     let mut view = control.view();
     let (mut written, mut failures) = (None, 0_u32);
     let mut audit = KeyAudit::default();

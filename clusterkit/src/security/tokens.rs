@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Command};
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::security::{Grant, TokenRecord};
 use clusterkit_tls::Token;
 

@@ -18,7 +18,7 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::placement::Rows;
 use clusterkit_core::security::Standing;
-use clusterkit_core::status::{Status, Votes};
+use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Durations;
 use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
@@ -29,11 +29,13 @@ use clusterkit_http::api::v1::{
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::{Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity};
 use clusterkit_http::server::{Handler, Request};
+use clusterkit_raft::engine::ExternalLog;
 use clusterkit_raft::transport::PeerHandler;
 
 use crate::admin::placement::{Explained, Rebalance};
 use crate::config::address::HostPort;
 use crate::error::NodeError;
+use crate::member::control::Control;
 use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::member::peer_handler::Peers;
@@ -146,8 +148,7 @@ impl Backend for NodeBackend {
         if self.inner.local.phase() >= Phase::Left {
             return None;
         }
-        let control: Arc<dyn ControlPlane> = self.inner.raft.try_control()?.clone();
-        Some(control)
+        Some(self.inner.raft.try_control()?.plane())
     }
 
     fn peer(&self) -> Arc<dyn PeerHandler> {
@@ -205,7 +206,20 @@ impl Backend for NodeBackend {
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
         }
-        StatusDocument::new(status, &votes, view)
+        let external = self.inner.raft.try_control().and_then(Control::external);
+        let trouble = external.and_then(ExternalLog::trouble);
+        let name = self.inner.settings.control_plane_name();
+        if let Some(trouble) = &trouble {
+            if votes.have_majority && status.verdict != Verdict::Unavailable {
+                status.verdict = Verdict::Degraded;
+            }
+            status.text.clone_from(trouble);
+            status.next = Some(match external.is_some_and(ExternalLog::is_halted) {
+                true => String::from("run `clusterkit recover --connect` with all running nodes"),
+                false => format!("repair {name}: the nodes then continue by themselves"),
+            });
+        }
+        StatusDocument::new(status, &votes, view).on_control_plane(name, trouble)
     }
 
     fn figures(&self) -> Vec<Figure> {

@@ -14,6 +14,11 @@ mod copying;
 mod deltas;
 mod deprecated;
 mod dns;
+#[cfg(unix)]
+mod etcd;
+#[cfg(unix)]
+#[path = "../../../tests/etcd_server.rs"]
+mod etcd_server;
 mod fitness;
 mod forwarding;
 mod hooks;

@@ -133,7 +133,7 @@ async fn after_a_theft_only_new_tokens_count_also_if_a_node_without_the_key_is_a
 }
 
 /// Returns the value of `metric` on `node`.
-async fn metric(node: &ClusterKit, token: &Token, metric: &str) -> u64 {
+pub(crate) async fn metric(node: &ClusterKit, token: &Token, metric: &str) -> u64 {
     let http = secured_http(&token.to_string()).unwrap();
     let answer = http.send(node.address(), HttpRequest::get("/metrics"));
     let text = String::from_utf8(answer.await.unwrap().body().to_vec()).unwrap();

@@ -107,8 +107,13 @@ fn from_variables(variables: &[(&str, &str)]) -> Result<Options, ConfigError> {
 
 /// Describes everything that variables can set, or the error.
 fn outcome(variables: &[(&str, &str)]) -> String {
-    let it = match from_variables(variables).and_then(|options| options.validate()) {
-        Ok(settings) => settings,
+    let validated = from_variables(variables).and_then(|mut options| {
+        // These variables are valid only together.
+        let etcd = std::mem::take(&mut options.control.etcd);
+        Ok((options.validate()?, etcd))
+    });
+    let (it, etcd) = match validated {
+        Ok(validated) => validated,
         Err(error) => return error.to_string(),
     };
     let addresses = (
@@ -132,6 +137,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.expect,
         it.max_voters,
         it.standbys,
+        etcd,
         it.timing,
     );
     let timeouts = (
@@ -157,6 +163,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
     std::fs::write(&file, format!("\u{feff}{token}\r\n")).unwrap();
+    let pair = format!("{0},{0}", file.display());
     let unset = outcome(&[]);
     for variable in variables::VARIABLES {
         let clean = match (variable.short(), variable.form) {
@@ -169,9 +176,11 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",
             (_, "NAME=HOST:PORT,..") => "api=host:1",
             (_, "lan|fast|wan") => "wan",
+            (_, "URL,..") => "http://host:1",
             (_, "NAME") => "md5",
             (_, "TOKEN") => &token,
             (_, "FILE") => file.to_str().unwrap(),
+            ("ETCD_CERTIFICATE", _) => &pair,
             (_, "FILE,FILE") => "tls.crt,tls.key",
             _ => "text",
         };
@@ -347,4 +356,20 @@ fn a_cluster_is_formed_with_the_trimmed_name_and_peers_get_it_as_given() {
         ("a", "prod", "east")
     );
     assert_eq!(settings.fixed.cluster_name.as_deref(), Some("prod\n"));
+}
+
+#[test]
+fn incomplete_etcd_variables_never_select_raft() {
+    let validate = |variables: &[(&str, &str)]| from_variables(variables).unwrap().validate();
+    let etcd = ("CLUSTERKIT_ETCD", "http://host:2379");
+    assert_eq!(validate(&[]).unwrap().control_plane_name(), "raft");
+    assert_eq!(validate(&[etcd]).unwrap().control_plane_name(), "etcd");
+    for (variables, field) in [
+        (&[("CLUSTERKIT_ETCD_PREFIX", "/a/")][..], "CLUSTERKIT_ETCD"),
+        (&[("CLUSTERKIT_ETCD", "ftp://host:2379")], "etcd"),
+        (&[etcd, ("CLUSTERKIT_ETCD_USER", "nodes")], "etcd_password"),
+        (&[etcd, ("CLUSTERKIT_FEATURE_LEVEL", "0")], "feature_level"),
+    ] {
+        assert_eq!(&*validate(variables).unwrap_err().field, field);
+    }
 }

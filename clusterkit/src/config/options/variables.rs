@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::input;
 
-use super::Options;
+use super::control::EtcdVariables;
+use super::{Options, read_file};
 use crate::config::profile::Profile;
 
 /// An option that has a variable.
@@ -79,6 +80,32 @@ impl Value<'_> {
 
     fn millis(&self) -> Result<Duration, ConfigError> {
         self.parse(input::millis)
+    }
+
+    /// Returns the paths of a certificate and its key.
+    fn pair(&self) -> Result<(PathBuf, PathBuf), ConfigError> {
+        match &Vec::from_iter(input::list(self.text).map(input::path))[..] {
+            [Ok(certificate), Ok(key)] => Ok((certificate.clone(), key.clone())),
+            [Err(limit), _] | [_, Err(limit)] => Err(self.refuse(limit)),
+            _ => Err(self.refuse("two files, separated by a comma: the certificate and its key")),
+        }
+    }
+
+    fn read(&self, file: &Path) -> Result<Vec<u8>, ConfigError> {
+        let content = read_file(file).map_err(|it| ConfigError::new(self.name, file.display(), it));
+        Ok(input::text_file(&content?).into_owned())
+    }
+
+    fn read_pair(&self) -> Result<(Vec<u8>, Vec<u8>), ConfigError> {
+        let (certificate, key) = self.pair()?;
+        Ok((self.read(&certificate)?, self.read(&key)?))
+    }
+
+    /// Returns the text of the file without its final line break. Other white space belongs to the password.
+    fn read_password(&self) -> Result<String, ConfigError> {
+        let text = String::from_utf8(self.read(&self.parse(input::path)?)?);
+        let text = text.map_err(|_| self.refuse("a text file"))?;
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned())
     }
 }
 
@@ -150,6 +177,18 @@ variables! {
     "CLUSTERKIT_HANDOVER_DEADLINE_MS" "MS" "How long a planned change of a primary waits for its work",
         |it, value| it.handover_deadline(value.millis()?);
     "CLUSTERKIT_EVENTS_KEPT" "NUMBER" "Events that the cluster keeps", |it, value| it.events_kept(value.number()?);
+    "CLUSTERKIT_ETCD" "URL,.." "Endpoints of an etcd that replaces embedded Raft. Needs the feature `etcd`",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { endpoints: Some(value.text.into()), ..etcd }))?;
+    "CLUSTERKIT_ETCD_PREFIX" "TEXT" "Prefix of the cluster's keys in etcd. Default: `/clusterkit/NAME/`, with the cluster's name",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { prefix: Some(value.text.into()), ..etcd }))?;
+    "CLUSTERKIT_ETCD_CA" "FILE" "CA certificate of etcd, in PEM. Turns TLS on",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { ca: Some(value.read(&value.parse(input::path)?)?), ..etcd }))?;
+    "CLUSTERKIT_ETCD_CERTIFICATE" "FILE,FILE" "Client certificate for etcd, and its key, in PEM",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { certificate: Some(value.read_pair()?), ..etcd }))?;
+    "CLUSTERKIT_ETCD_USER" "TEXT" "Name of the etcd user",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { user: Some(value.text.into()), ..etcd }))?;
+    "CLUSTERKIT_ETCD_PASSWORD_FILE" "FILE" "File with the password of this user",
+        |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { password: Some(value.read_password()?), ..etcd }))?;
     "CLUSTERKIT_MAX_VOTERS" "NUMBER" "Maximum number of Raft voters. Default: 5", |it, value| it.max_voters(value.number()?);
     "CLUSTERKIT_STANDBYS" "NUMBER" "Raft learners that can replace a voter at once. Default: 2", |it, value| it.standbys(value.number()?);
     "CLUSTERKIT_FEATURE_LEVEL" "NUMBER" "Highest feature level that the node announces, so that an upgrade stays reversible",
@@ -169,11 +208,7 @@ variables! {
     "INSECURE_NETWORK" "true|false" "Lets the node listen for other machines without securing the cluster",
         |it, value| Options { is_guarded: value.is_true()?, ..it };
     "CLUSTERKIT_CERTIFICATE" "FILE,FILE" "Certificate for browsers and other clients of a secured node, and its key, in PEM",
-        |it, value| match &input::list(value.text).map(input::path).collect::<Vec<_>>()[..] {
-            [Ok(certificate), Ok(key)] => it.certificate(certificate, key),
-            [Err(limit), _] | [_, Err(limit)] => return Err(value.refuse(limit)),
-            _ => return Err(value.refuse("two files, separated by a comma: the certificate and its key")),
-        };
+        |it, value| value.pair().map(|(certificate, key)| it.certificate(certificate, key))?;
     "CLUSTERKIT_OPEN_READS" "true|false" "Whether the state of a secured cluster can be read without a token",
         |it, value| if value.is_true()? { it.open_reads() } else { it };
     "CLUSTERKIT_PLAIN_READS" "true|false" "Whether the health and the metrics of a secured node can be read over plain HTTP",

@@ -14,6 +14,7 @@ use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{
     IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT, ROUND_PAUSE,
 };
+use clusterkit_core::state::ClusterState;
 use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
@@ -26,6 +27,7 @@ use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member};
 use crate::lifecycle::join::{is_transient, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
+use crate::member::control::Control;
 use crate::member::driver;
 use crate::member::handle::INBOX;
 use crate::member::inner::Inner;
@@ -93,15 +95,19 @@ pub(super) async fn resume(
         // The previous process died while it bootstrapped the cluster, so no other node can have joined.
         bootstrap(inner).await?;
     }
-    let (given, current) = (inner.local.spec.feature_level, view.state.feature_level());
-    if given < current {
-        // The Raft log in its own directory already shows that the cluster uses features that this node
-        // does not announce.
-        let id = inner.local.spec.id.clone();
-        let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
-        return Err(StartError::Join(JoinError::OlderFeatureLevel { reason }).into());
-    }
+    check_feature_level(inner, &view.state)?;
     Ok(start_driver(inner, cluster, raft_id, false)?)
+}
+
+/// Fails if `state` already shows that the cluster uses features that this node does not announce.
+pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
+    let (given, current) = (inner.local.spec.feature_level, state.feature_level());
+    if given >= current {
+        return Ok(());
+    }
+    let id = inner.local.spec.id.clone();
+    let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
+    Err(StartError::Join(JoinError::OlderFeatureLevel { reason }))
 }
 
 /// Starts a new generation without the lost nodes, if an operator has ordered a recovery.
@@ -161,15 +167,7 @@ pub(super) async fn bootstrap_or_join(
             Next::Form => {
                 steps.ended("looking for a cluster");
                 let cluster = ClusterId::from_bytes(settings.environment.entropy.id());
-                if let Some(credentials) = &inner.security.credentials {
-                    let address = HostPort::parse("address", &inner.local.spec.address);
-                    let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
-                    let founded = credentials.bootstrap(cluster, &[&host, "localhost"]);
-                    founded.map_err(|source| StartError::Keys {
-                        source: Box::new(source),
-                    })?;
-                    inner.transport.reconnect();
-                }
+                found_ca(inner, cluster)?;
                 record_member(&inner.local, cluster, RaftId::BOOTSTRAP)?;
                 open_control(inner, cluster, RaftId::BOOTSTRAP).await?;
                 bootstrap(inner).await?;
@@ -231,7 +229,7 @@ pub(super) async fn bootstrap_or_join(
 
 /// Starts the driver task. `has_bootstrapped`: whether this process has just bootstrapped the cluster, so that there is
 /// no earlier leader.
-fn start_driver(
+pub(super) fn start_driver(
     inner: &Arc<Inner>,
     cluster: ClusterId,
     me: RaftId,
@@ -297,26 +295,50 @@ async fn open_control(
     let control = opened.map_err(|source| StartError::Control {
         source: Box::new(source),
     })?;
-    let control = Arc::new(control);
+    take_part(inner, cluster, Control::Raft(Arc::new(control)));
+    Ok(())
+}
+
+/// Gives the open control plane to the parts of the node.
+pub(super) fn take_part(inner: &Inner, cluster: ClusterId, control: Control) {
+    let me = control.raft_id();
     if let Some(credentials) = &inner.security.credentials {
-        credentials.follow(Arc::clone(&control));
+        credentials.follow(control.plane());
     }
     inner.raft.set_control(control);
-    inner.discovery.search().belongs(cluster, raft_id);
+    inner.discovery.search().belongs(cluster, me);
+}
+
+/// Creates the CA of the new `cluster`, if it is secured.
+pub(super) fn found_ca(inner: &Inner, cluster: ClusterId) -> Result<(), StartError> {
+    if let Some(credentials) = &inner.security.credentials {
+        let address = HostPort::parse("address", &inner.local.spec.address);
+        let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
+        let founded = credentials.bootstrap(cluster, &[&host, "localhost"]);
+        founded.map_err(|source| StartError::Keys {
+            source: Box::new(source),
+        })?;
+        inner.transport.reconnect();
+    }
     Ok(())
 }
 
 /// Bootstraps the cluster, with this node as its only member.
 async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
     let config = inner.settings.config.clone();
-    let formed = inner
-        .raft
-        .control()
+    let raft = inner.raft.control().raft();
+    let formed = raft
+        .expect("invariant: `open_control` has opened Raft")
         .initialize(config, inner.local.spec.clone(), inner.clock.wall())
         .await;
     formed.map_err(|source| StartError::Control {
         source: Box::new(source),
     })?;
+    record_ca(inner).await
+}
+
+/// Records the CA and the first token in the log of a new cluster, if it is secured.
+pub(super) async fn record_ca(inner: &Inner) -> Result<(), StartError> {
     let secured = inner.security.record_bootstrap().await;
     secured.map_err(|reason| StartError::Control {
         source: reason.into(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use clusterkit_core::control::ControlPlane;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};

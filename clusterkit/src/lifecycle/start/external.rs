@@ -1,0 +1,285 @@
+//! Makes a starting node a member of a cluster whose log is in a [`ControlEngine`].
+//!
+//! The log names the members, so the node needs no seeds, and the engine decides which node bootstraps the cluster.
+//! `membership.rs` does the same for embedded Raft.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::id::{ClusterId, RaftId};
+use clusterkit_core::member::joining::{KNOWN_MAX, Next};
+use clusterkit_core::member::{RETURN_LIMIT, ROUND_PAUSE};
+use clusterkit_core::text::describe;
+use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
+
+use super::membership::{check_feature_level, found_ca, record_ca, start_driver, take_part};
+use super::outcome::Aborted;
+use super::reminder::Reminder;
+use crate::config::environment::WallOf;
+use crate::error::{JoinError, StartError};
+use crate::lifecycle::identity::{Forget, record_member, save};
+use crate::lifecycle::join::{is_transient, request_admission, wanted};
+use crate::lifecycle::timing::Steps;
+use crate::member::control::Control;
+use crate::member::inner::Inner;
+use crate::rt::tasks::Task;
+use crate::service::bind::duplicate_directory_error;
+
+/// How long a new node requests admission before it tries to take the cluster over.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Opens the log of `engine`, and resumes, bootstraps or joins its cluster.
+pub(super) async fn enter(
+    inner: &Arc<Inner>,
+    engine: &dyn ControlEngine,
+    steps: &mut Steps,
+) -> Result<Task<()>, Aborted> {
+    let entering = Entering::open(inner, engine).await?;
+    steps.ended("opening the control plane");
+    let entered = entering.enter().await;
+    steps.ended("becoming a member");
+    if entered.is_err() {
+        entering.log.shutdown().await;
+    }
+    entered
+}
+
+/// A starting node with its open log.
+struct Entering<'a> {
+    inner: &'a Arc<Inner>,
+    log: Arc<dyn ExternalLog>,
+    state: Arc<LocalState>,
+}
+
+impl<'a> Entering<'a> {
+    async fn open(inner: &'a Arc<Inner>, engine: &dyn ControlEngine) -> Result<Self, StartError> {
+        let mut retries = Retries::new(inner);
+        loop {
+            let context = context(inner);
+            let state = Arc::clone(&context.state);
+            match engine.open(context).await {
+                Ok(log) => return Ok(Self { inner, log, state }),
+                Err(error @ EngineError::Unavailable(_)) => {
+                    if !retries.pause(&describe(&error)).await {
+                        return Err(control_error(error));
+                    }
+                }
+                Err(error) => return Err(control_error(error)),
+            }
+        }
+    }
+
+    async fn enter(&self) -> Result<Task<()>, Aborted> {
+        let identity = self.inner.local.identity();
+        let found = self.state.view().state.cluster();
+        match identity.cluster.zip(identity.raft_id) {
+            Some((cluster, _)) if is_unformed(self.inner) && found != Some(cluster) => {
+                Err(Aborted::JoinAsNew(Forget::Cluster(Vec::new())))
+            }
+            Some((cluster, me)) => self.resume(cluster, me).await,
+            None => self.bootstrap_or_join().await,
+        }
+    }
+
+    /// Resumes the membership of this directory, unless another process runs on a copy of it.
+    async fn resume(&self, cluster: ClusterId, me: RaftId) -> Result<Task<()>, Aborted> {
+        let Inner {
+            discovery, local, ..
+        } = &**self.inner;
+        let view = self.state.view();
+        let logged = view.state.node(me);
+        let last_address = logged.map(|node| Arc::from(node.peer_address()));
+        discovery.search().look_at(Vec::from_iter(last_address));
+        loop {
+            discovery.greet_all(RETURN_LIMIT, &BTreeSet::new()).await;
+            let next = discovery.search().decide(false, self.inner.clock.now());
+            match next {
+                Next::Copy(original) => {
+                    return Err(duplicate_directory_error(&*local.storage, &original).into());
+                }
+                Next::Wait(why) => tracing::debug!(why, "looking for another process of this node"),
+                _ => break,
+            }
+        }
+        // The log is not in the directory, so an old directory has lost nothing that the cluster needs.
+        if let Some(known) = logged.map(|node| node.incarnation)
+            && known > local.identity().active
+        {
+            tracing::warn!("the data directory is stale: rejoining as the same member");
+            let mut identity = local.identity();
+            identity.skip_incarnations(known);
+            save(local, identity)?;
+            return Err(Aborted::Retry);
+        }
+        check_feature_level(self.inner, &view.state)?;
+        self.become_member(cluster, me)?;
+        Ok(start_driver(self.inner, cluster, me, false)?)
+    }
+
+    async fn bootstrap_or_join(&self) -> Result<Task<()>, Aborted> {
+        let inner = self.inner;
+        let may_bootstrap = inner.settings.bootstrap != Some(false);
+        let mut retries = Retries::new(inner);
+        loop {
+            let found = self.state.view().state.cluster();
+            let attempts = match found {
+                None if may_bootstrap && inner.local.cluster().is_none() => {
+                    return self.bootstrap().await;
+                }
+                None => vec![String::from(
+                    "the control plane has no cluster, and this node may not bootstrap one",
+                )],
+                Some(cluster) => match self.join(cluster).await {
+                    Ok(me) => {
+                        self.become_member(cluster, me)?;
+                        return Ok(start_driver(inner, cluster, me, false)?);
+                    }
+                    Err(JoinError::Timeout { attempts, .. }) => attempts,
+                    Err(JoinError::Unverified { reason }) if is_transient(&reason) => vec![reason],
+                    Err(error) => return Err(StartError::Join(error).into()),
+                },
+            };
+            let attempts = Vec::from_iter(self.log.trouble().into_iter().chain(attempts));
+            if !retries.pause(&attempts.join("; ")).await {
+                let after = inner.settings.join_timeout;
+                return Err(StartError::Join(JoinError::Timeout { after, attempts }).into());
+            }
+        }
+    }
+
+    async fn bootstrap(&self) -> Result<Task<()>, Aborted> {
+        let (inner, me) = (self.inner, RaftId::BOOTSTRAP);
+        let cluster = ClusterId::from_bytes(inner.settings.environment.entropy.id());
+        found_ca(inner, cluster)?;
+        // Recorded first: after a crash, the next process finds out from the log whether this one was first.
+        record_member(&inner.local, cluster, me)?;
+        let bootstrap = Command::Bootstrap {
+            cluster,
+            config: inner.settings.config.clone(),
+            node: inner.local.spec.clone(),
+            at: inner.clock.wall(),
+        };
+        if !self.log.form(bootstrap).await.map_err(control_error)? {
+            tracing::info!("another node has bootstrapped the cluster: joining it");
+            return Err(Aborted::JoinAsNew(Forget::Cluster(Vec::new())));
+        }
+        self.become_member(cluster, me)?;
+        record_ca(inner).await?;
+        Ok(start_driver(inner, cluster, me, true)?)
+    }
+
+    /// Requests admission from the members. If none responds, tries to take the cluster over.
+    async fn join(&self, cluster: ClusterId) -> Result<RaftId, JoinError> {
+        let (inner, view) = (self.inner, self.state.view());
+        if let Some(mismatch) = wanted(inner).mismatch(cluster, view.state.config()) {
+            let reason = mismatch.to_string();
+            return Err(JoinError::Mismatch { reason });
+        }
+        let mut members = Vec::from_iter(view.state.nodes());
+        members.retain(|node| node.peer_address() != inner.local.spec.peer_address());
+        let leader = view.leadership.leader;
+        members.sort_by_key(|node| (Some(node.raft_id) != leader, !node.status.is_live()));
+        let addresses = members.iter().take(KNOWN_MAX);
+        let addresses = Vec::from_iter(addresses.map(|node| Arc::from(node.peer_address())));
+        // A secured cluster introduces its CA on new connections.
+        inner.transport.reconnect();
+        let is_secured = view.state.is_secured() || inner.security.credentials.is_some();
+        let attempts = match request_admission(inner, addresses.clone(), ADMISSION_TIMEOUT).await {
+            Ok((_, me)) => match inner.security.first_certificate(&addresses).await {
+                Ok(()) => return Ok(me),
+                Err(reason) => vec![reason],
+            },
+            // Only members have the key of the CA.
+            Err(JoinError::Timeout { attempts, .. }) if is_secured => attempts,
+            Err(JoinError::Timeout { attempts, .. }) => {
+                match self.log.adopt(inner.local.spec.clone()).await {
+                    Ok(Some(me)) => {
+                        tracing::warn!("no member responds: this node has taken the cluster over");
+                        return Ok(me);
+                    }
+                    Ok(None) => attempts,
+                    Err(error) => [attempts, vec![describe(&error)]].concat(),
+                }
+            }
+            Err(error) => return Err(error),
+        };
+        let after = ADMISSION_TIMEOUT;
+        Err(JoinError::Timeout { after, attempts })
+    }
+
+    fn become_member(&self, cluster: ClusterId, me: RaftId) -> Result<(), StartError> {
+        let local = &self.inner.local;
+        // There is only one log, so there is no rival cluster to yield to.
+        let mut identity = local.identity();
+        identity.settled = true;
+        local.set_identity(identity);
+        record_member(local, cluster, me)?;
+        self.inner.transport.identify(cluster, me);
+        self.state.set_member(me);
+        self.log.belongs(me);
+        let (log, state) = (Arc::clone(&self.log), Arc::clone(&self.state));
+        take_part(self.inner, cluster, Control::External { log, state, me });
+        Ok(())
+    }
+}
+
+/// Returns whether an earlier process began to bootstrap a cluster, and did not learn whether it was first.
+fn is_unformed(inner: &Inner) -> bool {
+    let identity = inner.local.identity();
+    identity.raft_id == Some(RaftId::BOOTSTRAP) && !identity.settled
+}
+
+fn context(inner: &Inner) -> EngineContext {
+    let Inner {
+        settings, local, ..
+    } = inner;
+    let (name, storage) = (&settings.config.name, Arc::clone(&local.storage));
+    let mut context = EngineContext::new(name, local.spec.disk, local.spec.incarnation, storage);
+    context.cluster = local.cluster().filter(|_| !is_unformed(inner));
+    context.leases = settings.timing.leases;
+    context.heartbeat = settings.timing.raft_heartbeat;
+    context.election_timeout = settings.timing.election.0;
+    context.execution = settings.environment.execution;
+    context.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
+    context.state = Arc::new(LocalState::new(Arc::clone(&context.wall_clock)));
+    context
+}
+
+fn control_error(source: impl std::error::Error + Send + Sync + 'static) -> StartError {
+    StartError::Control {
+        source: Box::new(source),
+    }
+}
+
+/// The pauses between attempts, until the join timeout.
+struct Retries<'a> {
+    inner: &'a Inner,
+    reminder: Reminder,
+    backoff: Duration,
+}
+
+impl<'a> Retries<'a> {
+    fn new(inner: &'a Inner) -> Self {
+        Self {
+            inner,
+            reminder: Reminder::default(),
+            backoff: ROUND_PAUSE.0,
+        }
+    }
+
+    /// Reports `why` the node waits, and pauses. Returns false instead if the join timeout has expired. A node that
+    /// expects others has none.
+    async fn pause(&mut self, why: &str) -> bool {
+        let settings = &self.inner.settings;
+        let deadline = self.inner.local.started + settings.join_timeout;
+        if settings.expect <= 1 && self.inner.clock.now() >= deadline {
+            return false;
+        }
+        self.reminder.waits(self.inner, why);
+        tokio::time::sleep(self.backoff).await;
+        self.backoff = (self.backoff * 2).min(ROUND_PAUSE.1);
+        true
+    }
+}

@@ -1,0 +1,87 @@
+//! [`Control`]: the control plane of this node, which is embedded Raft or the log of a [`ControlEngine`].
+//!
+//! Both are a `ControlPlane`. This type has the few calls in which they differ; `raft.rs` holds it.
+//!
+//! [`ControlEngine`]: crate::engine::ControlEngine
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::id::RaftId;
+use clusterkit_raft::RaftControlPlane;
+use clusterkit_raft::engine::{ExternalLog, LocalState};
+
+/// The open control plane of a member. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) enum Control {
+    Raft(Arc<RaftControlPlane>),
+    External {
+        log: Arc<dyn ExternalLog>,
+        state: Arc<LocalState>,
+        me: RaftId,
+    },
+}
+
+impl Deref for Control {
+    type Target = dyn ControlPlane;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::Raft(raft) => &**raft,
+            Self::External { log, .. } => &**log,
+        }
+    }
+}
+
+impl Control {
+    pub(crate) fn plane(&self) -> Arc<dyn ControlPlane> {
+        match self {
+            Self::Raft(raft) => Arc::<RaftControlPlane>::clone(raft),
+            Self::External { log, .. } => Arc::<dyn ExternalLog>::clone(log),
+        }
+    }
+
+    pub(crate) fn raft(&self) -> Option<&RaftControlPlane> {
+        match self {
+            Self::Raft(raft) => Some(raft),
+            Self::External { .. } => None,
+        }
+    }
+
+    pub(crate) fn external(&self) -> Option<&dyn ExternalLog> {
+        match self {
+            Self::Raft(_) => None,
+            Self::External { log, .. } => Some(&**log),
+        }
+    }
+
+    pub(crate) fn raft_id(&self) -> RaftId {
+        match self {
+            Self::Raft(raft) => raft.raft_id(),
+            Self::External { me, .. } => *me,
+        }
+    }
+
+    /// Calls `read` with the current view, without cloning it. Lookups take this path.
+    #[inline]
+    pub(crate) fn read_view<T>(&self, read: impl FnOnce(&View) -> T) -> T {
+        match self {
+            Self::Raft(raft) => raft.read_view(read),
+            Self::External { state, .. } => state.read_view(read),
+        }
+    }
+
+    /// Returns why an external log commits nothing right now.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        self.external()?.trouble()
+    }
+
+    /// Waits until the control plane of this node has failed, and returns the reason.
+    pub(crate) async fn failed(&self) -> String {
+        match self {
+            Self::Raft(raft) => raft.failed().await,
+            Self::External { log, .. } => log.failed().await,
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Whole nodes on a real etcd. `cargo xtask cluster-test --control-plane etcd` has the faults of etcd and of processes.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use clusterkit::etcd::{Etcd, EtcdSource};
+use clusterkit::testing::TestCluster;
+use clusterkit::{
+    ClusterKit, Grant, JoinError, Options, PartitionId, Permission, Profile, StartError, describe,
+};
+use clusterkit_http::api::v1::StatusDocument;
+use clusterkit_http::client::{HttpClient, HttpRequest};
+use futures_util::future::join_all;
+use tempfile::tempdir;
+
+use crate::etcd_server::EtcdServer;
+use crate::rotation::metric;
+use crate::support::{LIMIT, Nodes, is_settled, options, wait_until};
+
+fn etcd() -> (EtcdServer, Etcd) {
+    let server = EtcdServer::start(1, &[]).unwrap();
+    let etcd = Etcd::new(server.endpoints());
+    (server, etcd)
+}
+
+/// Returns the options of a node without seeds.
+fn on(etcd: &Etcd, id: &str, dir: &Path) -> Options {
+    options(id, dir).partitions(8).control_plane(etcd.clone())
+}
+
+async fn status(node: &ClusterKit) -> StatusDocument {
+    let client = HttpClient::default();
+    let response = client.send(node.address(), HttpRequest::get("/v1/status"));
+    response.await.unwrap().json(node.address()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_nodes_that_start_at_once_without_seeds_form_one_cluster() {
+    let (_server, etcd) = etcd();
+    let dirs = Vec::from_iter((0..10).map(|_| tempdir().unwrap()));
+    let start = |(number, dir): (usize, &tempfile::TempDir)| {
+        let options = on(&etcd, &format!("node-{number}"), dir.path());
+        ClusterKit::start(options.expect(10).profile(Profile::Wan))
+    };
+    let nodes = join_all(dirs.iter().enumerate().map(start)).await;
+    let nodes = Vec::from_iter(nodes.into_iter().map(Result::unwrap));
+    for node in &nodes {
+        node.wait_settled(LIMIT).await.unwrap();
+        assert_eq!(node.cluster().id, nodes[0].cluster().id);
+        assert_eq!(node.topology().nodes().len(), 10);
+    }
+    let status = status(&nodes[3]).await;
+    assert_eq!(status.control_plane.name, "etcd");
+    assert_eq!((&*status.state, status.quorum.voters.len()), ("healthy", 0));
+    assert_eq!(status.may_fail.limited_by, "copies");
+
+    let source = EtcdSource::new(&etcd, &nodes[0].cluster().name).unwrap();
+    let client = source.into_builder().connect().await.unwrap();
+    let is_current = || client.topology().epoch() == nodes[0].topology().epoch();
+    wait_until("a client has the topology from etcd", is_current).await;
+    join_all(nodes.iter().map(ClusterKit::shutdown)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_of_two_nodes_takes_over_from_the_leader() {
+    let (_server, etcd) = etcd();
+    let on_etcd = move |_, options: Options| {
+        let options = options.partitions(8).profile(Profile::Lan);
+        options.control_plane(etcd.clone())
+    };
+    let mut cluster = TestCluster::start_with(2, on_etcd).await.unwrap();
+    let victim = 1 + usize::from(cluster.node(2).log_view().leadership.is_leader);
+    cluster.kill(victim).await;
+    let survivor = cluster.node(3 - victim).clone();
+    let owns_all = || (0..8).all(|number| survivor.ownership(PartitionId(number)).is_ok());
+    wait_until("the survivor owns every partition", owns_all).await;
+    survivor.set_data("alone", &b"yes"[..]).await.unwrap();
+
+    cluster.restart(victim).await.unwrap();
+    cluster.settled().await;
+    assert!(cluster.node(victim).get_data("alone").is_some());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_survives_the_loss_of_every_data_directory() {
+    let (_server, etcd) = etcd();
+    let (lost, new) = (tempdir().unwrap(), tempdir().unwrap());
+    let first = ClusterKit::start(on(&etcd, "node-1", lost.path()));
+    let first = first.await.unwrap();
+    first.set_data("kept", &b"in etcd"[..]).await.unwrap();
+    first.shutdown().await;
+
+    let other_size = on(&etcd, "node-1", new.path()).partitions(16);
+    let refused = ClusterKit::start(other_size).await.unwrap_err();
+    let is_mismatch = matches!(refused, StartError::Join(JoinError::Mismatch { .. }));
+    assert!(is_mismatch, "{refused:?}");
+
+    let second = ClusterKit::start(on(&etcd, "node-1", new.path()));
+    let second = second.await.unwrap();
+    second.wait_ready(LIMIT).await.unwrap();
+    assert_eq!(second.cluster().id, first.cluster().id);
+    assert!(second.get_data("kept").is_some());
+    wait_until("the new node has every partition", || {
+        is_settled(&second, 1)
+    })
+    .await;
+    second.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_secured_cluster_admits_nodes_after_its_founder_has_left() {
+    let (_server, etcd) = etcd();
+    let dirs = [(); 3].map(|()| tempdir().unwrap());
+    let founder = ClusterKit::start(on(&etcd, "node-1", dirs[0].path()).secure());
+    let founder = founder.await.unwrap();
+    let token = founder.join_token().unwrap();
+    let second = ClusterKit::start(on(&etcd, "node-2", dirs[1].path()).token(&token));
+    let second = second.await.unwrap();
+    second.wait_settled(LIMIT).await.unwrap();
+    let reader = founder
+        .admin()
+        .create_token(Grant::Use(Permission::Read), "reader");
+    let reader = reader.await.unwrap();
+    let mut ticks = tokio::time::interval(Duration::from_millis(20));
+    while metric(&second, &reader, "clusterkit_authority_copies").await == 0 {
+        ticks.tick().await;
+    }
+    founder.leave().await.unwrap();
+    founder.shutdown().await;
+
+    let third = || on(&etcd, "node-3", dirs[2].path());
+    let plain = ClusterKit::start(third().join_timeout(Duration::from_secs(1))).await;
+    assert!(matches!(plain, Err(StartError::Join(_))), "{plain:?}");
+    let third = ClusterKit::start(third().token(&token)).await.unwrap();
+    wait_until("both nodes have every partition", || is_settled(&third, 2)).await;
+    join_all([second.shutdown(), third.shutdown()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn raft_and_etcd_refuse_each_others_directories_and_nodes() {
+    let (_server, etcd) = etcd();
+    let [of_raft, of_etcd] = [(); 2].map(|()| tempdir().unwrap());
+    let node = ClusterKit::start(options("node-1", of_raft.path())).await;
+    node.unwrap().shutdown().await;
+    let refused = ClusterKit::start(on(&etcd, "node-1", of_raft.path())).await;
+    let text = describe(&refused.unwrap_err());
+    assert!(
+        text.contains("on raft, but this node is configured for etcd"),
+        "{text}"
+    );
+
+    let mut cluster = Nodes::none();
+    let node = ClusterKit::start(on(&etcd, "node-1", of_etcd.path())).await;
+    cluster.nodes.push(node.unwrap());
+    let impatient = |options: Options| options.join_timeout(Duration::from_secs(2));
+    let text = describe(&cluster.add("node-2", impatient).await.unwrap_err());
+    assert!(
+        text.contains("control plane of this cluster is etcd"),
+        "{text}"
+    );
+    assert_eq!(cluster.nodes[0].topology().nodes().len(), 1);
+    cluster.stop().await;
+
+    let refused = ClusterKit::start(options("node-1", of_etcd.path())).await;
+    let text = describe(&refused.unwrap_err());
+    assert!(
+        text.contains("on etcd, but this node is configured for raft"),
+        "{text}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copied_directory_is_refused_while_the_original_runs_and_rejoins_afterwards() {
+    let (_server, etcd) = etcd();
+    let [original, copy] = [(); 2].map(|()| tempdir().unwrap());
+    let start = |dir| ClusterKit::start(on(&etcd, "node-1", dir));
+    start(original.path()).await.unwrap().shutdown().await;
+    for file in fs::read_dir(original.path()).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+    }
+    let running = start(original.path()).await.unwrap();
+    running.wait_ready(LIMIT).await.unwrap();
+    running.set_data("later", &b"yes"[..]).await.unwrap();
+    let refused = start(copy.path()).await;
+    assert!(
+        matches!(refused, Err(StartError::Copy { .. })),
+        "{refused:?}"
+    );
+    running.shutdown().await;
+
+    let restored = start(copy.path()).await.unwrap();
+    restored.wait_ready(LIMIT).await.unwrap();
+    assert!(restored.get_data("later").is_some());
+    assert_eq!(restored.topology().nodes().len(), 1);
+    restored.shutdown().await;
+}
