@@ -15,8 +15,11 @@ use crate::service::backend::NodeBackend;
 /// Starts to serve the endpoints of the node.
 pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
     let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
+    let api = ClusterApi::new(backend, ApiLimits::default());
+    #[cfg(feature = "grpc")]
+    let api = api.grpc(inner.settings.reception.grpc);
     let handler = NodeHandler {
-        api: ClusterApi::new(backend, ApiLimits::default()),
+        api,
         inner: Arc::clone(inner),
     };
     let mut limits = ServerLimits::default();
@@ -29,6 +32,17 @@ struct NodeHandler {
     inner: Arc<Inner>,
 }
 
+impl NodeHandler {
+    /// Returns whether `head` is a gRPC health check that the node itself serves.
+    fn is_grpc_probe(&self, head: &Request) -> bool {
+        #[cfg(feature = "grpc")]
+        let is_on = self.inner.settings.reception.grpc;
+        #[cfg(not(feature = "grpc"))]
+        let is_on = false;
+        is_on && head.path() == "/grpc.health.v1.Health/Check"
+    }
+}
+
 #[async_trait]
 impl Handler for NodeHandler {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
@@ -36,6 +50,9 @@ impl Handler for NodeHandler {
     }
 
     fn classify(&self, head: &Request) -> RequestClass {
+        if self.is_grpc_probe(head) {
+            return RequestClass::Probe;
+        }
         match head.path().trim_end_matches('/') {
             "/health" | "/health/detailed" | "/v1/live" | "/ready" | "/v1/ready" | "/v1/status"
             | "/metrics" => RequestClass::Probe,
@@ -44,16 +61,24 @@ impl Handler for NodeHandler {
         }
     }
 
+    fn streams_body(&self, head: &Request) -> bool {
+        self.api.streams_body(head)
+    }
+
     async fn handle(&self, request: Request) -> Response {
         let inner = &self.inner;
+        let is_grpc = self.is_grpc_probe(&request);
+        let is_http = matches!(request.path().trim_end_matches('/'), "/ready" | "/v1/ready");
         // A simulated node gets no signals.
-        let is_gated = matches!(request.path().trim_end_matches('/'), "/ready" | "/v1/ready")
-            && inner.settings.environment.execution != Execution::Inline;
+        let is_gated =
+            (is_grpc || is_http) && inner.settings.environment.execution != Execution::Inline;
         if !is_gated {
             return self.api.handle(request).await;
         }
         let response = self.api.handle(request.clone()).await;
-        if response.status() == 200 && inner.signals.pass(&*inner.clock).await {
+        // Every gRPC response has status 200.
+        let is_ready = response.status() == 200 && (is_http || inner.unready().is_none());
+        if is_ready && inner.signals.pass(&*inner.clock).await {
             return self.api.handle(request).await;
         }
         response
@@ -65,5 +90,9 @@ impl Handler for NodeHandler {
 
     fn refuse(&self, status: u16, message: &str) -> Response {
         self.api.refuse(status, message)
+    }
+
+    fn refuse_body(&self, head: &Request, status: u16, message: &str) -> Response {
+        self.api.refuse_body(head, status, message)
     }
 }

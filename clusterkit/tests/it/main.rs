@@ -21,6 +21,9 @@ mod etcd;
 mod etcd_server;
 mod fitness;
 mod forwarding;
+mod grpc;
+#[path = "../../../tests/grpc_client.rs"]
+mod grpc_client;
 mod hooks;
 mod input;
 mod killed;

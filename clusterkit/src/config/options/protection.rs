@@ -25,7 +25,7 @@ pub(crate) enum Protection {
     Secured(Option<Token>),
 }
 
-/// How a secured node receives clients.
+/// How a node receives clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reception {
     /// Whether unauthenticated callers may read the state of the cluster.
@@ -34,6 +34,9 @@ pub(crate) struct Reception {
     pub(crate) plain_reads: bool,
     /// The files with the certificate for clients, and its key.
     pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+    /// Whether the gRPC services for clients are served.
+    #[cfg(feature = "grpc")]
+    pub(crate) grpc: bool,
 }
 
 impl Settings {
@@ -84,6 +87,14 @@ impl Options {
     /// For monitoring that cannot use TLS. Everything else stays encrypted.
     pub fn plain_reads(mut self) -> Self {
         self.reception.plain_reads = true;
+        self
+    }
+
+    /// Sets whether the node serves gRPC on its port: `clusterkit.v1.Cluster`, health and reflection, with the same
+    /// authorization as HTTP. Default false, which leaves these paths to the application's service.
+    #[cfg(feature = "grpc")]
+    pub fn grpc(mut self, on: bool) -> Self {
+        self.reception.grpc = on;
         self
     }
 

@@ -213,6 +213,14 @@ variables! {
         |it, value| if value.is_true()? { it.open_reads() } else { it };
     "CLUSTERKIT_PLAIN_READS" "true|false" "Whether the health and the metrics of a secured node can be read over plain HTTP",
         |it, value| if value.is_true()? { it.plain_reads() } else { it };
+    "CLUSTERKIT_GRPC" "true|false" "Whether the node serves gRPC to clients on its port. Needs the feature `grpc`",
+        |it, value| match value.is_true()? {
+            #[cfg(feature = "grpc")]
+            true => it.grpc(true),
+            #[cfg(not(feature = "grpc"))]
+            true => return Err(value.refuse("false in a build without the feature `grpc`")),
+            false => it,
+        };
 }
 
 impl Options {
