@@ -80,7 +80,7 @@ pub struct ControlStats {
     pub applied_index: u64,
     /// Number of other Raft members.
     pub peers: u64,
-    /// The voters.
+    /// The voters. Empty on an external control plane, and until a new node has received the Raft membership.
     pub voters: Vec<RaftId>,
     /// How many voters respond to this leader, itself included. `None` on other nodes.
     pub answering: Option<usize>,

@@ -58,12 +58,14 @@ impl Verdict {
 }
 
 /// The Raft voters, and whether a quorum of them is reachable.
+///
+/// Both lists are empty on an external control plane, and on a starting node that has not received the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs, reason = "nodes build it for each request")]
 pub struct Votes {
     /// The voters.
     pub voters: Vec<RaftId>,
-    /// Whether a quorum currently supports a leader.
+    /// Whether a quorum, or the external control plane, currently supports a leader.
     #[doc(alias = "has_quorum")]
     pub have_majority: bool,
     /// The non-voting members that replicate the Raft log and can replace a lost voter.
@@ -129,8 +131,14 @@ impl Status {
         let least = copies.iter().min().copied().unwrap_or_default();
         let up = votes.voters.iter().filter(|&&voter| state.is_live(voter));
         let spare_votes = up.count().saturating_sub(votes.voters.len() / 2 + 1);
-        let spare_votes = if votes.have_majority { spare_votes } else { 0 };
         let spare_copies = least.saturating_sub(state.config().min_in_sync as usize);
+        // While Raft replaces its only voter, it lists both nodes as standbys.
+        let has_voters = !votes.voters.is_empty() || !votes.standbys.is_empty();
+        let may_fail = match (votes.have_majority, has_voters) {
+            (false, _) => 0,
+            (true, false) => spare_copies,
+            (true, true) => spare_votes.min(spare_copies),
+        };
         let mut status = Self {
             verdict: Verdict::Unavailable,
             since: None,
@@ -141,8 +149,8 @@ impl Status {
             short,
             unserved: count(|outage| !outage.is_read_only()),
             read_only: count(Outage::is_read_only),
-            may_fail: spare_votes.min(spare_copies),
-            is_limited_by_voters: !votes.have_majority || spare_votes < spare_copies,
+            may_fail,
+            is_limited_by_voters: has_voters && (!votes.have_majority || may_fail < spare_copies),
         };
         let down = |counts: &dyn Fn(RaftId) -> bool| -> Vec<&Arc<Node>> {
             let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
@@ -153,7 +161,11 @@ impl Status {
         let mut live = state.nodes().filter(|node| node.status.is_live());
         let unhealthy = live.find_map(|node| Some((node, state.unhealthy_report(node.raft_id)?)));
         let last_change = state.events().next_back().map(|event| event.at);
-        if !votes.have_majority {
+        if !votes.have_majority && !has_voters {
+            status.text = String::from("no leader responds to this node");
+            let next = "check that this node can reach the control plane and the other nodes";
+            status.next = Some(next.into());
+        } else if !votes.have_majority {
             let voters = down(&|node| votes.voters.contains(&node));
             status.text = String::from("no majority of the voters answers this node");
             status.next = Some(match voters.is_empty() {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::id::RaftId;
+use clusterkit_core::operation::unsettled;
 use clusterkit_core::pause::Work;
 use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
@@ -171,4 +172,36 @@ fn the_status_counts_the_copies_that_writes_need() {
     assert_eq!(status.text, text);
     let next = "other nodes get replicas of the partitions below min_in_sync in 5 min, unless the node returns";
     assert_eq!(status.next.as_deref(), Some(next));
+}
+
+#[test]
+fn without_voters_only_the_replicas_limit_the_failures() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    let status = |world: &World, have_majority, standbys: &[u64]| {
+        let votes = Votes {
+            voters: Vec::new(),
+            have_majority,
+            standbys: standbys.iter().copied().map(RaftId).collect(),
+        };
+        Status::of(&world.state, &votes, AT)
+    };
+    let limits = |it: &Status| (it.verdict, it.may_fail, it.is_limited_by_voters);
+    let settled = status(&world, true, &[]);
+    assert_eq!(limits(&settled), (Verdict::Healthy, 2, false));
+    assert_eq!(settled.next, None);
+    assert_eq!(unsettled(&world.state), None);
+
+    // The control plane is unreachable, or this is an observer that has no Raft log yet.
+    let alone = status(&world, false, &[]);
+    assert_eq!(limits(&alone), (Verdict::Unavailable, 0, false));
+    assert_eq!(alone.text, "no leader responds to this node");
+    assert!(!alone.next.unwrap().contains("voter"));
+
+    // Raft is replacing its only voter.
+    let joint = status(&world, true, &[1, 2]);
+    assert_eq!(limits(&joint), (Verdict::Healthy, 0, true));
+
+    world.down(&[3]);
+    let degraded = status(&world, true, &[]);
+    assert_eq!(limits(&degraded), (Verdict::Degraded, 1, false));
 }
