@@ -5,7 +5,8 @@
 //! partitions; `docs/hashing.md` defines the algorithms with test vectors. [`crate::topology`] maps
 //! partitions to nodes. The JSON form of the description is in `clusterkit-http::api`.
 
-use alloc::string::String;
+use alloc::format;
+use alloc::string::{String, ToString};
 use core::fmt;
 use core::num::NonZeroU32;
 use core::str::FromStr;
@@ -18,8 +19,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::{ConfigError, PARTITIONS_MAX};
 use crate::id::PartitionId;
 
+mod conformance;
+mod custom;
 #[cfg(test)]
 mod tests;
+
+pub use conformance::check_hasher;
+pub use custom::CustomHash;
 
 /// The format of partition names outside Rust, in `printf` notation.
 pub const PARTITION_FORMAT: &str = "partition-%d";
@@ -29,6 +35,8 @@ pub const PARTITION_FORMAT: &str = "partition-%d";
 /// The names on the wire, in text and in options are those of [`HashAlgorithm::as_str`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
+// A lookup branches on a plain tag, and need not decode a niche of `CustomHash` first.
+#[repr(u8)]
 pub enum HashAlgorithm {
     /// XXH3 with 64 bits and seed 0, reduced by multiply-shift. The default.
     #[default]
@@ -44,13 +52,16 @@ pub enum HashAlgorithm {
     /// The first 8 bytes of SHA-256 as a big-endian integer, reduced by multiply-shift.
     #[serde(rename = "sha256")]
     Sha256,
+    /// The [`KeyHasher`] of an application.
+    #[serde(rename = "custom")]
+    Custom(CustomHash),
 }
 
 impl HashAlgorithm {
-    /// Every algorithm of this version.
+    /// Every built-in algorithm of this version.
     pub const ALL: [Self; 4] = [Self::Xxh3_64, Self::Md5, Self::Fnv1a32, Self::Sha256];
 
-    /// Returns the name on the wire.
+    /// Returns the name on the wire. For a custom hash it returns `custom`, and `Display` has the whole name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,13 +69,23 @@ impl HashAlgorithm {
             Self::Md5 => "md5",
             Self::Fnv1a32 => "fnv1a_32",
             Self::Sha256 => "sha256",
+            Self::Custom(_) => "custom",
         }
     }
 
     /// Returns the hash of `key`; the 32-bit algorithms leave the upper half zero.
+    ///
+    /// # Panics
+    /// For a custom hash without its [function](CustomHash::has_function).
     #[must_use]
     #[inline]
     pub fn hash(self, key: &[u8]) -> u64 {
+        self.hash_key(key)
+    }
+
+    // Takes a reference, so that a lookup does not copy the space of a `CustomHash`.
+    #[inline]
+    fn hash_key(&self, key: &[u8]) -> u64 {
         match self {
             Self::Xxh3_64 => xxh3_64(key),
             Self::Md5 => {
@@ -76,15 +97,18 @@ impl HashAlgorithm {
                 let [a, b, c, d, e, f, g, h, ..] = <[u8; 32]>::from(Sha256::digest(key));
                 u64::from_be_bytes([a, b, c, d, e, f, g, h])
             }
+            Self::Custom(custom) => custom.hash_key(key),
         }
     }
 
     /// Returns the method that maps a hash of this algorithm to a partition number.
     #[must_use]
+    #[inline]
     pub const fn reduction(self) -> Reduction {
         match self {
             Self::Xxh3_64 | Self::Sha256 => Reduction::MultiplyShift,
             Self::Md5 | Self::Fnv1a32 => Reduction::Modulo,
+            Self::Custom(custom) => custom.reduction,
         }
     }
 
@@ -93,7 +117,7 @@ impl HashAlgorithm {
     pub const fn seed(self) -> Option<u64> {
         match self {
             Self::Xxh3_64 => Some(0),
-            Self::Md5 | Self::Fnv1a32 | Self::Sha256 => None,
+            Self::Md5 | Self::Fnv1a32 | Self::Sha256 | Self::Custom(_) => None,
         }
     }
 
@@ -101,7 +125,7 @@ impl HashAlgorithm {
     #[must_use]
     pub const fn encoding(self) -> &'static str {
         match self {
-            Self::Xxh3_64 => "uint64",
+            Self::Xxh3_64 | Self::Custom(_) => "uint64",
             Self::Md5 => "big_endian_uint32",
             Self::Fnv1a32 => "uint32",
             Self::Sha256 => "big_endian_uint64",
@@ -111,14 +135,17 @@ impl HashAlgorithm {
 
 impl fmt::Display for HashAlgorithm {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+        match self {
+            Self::Custom(custom) => fmt::Display::fmt(custom, f),
+            built_in => f.pad(built_in.as_str()),
+        }
     }
 }
 
 impl FromStr for HashAlgorithm {
     type Err = ConfigError;
 
-    /// Parses the name on the wire.
+    /// Parses the name of a built-in algorithm.
     ///
     /// # Errors
     /// [`ConfigError`] naming the known algorithms.
@@ -211,7 +238,7 @@ struct Named {
 
 impl From<HashConfig> for Named {
     fn from(config: HashConfig) -> Self {
-        let algorithm = String::from(config.name());
+        let algorithm = config.to_string();
         Self { algorithm }
     }
 }
@@ -224,15 +251,27 @@ impl TryFrom<Named> for HashConfig {
     }
 }
 
+/// The published name: [`HashConfig::name`], but with the identity of a custom hash.
+impl fmt::Display for HashConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let suffix = if self.key_groups { "+groups" } else { "" };
+        f.pad(&format!("{}{suffix}", self.algorithm))
+    }
+}
+
 impl FromStr for HashConfig {
     type Err = ConfigError;
 
     /// Parses the published name: see [`HashConfig::name`].
     fn from_str(name: &str) -> Result<Self, ConfigError> {
-        let algorithm = name.strip_suffix("+groups");
+        let stripped = name.strip_suffix("+groups");
+        let name = stripped.unwrap_or(name);
         Ok(Self {
-            algorithm: algorithm.unwrap_or(name).parse()?,
-            key_groups: algorithm.is_some(),
+            algorithm: match name.starts_with(custom::PREFIX) {
+                true => HashAlgorithm::Custom(String::from(name).try_into()?),
+                false => name.parse()?,
+            },
+            key_groups: stripped.is_some(),
         })
     }
 }
@@ -255,7 +294,7 @@ impl HashConfig {
     }
 
     /// Returns the published name: that of the algorithm, with the suffix `+groups` if there are key groups. So a
-    /// client that does not support them rejects the cluster.
+    /// client that does not support them rejects the cluster. Only `Display` has the whole name of a custom hash.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match (self.algorithm, self.key_groups) {
@@ -264,6 +303,7 @@ impl HashConfig {
             (HashAlgorithm::Md5, true) => "md5+groups",
             (HashAlgorithm::Fnv1a32, true) => "fnv1a_32+groups",
             (HashAlgorithm::Sha256, true) => "sha256+groups",
+            (HashAlgorithm::Custom(_), true) => "custom+groups",
         }
     }
 
@@ -290,7 +330,8 @@ impl HashConfig {
         Partitioner::new(*self, partition_count).map(|_| ())
     }
 
-    /// Returns the description with which a client in another language can compute partitions.
+    /// Returns the description with which a client in another language can compute partitions. Its `algorithm` is
+    /// [`Self::name`].
     #[must_use]
     pub const fn describe(&self, partition_count: u32) -> HashDescription<'static> {
         HashDescription {
@@ -326,7 +367,8 @@ pub struct HashDescription<'a> {
 }
 
 impl HashDescription<'_> {
-    /// Returns the partitioner for this description.
+    /// Returns the partitioner for this description. That of a custom hash lacks the
+    /// [function](CustomHash::has_function).
     ///
     /// # Errors
     /// [`ConfigError`] when this version does not know the algorithm, or knows it with another encoding,
@@ -399,25 +441,39 @@ impl Partitioner {
     }
 
     /// Returns the hash of `key`.
+    ///
+    /// # Panics
+    /// For a custom hash without its [function](CustomHash::has_function).
     #[must_use]
     #[inline]
     pub fn hash(&self, key: &[u8]) -> u64 {
-        self.config.algorithm.hash(self.config.hashed(key))
+        self.config.algorithm.hash_key(self.config.hashed(key))
     }
 
     /// Returns the partition of `key`.
+    ///
+    /// # Panics
+    /// For a custom hash without its [function](CustomHash::has_function), or one that returns no valid partition.
     #[must_use]
     #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
-        let reduction = self.config.algorithm.reduction();
-        reduction.apply(self.hash(key), self.count)
+        let key = self.config.hashed(key);
+        self.config.algorithm.partition(key, self.count)
+    }
+
+    /// Supplies the function of the custom hash, if `own` is that hash.
+    pub(crate) fn supply(&mut self, own: CustomHash) {
+        if self.config.algorithm.custom() == Some(own) {
+            self.config.algorithm = HashAlgorithm::Custom(own);
+        }
     }
 }
 
-/// A hash algorithm supplied by the application, for clusters that publish an algorithm of the same name.
+/// A hash algorithm supplied by the application. Every node and client of a cluster gets it by its option `key_hasher`.
 ///
 /// [`HashAlgorithm`] implements this trait. An implementation must be a pure function of the key and the
 /// same on every machine and in every version of the application. If it changes, keys are no longer found.
+/// It must accept any bytes as a key. [`check_hasher`] tests an implementation.
 ///
 /// ```
 /// use core::num::NonZeroU32;
@@ -438,8 +494,8 @@ impl Partitioner {
 /// assert_eq!(hasher.partition(b"\x21orders", count), hasher.partition(b"\x21users", count));
 /// ```
 pub trait KeyHasher: fmt::Debug + Send + Sync {
-    /// Returns the name under which the algorithm is published: 1 to 64 bytes, not one of
-    /// [`HashAlgorithm::ALL`].
+    /// Returns the name under which the algorithm is published: 1 to 64 ASCII letters, digits, `_`, `-` or `.`, and not
+    /// one of [`HashAlgorithm::ALL`].
     fn name(&self) -> &str;
 
     /// Returns the hash of `key`.
@@ -457,14 +513,25 @@ pub trait KeyHasher: fmt::Debug + Send + Sync {
 
 impl KeyHasher for HashAlgorithm {
     fn name(&self) -> &str {
-        self.as_str()
+        match self {
+            Self::Custom(custom) => custom.name(),
+            built_in => built_in.as_str(),
+        }
     }
 
     fn hash(&self, key: &[u8]) -> u64 {
-        Self::hash(*self, key)
+        self.hash_key(key)
     }
 
     fn reduction(&self) -> Reduction {
         Self::reduction(*self)
+    }
+
+    #[inline]
+    fn partition(&self, key: &[u8], count: NonZeroU32) -> PartitionId {
+        match self {
+            Self::Custom(custom) => custom.partition(key, count),
+            built_in => Self::reduction(*built_in).apply(built_in.hash_key(key), count),
+        }
     }
 }

@@ -9,7 +9,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::config::ConfigError;
-use crate::hash::{HashConfig, Partitioner};
+use crate::hash::{CustomHash, HashConfig, Partitioner};
 use crate::id::{ClusterId, Epoch, NodeId, PartitionId, RaftId};
 use crate::node::Node;
 
@@ -367,6 +367,23 @@ impl Topology {
         self
     }
 
+    /// Returns the snapshot with the function of its custom hash, if `own` is that hash. Otherwise it is unchanged.
+    #[must_use]
+    pub fn with_key_hasher(mut self, own: CustomHash) -> Self {
+        self.partitioner.supply(own);
+        self
+    }
+
+    /// Tells whether this snapshot can map keys to partitions. Those of a running node or a client always can.
+    ///
+    /// One that was built from a document or a state with a custom hash needs [`Self::with_key_hasher`] first. Lookups
+    /// by partition work without that.
+    #[must_use]
+    pub fn can_locate(&self) -> bool {
+        let custom = self.partitioner.config().algorithm.custom();
+        custom.is_none_or(|custom| custom.has_function())
+    }
+
     /// Returns the cluster's identity.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
@@ -415,6 +432,9 @@ impl Topology {
     }
 
     /// Returns the partition of `key`.
+    ///
+    /// # Panics
+    /// Unless [`Self::can_locate`].
     #[must_use]
     #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
@@ -425,6 +445,9 @@ impl Topology {
     ///
     /// # Errors
     /// [`LookupError::NoPrimary`] while no in-sync member of its partition is up.
+    ///
+    /// # Panics
+    /// Unless [`Self::can_locate`].
     #[inline]
     pub fn locate(&self, key: &[u8]) -> Result<Location<'_>, LookupError> {
         self.location(self.partition(key))

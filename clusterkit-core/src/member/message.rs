@@ -64,7 +64,7 @@ pub struct Wanted {
     pub cluster_name: Option<String>,
     /// The number of partitions.
     pub partition_count: Option<u32>,
-    /// How keys are mapped to partitions.
+    /// How keys are mapped to partitions. `None` accepts any built-in algorithm, but no custom hash.
     pub hash: Option<HashAlgorithm>,
     /// Whether the cluster must have key groups.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
@@ -100,6 +100,10 @@ impl Wanted {
             .or_else(|| {
                 let found = &config.partition_count;
                 differs("partition_count", self.partition_count.as_ref(), found)
+            })
+            .or_else(|| {
+                let own = self.hash.and_then(HashAlgorithm::custom);
+                config.hash.algorithm.check_key_hasher(own).err()
             })
             .or_else(|| differs("hash", self.hash.as_ref(), &config.hash.algorithm))
             .or_else(|| {

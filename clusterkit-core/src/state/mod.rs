@@ -412,7 +412,7 @@ impl ClusterState {
     }
 
     /// Builds the published topology, as seen by the member `this`. Before the cluster is bootstrapped, the
-    /// topology has no nodes and one partition without a primary.
+    /// topology has no nodes and one partition without a primary. With a custom hash, see [`Topology::can_locate`].
     ///
     /// # Panics
     /// Never on a state that [`Self::check_invariants`] accepts.

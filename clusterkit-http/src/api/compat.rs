@@ -303,7 +303,7 @@ pub struct ClusterConfigDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct HashConfigDocument {
-    /// `md5`, `xxh3_64`, `fnv1a_32` or `sha256`.
+    /// `md5`, `xxh3_64`, `fnv1a_32`, `sha256`, or a name that begins with `custom:`.
     pub algorithm: String,
     /// The bits of the digest that are used as a number.
     pub encoding: String,

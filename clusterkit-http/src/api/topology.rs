@@ -162,7 +162,7 @@ impl HashConfigDocument {
         // Clients of the Go releases know only MD5. Their document contains only the fields that they know.
         let is_legacy = hash.algorithm == HashAlgorithm::Md5;
         Self {
-            algorithm: description.algorithm.to_owned(),
+            algorithm: hash.to_string(),
             encoding: description.encoding.to_owned(),
             format: description.format.to_owned(),
             modulo: description.modulo,
@@ -235,7 +235,7 @@ impl From<&Topology> for TopologyDocument {
 }
 
 impl TopologyDocument {
-    /// Returns the topology that this document describes.
+    /// Returns the topology that this document describes. With a custom hash, see [`Topology::can_locate`].
     ///
     /// # Errors
     /// [`ConfigError`] naming the first invalid field: an unknown hash algorithm, arrays of different lengths,
