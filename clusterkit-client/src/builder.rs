@@ -1,15 +1,17 @@
 //! [`ClientBuilder`]: the settings of a client, and its first contact with the cluster.
 
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use clusterkit_core::config::ConfigError;
+use clusterkit_core::hash::{CustomHash, KeyHasher};
 use tokio::time::sleep;
 
 use crate::client::CallDefaults;
 use crate::follow::{Intervals, follow};
-use crate::shared::{Shared, ask};
+use crate::shared::{Shared, ask, with_key_hasher};
 use crate::tasks::Follower;
 use crate::{
     Client, ConnectError, DefaultRouting, ExponentialRetry, HttpSource, HttpSourceLimits,
@@ -31,6 +33,7 @@ pub struct ClientBuilder {
     defaults: CallDefaults,
     intervals: Intervals,
     seeds_within: Duration,
+    key_hasher: Option<Result<CustomHash, ConfigError>>,
 }
 
 impl ClientBuilder {
@@ -51,6 +54,7 @@ impl ClientBuilder {
                 verify: Duration::from_secs(30),
             },
             seeds_within: Duration::ZERO,
+            key_hasher: None,
         }
     }
 
@@ -104,6 +108,13 @@ impl ClientBuilder {
         Ok(self.source(source))
     }
 
+    /// Sets the application's hash of keys, for a cluster whose nodes have the same one. With another hasher than the
+    /// cluster's, or without it, [`connect`](Self::connect) fails with [`ConnectError::Incompatible`].
+    pub fn key_hasher(mut self, hasher: &'static (impl KeyHasher + RefUnwindSafe)) -> Self {
+        self.key_hasher = Some(CustomHash::new(hasher));
+        self
+    }
+
     /// Sets the policy that chooses nodes. Default [`DefaultRouting`].
     pub fn routing(mut self, routing: impl RoutingPolicy) -> Self {
         self.routing = Arc::new(routing);
@@ -139,6 +150,7 @@ impl ClientBuilder {
     /// Nothing is left behind when the future is dropped.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         self.validate()?;
+        let key_hasher = self.key_hasher.transpose()?;
         let until = clock::deadline(self.seeds_within);
         let mut pauses = ExponentialBuilder::new()
             .with_min_delay(Duration::from_millis(20))
@@ -146,9 +158,9 @@ impl ClientBuilder {
             .with_jitter()
             .without_max_times()
             .build();
-        let topology = loop {
+        let (address, topology) = loop {
             let mut failures = match ask(&*self.source, &self.seeds, None, |_| true).await {
-                Ok(Some((_, topology))) => break topology,
+                Ok(Some(found)) => break found,
                 // Without a known topology a source must not respond "unchanged"; treat it as no response.
                 Ok(None) => Vec::new(),
                 Err(failures) => failures,
@@ -169,6 +181,8 @@ impl ClientBuilder {
             }
             sleep(pause).await;
         };
+        let topology = with_key_hasher(&topology, key_hasher, &address)
+            .map_err(|source| ConnectError::Incompatible { source })?;
         let shared = Arc::new(Shared::new(topology, self.source, self.seeds));
         let follower = Follower::spawn(follow(Arc::clone(&shared), self.intervals));
         Ok(Client::new(

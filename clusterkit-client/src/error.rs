@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{Epoch, NodeId, PartitionId};
+use clusterkit_core::text::describe;
 
 use crate::{CallFailure, SourceError};
 
@@ -51,7 +52,7 @@ pub enum ConnectError {
         /// The last failure of each seed, in the order of the seeds.
         failures: Vec<NodeFailure>,
     },
-    /// The cluster cannot be used by this version of the client. A retry cannot help.
+    /// The cluster cannot be used by this version of the client, or with its key hasher. A retry cannot help.
     #[error("the cluster cannot be used by this client")]
     Incompatible {
         /// The reason, with the address of the node.
@@ -62,7 +63,7 @@ pub enum ConnectError {
 impl fmt::Debug for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Incompatible { source } => write!(f, "{self}: {source}"),
+            Self::Incompatible { .. } => f.write_str(&describe(self)),
             Self::Config(_) | Self::NoSeedAnswered { .. } => write!(f, "{self}"),
         }
     }

@@ -54,7 +54,7 @@ pub use builder::ClientBuilder;
 pub use call::Call;
 pub use client::Client;
 pub use clusterkit_core::config::ConfigError;
-pub use clusterkit_core::hash::HashAlgorithm;
+pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction};
 pub use clusterkit_core::id::{ClusterId, DiskId, Epoch, Incarnation, NodeId, PartitionId, RaftId};
 pub use clusterkit_core::merge;
 pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::Epoch;
 use clusterkit_core::topology::Topology;
 use futures_util::StreamExt;
@@ -96,8 +97,15 @@ impl Shared {
             if age(next) <= age(&current) {
                 return false;
             }
+            let own = current.partitioner().config().algorithm.custom();
+            match with_key_hasher(next, own, address) {
+                Ok(next) => self.topology.store(next),
+                Err(error) => {
+                    outcome = Err(error);
+                    return false;
+                }
+            }
             tracing::debug!(epoch = %next.epoch(), address, "topology changed");
-            self.topology.store(Arc::clone(next));
             *version += 1;
             true
         });
@@ -162,6 +170,27 @@ impl Shared {
         }
         addresses
     }
+}
+
+/// Returns the `topology` from `address` with the client's key hasher, so that no source needs to know the hasher.
+pub(crate) fn with_key_hasher(
+    topology: &Arc<Topology>,
+    own: Option<CustomHash>,
+    address: &str,
+) -> Result<Arc<Topology>, SourceError> {
+    // The topology of an embedded node has the function already.
+    if own.is_some() || !topology.can_locate() {
+        let algorithm = topology.partitioner().config().algorithm;
+        let checked = algorithm.check_key_hasher(own);
+        checked.map_err(|source| SourceError::Incompatible {
+            address: address.to_owned(),
+            source,
+        })?;
+    }
+    Ok(match own {
+        Some(own) => Arc::new(Topology::clone(topology).with_key_hasher(own)),
+        None => Arc::clone(topology),
+    })
 }
 
 /// Queries `addresses` in order and returns the first topology that is `enough`. The next request
