@@ -202,6 +202,9 @@ impl RaftControlPlane {
             state,
             Arc::clone(&options.wall_clock),
         ));
+        if let Some(own) = options.key_hasher {
+            view.set_key_hasher(own);
+        }
         let writer = Writer::start(Arc::clone(&storage), options.execution).map_err(|source| {
             OpenError::Storage(StorageError::Io {
                 path: storage.location(),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::config::ConfigError;
+use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::time::UnixMillis;
 
@@ -92,6 +93,8 @@ pub struct RaftOptions {
     pub execution: Execution,
     /// The source of wall-clock time. Default: the system clock.
     pub wall_clock: Arc<dyn WallClock>,
+    /// The function for the topologies of a cluster with this custom hash. Default none.
+    pub key_hasher: Option<CustomHash>,
 }
 
 impl RaftOptions {
@@ -119,6 +122,7 @@ impl RaftOptions {
             seeds: Vec::new(),
             execution: Execution::default(),
             wall_clock: Arc::new(SystemWallClock),
+            key_hasher: None,
         }
     }
 

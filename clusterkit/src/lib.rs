@@ -83,7 +83,7 @@ pub use clusterkit_core::event::{
     RebalanceCompleted, RebalanceStarted, Role, WorkPaused, WorkResumed,
 };
 pub use clusterkit_core::explain;
-pub use clusterkit_core::hash::HashAlgorithm;
+pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction, check_hasher};
 pub use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
 pub use clusterkit_core::hooks::{EventsMissed, HookKind};
 pub use clusterkit_core::id::{

@@ -406,6 +406,7 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         }),
         false => Ok(text.as_bytes().to_vec()),
     };
+    let path = |key: &[u8]| format!("/v1/locate?key={}", escape_bytes(key));
     let Some(key) = &args.key else {
         let (_, topology) = topology(cluster).await?;
         for (number, line) in std::io::stdin().lock().lines().enumerate() {
@@ -413,8 +414,13 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
                 line.map_err(|error| Failure::Refused(format!("line {}: {error}", number + 1)))?;
             let without_bom = line.strip_prefix('\u{feff}').filter(|_| number == 0);
             let line = without_bom.unwrap_or(&line);
-            let partition = topology.partition(&read(line)?);
-            let found = LocateDocument::new(&topology, partition);
+            let key = read(line)?;
+            // Only the nodes have the function of a custom hash.
+            let found = match topology.can_locate() {
+                true => LocateDocument::new(&topology, topology.partition(&key)),
+                false => cluster.get(&path(&key)).await?.read,
+            };
+            let partition = found.partition;
             if cluster.format == Format::Json {
                 let found = serde_json::to_string(&found);
                 say(found.map_err(|error| Failure::Refused(error.to_string()))?);
@@ -430,8 +436,7 @@ pub(crate) async fn locate(cluster: &Cluster, args: &LocateArgs) -> Result<Answe
         }
         return Ok(Answer::Yes);
     };
-    let path = format!("/v1/locate?key={}", escape_bytes(&read(key)?));
-    let found: Document<LocateDocument> = cluster.get(&path).await?;
+    let found: Document<LocateDocument> = cluster.get(&path(&read(key)?)).await?;
     cluster.show(&found, |it| {
         let rows = it.holders.iter().map(|holder| {
             let services = holder.services.iter();

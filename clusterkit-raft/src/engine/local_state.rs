@@ -8,6 +8,7 @@ use bytes::Bytes;
 use clusterkit_core::command::{Applied, Command, Rejected};
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::explain::PlanHistory;
+use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::{LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 
@@ -87,6 +88,11 @@ impl LocalState {
     /// Makes the topology that of the member `me`. The node calls this before `ExternalLog::belongs`.
     pub fn set_member(&self, me: RaftId) {
         self.views.set_member(me);
+    }
+
+    /// Gives the topologies the function of their custom hash. Only the first call has an effect.
+    pub fn set_key_hasher(&self, own: CustomHash) {
+        self.views.set_key_hasher(own);
     }
 
     /// Returns the last published view.

@@ -4,13 +4,15 @@
 //! of Raft change. This module also decides when this node may act as the leader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 use clusterkit_core::control::{Leadership, View};
 use clusterkit_core::explain::PlanHistory;
+use clusterkit_core::hash::CustomHash;
 use clusterkit_core::id::{LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
+use clusterkit_core::topology::Topology;
 use tokio::sync::watch;
 
 use crate::options::WallClock;
@@ -28,6 +30,8 @@ pub(crate) struct ViewCell {
     /// A leader that Raft does not report yet. Takes precedence until `role` has caught up.
     early: Mutex<Role>,
     clock: Arc<dyn WallClock>,
+    /// The state has only the identity of a custom hash. The topology gets its function from here.
+    key_hasher: OnceLock<CustomHash>,
 }
 
 /// The leadership that Raft reports. This node may not be ready to act as the leader yet.
@@ -60,6 +64,7 @@ impl ViewCell {
             role: Mutex::default(),
             early: Mutex::default(),
             clock,
+            key_hasher: OnceLock::new(),
         }
     }
 
@@ -86,9 +91,25 @@ impl ViewCell {
     pub(crate) fn set_member(&self, this: RaftId) {
         self.publish(|view| {
             self.this.store(this.0, Ordering::Relaxed);
-            view.topology = Arc::new(view.state.topology(this));
+            view.topology = self.with_key_hasher(view.state.topology(this));
             true
         });
+    }
+
+    /// Gives this and all later topologies the function of their custom hash.
+    pub(crate) fn set_key_hasher(&self, own: CustomHash) {
+        self.key_hasher.get_or_init(|| own);
+        self.publish(|view| {
+            view.topology = self.with_key_hasher(Topology::clone(&view.topology));
+            true
+        });
+    }
+
+    fn with_key_hasher(&self, topology: Topology) -> Arc<Topology> {
+        Arc::new(match self.key_hasher.get() {
+            Some(own) => topology.with_key_hasher(*own),
+            None => topology,
+        })
     }
 
     /// Publishes `state` and `role` in one view, if either changed. Calls must not overlap.
@@ -115,7 +136,7 @@ impl ViewCell {
             if !same {
                 let this = RaftId(self.this.load(Ordering::Relaxed));
                 let next = state.topology_after(&view.state, &view.topology, this);
-                view.topology = Arc::new(next);
+                view.topology = self.with_key_hasher(next);
             }
             view.state = Arc::clone(state);
             view.plans = plans.clone();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::config::{ClusterConfig, ConfigError, NODES_MAX};
-use clusterkit_core::hash::HashAlgorithm;
+use clusterkit_core::hash::{CustomHash, HashAlgorithm};
 use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
@@ -33,6 +33,7 @@ use crate::service::handlers::{Answerer, Answerers, Program};
 mod control;
 #[cfg(feature = "clap")]
 mod flags;
+mod key_hasher;
 mod protection;
 #[cfg(test)]
 mod tests;
@@ -74,6 +75,7 @@ pub struct Options {
     config: ClusterConfig,
     is_min_in_sync_set: bool,
     fixed: Fixed,
+    key_hasher: Option<Result<CustomHash, ConfigError>>,
     services: BTreeMap<String, String>,
     zone: String,
     weight: u32,
@@ -232,6 +234,7 @@ impl Options {
             config: ClusterConfig::default(),
             is_min_in_sync_set: false,
             fixed: Fixed::default(),
+            key_hasher: None,
             services: BTreeMap::new(),
             zone: String::new(),
             weight: 1,
@@ -706,6 +709,9 @@ impl Options {
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
         let mut config = self.config.clone();
         config.name = clean(&config.name).to_owned();
+        let mut fixed = self.fixed.clone();
+        fixed.hash = self.chosen_hash()?;
+        config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
         config.validate()?;
         let timing = self.profile.timing();
         timing.validate()?;
@@ -729,7 +735,7 @@ impl Options {
             expect: self.expect,
             directory,
             config,
-            fixed: self.fixed.clone(),
+            fixed,
             services,
             zone: clean(&self.zone).to_owned(),
             weight: self.weight,

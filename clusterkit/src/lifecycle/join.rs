@@ -10,9 +10,10 @@ use clusterkit_core::member::message::{JoinRequest, Refusal, Wanted};
 use clusterkit_core::member::{
     ANSWER_LIMIT, Ask, Asking, NoReply, PeerReply, PeerRequest, ROUND_PAUSE,
 };
+use clusterkit_core::state::ClusterState;
 use clusterkit_raft::transport::PeerAddress;
 
-use crate::error::JoinError;
+use crate::error::{JoinError, StartError};
 use crate::member::inner::Inner;
 
 /// Returns the settings that the cluster of this node must have.
@@ -25,6 +26,17 @@ pub(crate) fn wanted(inner: &Inner) -> Wanted {
         hash: fixed.hash,
         key_groups: inner.settings.config.hash.key_groups,
     }
+}
+
+/// Checks the key hasher of this node against its own state, if that shows the cluster. The leader checks it too, but
+/// a node can restart without a leader, or as the leader.
+pub(crate) fn check_key_hasher(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
+    if state.cluster().is_none() {
+        return Ok(());
+    }
+    let own = inner.settings.config.hash.algorithm.custom();
+    let checked = state.config().hash.algorithm.check_key_hasher(own);
+    checked.map_err(|error| StartError::Join(refused(Refusal::Mismatch, error.to_string())))
 }
 
 /// Sends join requests to `seeds`, and to the leader that they name, until this node is admitted or permanently

@@ -24,6 +24,7 @@ mod forwarding;
 mod grpc;
 #[path = "../../../tests/grpc_client.rs"]
 mod grpc_client;
+mod hasher;
 mod hooks;
 mod input;
 mod killed;

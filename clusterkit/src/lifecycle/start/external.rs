@@ -20,7 +20,7 @@ use super::reminder::Reminder;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member, save};
-use crate::lifecycle::join::{is_transient, request_admission, wanted};
+use crate::lifecycle::join::{check_key_hasher, is_transient, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
 use crate::member::inner::Inner;
@@ -73,7 +73,9 @@ impl<'a> Entering<'a> {
 
     async fn enter(&self) -> Result<Task<()>, Aborted> {
         let identity = self.inner.local.identity();
-        let found = self.state.view().state.cluster();
+        let state = Arc::clone(&self.state.view().state);
+        check_key_hasher(self.inner, &state)?;
+        let found = state.cluster();
         match identity.cluster.zip(identity.raft_id) {
             Some((cluster, _)) if is_unformed(self.inner) && found != Some(cluster) => {
                 Err(Aborted::JoinAsNew(Forget::Cluster(Vec::new())))
@@ -244,6 +246,9 @@ fn context(inner: &Inner) -> EngineContext {
     context.execution = settings.environment.execution;
     context.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
     context.state = Arc::new(LocalState::new(Arc::clone(&context.wall_clock)));
+    if let Some(own) = settings.config.hash.algorithm.custom() {
+        context.state.set_key_hasher(own);
+    }
     context
 }
 

@@ -25,7 +25,7 @@ use crate::config::address::HostPort;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member};
-use crate::lifecycle::join::{is_transient, request_admission, wanted};
+use crate::lifecycle::join::{check_key_hasher, is_transient, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
 use crate::member::driver;
@@ -90,6 +90,7 @@ pub(super) async fn resume(
     begin_generation(inner, raft_id)?;
     open_control(inner, cluster, raft_id).await?;
     steps.ended("opening the Raft log");
+    check_key_hasher(inner, &inner.view().state)?;
     let view = inner.view();
     if raft_id == RaftId::BOOTSTRAP && view.state.cluster().is_none() {
         // The previous process died while it bootstrapped the cluster, so no other node can have joined.
@@ -288,6 +289,7 @@ async fn open_control(
     let met = met.iter().map(ToString::to_string);
     let seeds = inner.settings.seeds.iter().map(ToString::to_string);
     options.seeds = met.chain(seeds).collect();
+    options.key_hasher = inner.settings.config.hash.algorithm.custom();
     options.execution = inner.settings.environment.execution;
     options.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
     let transport: Arc<dyn Transport> = Arc::<Routes>::clone(&inner.transport);

@@ -11,7 +11,7 @@ use super::outcome::{Aborted, abandon};
 use super::reminder::Reminder;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::save;
-use crate::lifecycle::join::{is_transient, refused};
+use crate::lifecycle::join::{check_key_hasher, is_transient, refused};
 use crate::lifecycle::timing::Steps;
 use crate::member::inner::Inner;
 
@@ -29,6 +29,7 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Abort
         announced(inner).await?;
         steps.ended("announcing the process");
         catch_up(inner).await?;
+        check_key_hasher(inner, &inner.view().state)?;
         steps.ended("receiving the Raft log");
         Ok(())
     };
