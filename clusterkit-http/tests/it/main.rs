@@ -18,6 +18,7 @@ mod grpc;
 #[path = "../../../tests/grpc_client.rs"]
 mod grpc_client;
 mod grpc_watch;
+mod http2;
 mod links;
 mod net;
 mod operations;

@@ -43,8 +43,8 @@ const FOREIGN: &[&str] = &[
     "anyhow",
 ];
 
-/// The end of the path of files that connect our crates with `tower`. All its services have the types of `http`.
-const INTEROP: &str = "/tower.rs";
+/// The ends of the paths of files that connect our crates with `tower`. All its services have the types of `http`.
+const INTEROP: &[&str] = &["/tower.rs", "/src/http2.rs"];
 
 /// Crates whose public signatures are checked. Binaries have none.
 const LIBRARIES: &[&str] = &[
@@ -130,7 +130,8 @@ pub(super) fn check(path: &str, content: &str, reexported: &BTreeSet<String>) ->
                 findings: Vec::new(),
             };
             surface.items(&file.items, &Imports::default());
-            let may = |finding: &Finding| path.ends_with(INTEROP) && finding.rule == "foreign";
+            let is_interop = INTEROP.iter().any(|end| path.ends_with(end));
+            let may = |finding: &Finding| is_interop && finding.rule == "foreign";
             surface.findings.retain(|finding| !may(finding));
             surface.findings
         }
