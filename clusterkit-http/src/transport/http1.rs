@@ -1,0 +1,139 @@
+//! [`HttpTransport`]: sends RPCs to other nodes as `POST /peer/v1/<kind>` over HTTP/1.1.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit_core::id::{ClusterId, RaftId};
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
+use tokio::time::timeout;
+
+use super::linked::Links;
+use super::rpc::{self, Identity, REQUEST_TIMEOUT, failure, refusal};
+use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
+use crate::net::{Network, TcpNetwork};
+
+/// The HTTP implementation of [`Transport`]. Clones share pools and identity.
+#[derive(Clone, Debug)]
+pub struct HttpTransport {
+    /// For Raft requests, heartbeats and probes. Its connections are separate, so that forwarded proposals never delay
+    /// a heartbeat.
+    consensus: HttpClient,
+    /// For proposals that are forwarded to the leader, joins and identification.
+    forwarded: HttpClient,
+    /// For application messages, which may be large and frequent.
+    application: HttpClient,
+    /// The fast path for most application messages.
+    links: Arc<Links>,
+    identity: Identity,
+}
+
+impl HttpTransport {
+    /// Creates a transport without a cluster. `limits` apply to each of its three connection pools.
+    #[must_use]
+    pub fn new(limits: &ClientLimits) -> Self {
+        Self::over(&TcpNetwork::shared(), limits)
+    }
+
+    /// The same as [`new`](Self::new), but connects over `network`.
+    #[must_use]
+    pub fn over(network: &Arc<dyn Network>, limits: &ClientLimits) -> Self {
+        Self {
+            consensus: HttpClient::over(Arc::clone(network), limits.clone()),
+            forwarded: HttpClient::over(Arc::clone(network), limits.clone()),
+            application: HttpClient::over(Arc::clone(network), limits.clone()),
+            links: Arc::default(),
+            identity: Identity::default(),
+        }
+    }
+
+    /// Sets the cluster and the id of this node. All later requests contain them, and peers in other clusters
+    /// refuse these requests.
+    pub fn identify(&self, cluster: ClusterId, raft_id: RaftId) {
+        self.identity.set(cluster, raft_id);
+        self.links.forget(|_| true);
+    }
+
+    /// Closes the idle connections to `address`. Call this when the peer has stopped.
+    pub fn forget(&self, address: &str) {
+        self.consensus.forget(address);
+        self.forwarded.forget(address);
+        self.application.forget(address);
+        self.links.forget(|at| at == address);
+    }
+
+    /// Opens new connections from now on, because this node presents a new certificate.
+    pub fn forget_all(&self) {
+        self.consensus.forget_all();
+        self.forwarded.forget_all();
+        self.application.forget_all();
+        self.links.forget(|_| true);
+    }
+
+    /// Returns the headers of a request to `to`.
+    #[cfg(feature = "grpc")]
+    pub(super) fn headers(&self, to: &PeerAddress) -> rpc::Headers {
+        self.identity.headers(to)
+    }
+
+    fn request(&self, to: &PeerAddress, kind: RpcKind, body: Bytes) -> HttpRequest {
+        let request = rpc::request(kind, self.identity.headers(to), body);
+        let request = request.expecting(rpc::expect(to));
+        match rpc::needs_new_connection(to, kind) {
+            true => request.header("connection", "close"),
+            false => request,
+        }
+    }
+
+    const fn client(&self, kind: RpcKind) -> &HttpClient {
+        match kind {
+            RpcKind::Propose | RpcKind::Join | RpcKind::Identify => &self.forwarded,
+            RpcKind::Program => &self.application,
+            _ => &self.consensus,
+        }
+    }
+
+    async fn exchange(
+        &self,
+        to: &PeerAddress,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<HttpResponse, HttpError> {
+        let client = self.client(kind);
+        if kind == RpcKind::Program {
+            let head = || self.request(to, kind, Bytes::new());
+            let sent = timeout(REQUEST_TIMEOUT, self.links.send(client, to, head, &body)).await;
+            let timed_out = |_| HttpError::Timeout {
+                address: to.address.clone(),
+                after: REQUEST_TIMEOUT,
+            };
+            if let Some(response) = sent.map_err(timed_out)?? {
+                return Ok(response);
+            }
+        }
+        Box::pin(client.send(&to.address, self.request(to, kind, body))).await
+    }
+}
+
+#[async_trait]
+impl Transport for HttpTransport {
+    async fn send(
+        &self,
+        to: &PeerAddress,
+        kind: RpcKind,
+        body: Bytes,
+    ) -> Result<Bytes, TransportError> {
+        match self.exchange(to, kind, body).await {
+            Ok(response) if response.is_success() => Ok(response.into_body()),
+            Ok(response) => {
+                let error = refusal(to.clone(), &response);
+                if matches!(error, TransportError::Refused { .. }) {
+                    // A stale address may have led to another node. Retries must not keep that connection alive.
+                    self.client(kind).forget(&to.address);
+                }
+                Err(error)
+            }
+            Err(error) => Err(failure(to.clone(), error)),
+        }
+    }
+}
