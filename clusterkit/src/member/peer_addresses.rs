@@ -1,43 +1,93 @@
 //! The addresses of members: those in the Raft log, and newer ones that other nodes have named.
 //!
 //! `clusterkit_core::member::Addresses` has the rules. Every request to a member goes through [`Routes`],
-//! which uses the newer address until the Raft log contains it.
+//! which uses the newer address until the Raft log contains it, and the transport that the options select.
 
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::Addresses;
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::Node;
 use clusterkit_core::state::ClusterState;
-use clusterkit_http::transport::HttpTransport;
+use clusterkit_http::client::ClientLimits;
+use clusterkit_http::net::Network;
+#[cfg(feature = "grpc")]
+use clusterkit_http::transport::GrpcTransport;
+use clusterkit_http::transport::{FramedTransport, HttpTransport, PeerTransport};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
 /// A transport that sends each request to the current address of its receiver.
 #[derive(Debug)]
 pub(crate) struct Routes {
-    http: HttpTransport,
+    sender: Sender,
     found: RwLock<Addresses>,
 }
 
+#[derive(Debug)]
+enum Sender {
+    Http(HttpTransport),
+    #[cfg(feature = "grpc")]
+    Grpc(GrpcTransport),
+    Custom(FramedTransport),
+}
+
+/// Checks that this build has `transport`, and that it can protect the traffic of a secured node.
+pub(crate) fn check(transport: &PeerTransport, is_secured: bool) -> Result<(), ConfigError> {
+    let (given, limit) = match transport {
+        PeerTransport::Grpc if !cfg!(feature = "grpc") => {
+            ("grpc", "http in a build without the feature `grpc`")
+        }
+        PeerTransport::Custom(_) if is_secured => (
+            "custom",
+            "http or grpc on a secured node, because a custom transport does not authenticate members: implement \
+             `net::Network` to carry the cluster's TLS",
+        ),
+        _ => return Ok(()),
+    };
+    Err(ConfigError::new("peer_transport", given, limit))
+}
+
 impl Routes {
-    pub(crate) fn new(http: HttpTransport) -> Self {
+    /// `transport` must have passed [`check`].
+    pub(crate) fn new(transport: &PeerTransport, network: &Arc<dyn Network>) -> Self {
+        let limits = ClientLimits::default();
+        let sender = match transport {
+            #[cfg(feature = "grpc")]
+            PeerTransport::Grpc => Sender::Grpc(GrpcTransport::over(network, &limits)),
+            PeerTransport::Custom(custom) => {
+                Sender::Custom(FramedTransport::new(Arc::clone(custom)))
+            }
+            _ => Sender::Http(HttpTransport::over(network, &limits)),
+        };
         Self {
-            http,
+            sender,
             found: RwLock::default(),
         }
     }
 
     /// Sets the identity of this node, which every request contains from then on.
     pub(crate) fn identify(&self, cluster: ClusterId, raft_id: RaftId) {
-        self.http.identify(cluster, raft_id);
+        match &self.sender {
+            Sender::Http(http) => http.identify(cluster, raft_id),
+            #[cfg(feature = "grpc")]
+            Sender::Grpc(grpc) => grpc.identify(cluster, raft_id),
+            Sender::Custom(custom) => custom.identify(cluster, raft_id),
+        }
     }
 
     /// Opens new connections from now on, because this node presents a new certificate.
     pub(crate) fn reconnect(&self) {
-        self.http.forget_all();
+        match &self.sender {
+            Sender::Http(http) => http.forget_all(),
+            #[cfg(feature = "grpc")]
+            Sender::Grpc(grpc) => grpc.forget_all(),
+            // Only secured nodes have certificates.
+            Sender::Custom(_) => {}
+        }
     }
 
     /// Records where a member was found, unless `state` knows that process already. Returns whether the address is new.
@@ -81,7 +131,13 @@ impl Transport for Routes {
             let found = self.found.read().unwrap_or_else(PoisonError::into_inner);
             Some(PeerAddress::member(id, &**found.found(id)?))
         });
-        self.http
+        let transport: &dyn Transport = match &self.sender {
+            Sender::Http(http) => http,
+            #[cfg(feature = "grpc")]
+            Sender::Grpc(grpc) => grpc,
+            Sender::Custom(custom) => custom,
+        };
+        transport
             .send(found.as_ref().unwrap_or(to), kind, body)
             .await
     }

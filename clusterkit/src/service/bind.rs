@@ -1,12 +1,15 @@
-//! Binds the ports of a node. `server.rs` serves them.
+//! Binds the ports of a node, and the inbox of a custom transport. `server.rs` serves them.
+
+use std::error::Error;
 
 use bytes::Bytes;
 use clusterkit_core::id::DiskId;
 use clusterkit_core::member::IDENTIFY_LIMIT;
 use clusterkit_core::member::joining::{Greeting, Peer};
 use clusterkit_core::text::describe;
+use clusterkit_http::client::ClientLimits;
 use clusterkit_http::server::Server;
-use clusterkit_http::transport::HttpTransport;
+use clusterkit_http::transport::{HttpTransport, Inbox, PeerTransport};
 use clusterkit_raft::storage::Storage;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport};
 
@@ -17,7 +20,6 @@ use crate::member::codec::decode;
 /// Binds the port of the node. If a process on a copy of the data directory `disk` has the port, the error says so.
 pub(crate) async fn bind(
     settings: &Settings,
-    transport: &HttpTransport,
     storage: &dyn Storage,
     disk: Option<DiskId>,
 ) -> Result<Server, StartError> {
@@ -27,7 +29,7 @@ pub(crate) async fn bind(
         Err(error) => Box::new(error),
     };
     let here = settings.listen.clone().or_loopback().to_string();
-    Err(match identify_listener(transport, &here).await {
+    Err(match identify_listener(settings, &here).await {
         Some(original) if Some(original.disk) == disk => {
             duplicate_directory_error(storage, &original)
         }
@@ -57,8 +59,7 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
              INSECURE_NETWORK; a proxy must forward it to {own}"
         ),
         Err(error) => {
-            let cause =
-                std::error::Error::source(&error).map_or_else(|| error.to_string(), describe);
+            let cause = error.source().map_or_else(|| error.to_string(), describe);
             tracing::info!(
                 "not listening on raft_addr {peer} ({cause}): a proxy or NAT must forward it to {own}"
             );
@@ -67,8 +68,29 @@ pub(crate) async fn add_peer_port(server: Server, settings: &Settings, is_secure
     server
 }
 
-/// Returns the node that listens at `address`, if there is one.
-async fn identify_listener(transport: &HttpTransport, address: &str) -> Option<Peer> {
+/// Lets `server` also handle the requests that a custom transport receives for `address`.
+pub(crate) async fn add_inbox(
+    server: Server,
+    transport: &PeerTransport,
+    address: &str,
+) -> Result<Server, StartError> {
+    let PeerTransport::Custom(custom) = transport else {
+        return Ok(server);
+    };
+    let failed = |source: Box<dyn Error + Send + Sync>| StartError::Bind {
+        address: format!("{address} with the custom transport"),
+        source,
+    };
+    let attached = Inbox::attach(server).await;
+    let (server, inbox) = attached.map_err(|error| failed(error.into()))?;
+    let listening = custom.listen(address, inbox).await;
+    listening.map_err(|error| failed(error.into()))?;
+    Ok(server)
+}
+
+/// Returns the node that listens on the port `address`, if there is one. Every node serves HTTP there.
+async fn identify_listener(settings: &Settings, address: &str) -> Option<Peer> {
+    let transport = HttpTransport::over(&settings.environment.network, &ClientLimits::default());
     let (peer, kind) = (PeerAddress::seed(address), RpcKind::Identify);
     let asked = transport.send(&peer, kind, Bytes::new());
     let answer = tokio::time::timeout(IDENTIFY_LIMIT, asked)
