@@ -1,0 +1,173 @@
+//! [`Receiver`]: the real server and peer endpoint of a node, in front of a handler that does what each request orders.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit_core::adjust::{Adjustment, MayStop};
+use clusterkit_core::command::{Applied, Expected};
+use clusterkit_core::control::{ControlPlane, View};
+use clusterkit_core::explain::PreviewId;
+use clusterkit_core::id::{ClusterId, NodeId, PartitionId, RaftId};
+use clusterkit_core::operation::Operation;
+use clusterkit_core::security::Proof;
+use clusterkit_core::text::describe;
+use clusterkit_http::api::Problem;
+use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
+use clusterkit_http::api::v1::{ExplainDocument, PlansDocument, RebalanceDocument, StatusDocument};
+use clusterkit_http::backend::{Backend, NodeInfo, PeerIdentity};
+use clusterkit_http::routes::{ApiLimits, ClusterApi};
+use clusterkit_http::server::{RunningServer, Server, ServerLimits};
+use clusterkit_http::transport::PeerTransport;
+use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
+use tokio::sync::watch;
+
+use crate::service::bind::add_inbox;
+
+pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
+pub(super) const MEMBER: RaftId = RaftId(1);
+
+/// What the receiver does with a request. It is the first byte of the body.
+#[derive(Clone, Copy)]
+pub(super) enum Order {
+    /// Respond with [`echo`].
+    Echo,
+    /// The same, but only after [`Receiver::release`].
+    Stall,
+    Refuse,
+    Fail,
+}
+
+impl Order {
+    /// Returns the body of a request with this order.
+    pub(super) fn with(self, payload: impl AsRef<[u8]>) -> Bytes {
+        [&[self as u8], payload.as_ref()].concat().into()
+    }
+
+    fn is_in(self, body: &[u8]) -> bool {
+        body.first() == Some(&(self as u8))
+    }
+}
+
+/// Returns the response to a request: its kind and its body, or nothing for an empty body.
+pub(super) fn echo(kind: RpcKind, body: &[u8]) -> Bytes {
+    match body.is_empty() {
+        true => Bytes::new(),
+        false => [kind.as_str().as_bytes(), body].concat().into(),
+    }
+}
+
+pub(super) struct Receiver {
+    server: RunningServer,
+    script: Script,
+}
+
+impl Receiver {
+    pub(super) async fn start(transport: &PeerTransport, address: &str) -> Result<Self, String> {
+        let server = Server::bind(address).await.map_err(|it| describe(&it))?;
+        let server = add_inbox(server, transport, address).await;
+        let server = server.map_err(|it| describe(&it))?;
+        let script = Script::default();
+        let api = ClusterApi::new(Arc::new(script.clone()), ApiLimits::default());
+        let server = server.serve(Arc::new(api), ServerLimits::default());
+        Ok(Self { server, script })
+    }
+
+    /// Waits until the handler has got this request.
+    pub(super) async fn received(&self, kind: RpcKind, body: &Bytes) {
+        let (mut received, request) = (self.script.received.subscribe(), (kind, body.clone()));
+        // `self` has the sender, so the channel stays open.
+        let _ = received.wait_for(|all| all.contains(&request)).await;
+    }
+
+    pub(super) fn has_received(&self, kind: RpcKind, body: &Bytes) -> bool {
+        self.script
+            .received
+            .borrow()
+            .contains(&(kind, body.clone()))
+    }
+
+    pub(super) fn has_no_duplicate(&self) -> Result<(), String> {
+        let all = self.script.received.borrow();
+        match (0..all.len()).find(|&at| all[..at].contains(&all[at])) {
+            Some(at) => Err(format!("a `{}` request was handled twice", all[at].0)),
+            None => Ok(()),
+        }
+    }
+
+    /// Lets the stalled requests with `body` continue.
+    pub(super) fn release(&self, body: &Bytes) {
+        self.script
+            .released
+            .send_modify(|all| all.push(body.clone()));
+    }
+
+    /// Closes all connections, without responses.
+    pub(super) async fn crash(self) {
+        self.server.shutdown(Duration::ZERO).await;
+    }
+}
+
+#[derive(Clone, Default)]
+struct Script {
+    /// The requests with a body. A transport may send empty ones of its own, as gRPC does on a new connection.
+    received: watch::Sender<Vec<(RpcKind, Bytes)>>,
+    released: watch::Sender<Vec<Bytes>>,
+}
+
+#[async_trait]
+impl PeerHandler for Script {
+    async fn handle(&self, _: &Proof, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
+        if !body.is_empty() {
+            self.received
+                .send_modify(|all| all.push((kind, body.clone())));
+        }
+        if Order::Stall.is_in(&body) {
+            let mut released = self.released.subscribe();
+            let _ = released.wait_for(|all| all.contains(&body)).await;
+        }
+        let text = String::from("as ordered");
+        if Order::Refuse.is_in(&body) {
+            Err(PeerError::Refused { reason: text })
+        } else if Order::Fail.is_in(&body) {
+            Err(PeerError::Unavailable { detail: text })
+        } else {
+            Ok(echo(kind, &body))
+        }
+    }
+}
+
+fn only_peers() -> ! {
+    unreachable!("invariant: the suite sends only peer requests")
+}
+
+/// The peer endpoint needs only the first three methods.
+#[async_trait]
+#[rustfmt::skip]
+impl Backend for Script {
+    fn control(&self) -> Option<Arc<dyn ControlPlane>> { None }
+    fn peer(&self) -> Arc<dyn PeerHandler> { Arc::new(self.clone()) }
+    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER), raft_id: Some(MEMBER) } }
+
+    fn info(&self) -> NodeInfo { only_peers() }
+    fn unready_because(&self) -> Option<String> { only_peers() }
+    fn unhealthy_because(&self) -> Option<String> { only_peers() }
+    fn unsettled_because(&self) -> Option<String> { only_peers() }
+    fn has_majority(&self) -> bool { only_peers() }
+    fn status(&self, _: &View) -> StatusDocument { only_peers() }
+    fn operations(&self) -> (Vec<Operation>, Option<bool>) { only_peers() }
+    async fn join(&self, _: JoinDocument) -> Result<JoinReplyDocument, Problem> { only_peers() }
+    async fn drain(&self, _: &NodeId, _: bool, _: bool, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn remove(&self, _: &NodeId, _: bool, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn rebalance(&self, _: bool, _: Option<&str>) -> Result<RebalanceDocument, Problem> { only_peers() }
+    async fn apply_rebalance(&self, _: PreviewId, _: Option<&str>) -> Result<RebalanceDocument, Problem> { only_peers() }
+    async fn preview(&self, _: &Adjustment) -> Result<RebalanceDocument, Problem> { only_peers() }
+    async fn adjust(&self, _: &Adjustment, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn write_data(&self, _: String, _: Option<Arc<[u8]>>, _: Expected, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+    async fn give_up(&self, _: &[NodeId], _: bool) -> Result<Vec<PartitionId>, Problem> { only_peers() }
+    async fn may_stop(&self, _: &[NodeId]) -> Result<MayStop, Problem> { only_peers() }
+    async fn explain(&self, _: Option<PartitionId>, _: Option<&NodeId>) -> Result<ExplainDocument, Problem> { only_peers() }
+    async fn plans(&self) -> Result<PlansDocument, Problem> { only_peers() }
+    async fn cancel(&self, _: &Operation, _: Option<&str>) -> Result<Applied, Problem> { only_peers() }
+}

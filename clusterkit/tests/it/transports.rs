@@ -1,0 +1,354 @@
+//! The peer transports: the conformance suite, and clusters of real nodes over gRPC and a custom transport.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
+use clusterkit::testing::{TestCluster, check_transport};
+use clusterkit::transport::{
+    CustomTransport, Inbox, PeerAddress, PeerTransport, RpcKind, TransportError,
+};
+use clusterkit::{
+    Answerer, ClusterKit, Environment, Grant, Options, Profile, RaftId, Token, describe,
+};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_util::io::InspectWriter;
+
+use crate::support::{LIMIT, options};
+
+/// A request on the [`Bus`], with the channel for its response.
+type Message = (Bytes, oneshot::Sender<Bytes>);
+
+/// A message bus with one subscriber per address, written with the public API alone.
+#[derive(Clone, Debug, Default)]
+struct Bus {
+    topics: Arc<Mutex<BTreeMap<String, mpsc::UnboundedSender<Message>>>>,
+    subscribers: Arc<Mutex<JoinSet<()>>>,
+}
+
+#[async_trait]
+impl CustomTransport for Bus {
+    async fn listen(&self, address: &str, inbox: Inbox) -> io::Result<()> {
+        let (topic, mut messages) = mpsc::unbounded_channel::<Message>();
+        self.topics.lock().unwrap().insert(address.into(), topic);
+        self.subscribers.lock().unwrap().spawn(async move {
+            let respond = async |(request, response): Message| {
+                let _ = response.send(inbox.handle(request).await);
+            };
+            let mut running = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    biased;
+                    () = inbox.closed() => return,
+                    Some(message) = messages.recv() => running.push(respond(message)),
+                    Some(()) = running.next() => {}
+                }
+            }
+        });
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        to: &PeerAddress,
+        _: RpcKind,
+        request: Bytes,
+    ) -> Result<Bytes, TransportError> {
+        let response = self.publish(to, request)?.await;
+        response.map_err(|lost| TransportError::Interrupted {
+            peer: to.clone(),
+            source: lost.into(),
+        })
+    }
+}
+
+impl Bus {
+    fn publish(
+        &self,
+        to: &PeerAddress,
+        request: Bytes,
+    ) -> Result<oneshot::Receiver<Bytes>, TransportError> {
+        let (response, responded) = oneshot::channel();
+        let topic = self.topics.lock().unwrap().get(&to.address).cloned();
+        match topic.is_some_and(|topic| topic.send((request, response)).is_ok()) {
+            true => Ok(responded),
+            false => Err(TransportError::Unreachable {
+                peer: to.clone(),
+                source: "no subscriber".into(),
+            }),
+        }
+    }
+}
+
+#[tokio::test]
+async fn http_grpc_and_a_custom_transport_pass_the_conformance_suite() {
+    let bus = Bus::default().into();
+    for transport in [PeerTransport::Http, PeerTransport::Grpc, bus] {
+        let checked = check_transport(|| transport.clone()).await;
+        checked.unwrap_or_else(|violation| panic!("{transport:?}: {violation}"));
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Flaw {
+    DropsAKind,
+    Truncates,
+    OneAtATime,
+    KeepsStaleResponses,
+    NoUnreachable,
+    Duplicates,
+    Retries,
+    LostIsUnreachable,
+    KeepsTheFirstInbox,
+}
+
+/// A [`Bus`] with a bug.
+#[derive(Clone, Debug)]
+struct Broken {
+    bus: Bus,
+    flaw: Flaw,
+    /// A connection with the responses that have not been read.
+    connection: Arc<tokio::sync::Mutex<VecDeque<oneshot::Receiver<Bytes>>>>,
+}
+
+#[async_trait]
+impl CustomTransport for Broken {
+    async fn listen(&self, address: &str, inbox: Inbox) -> io::Result<()> {
+        let is_known = self.bus.topics.lock().unwrap().contains_key(address);
+        match self.flaw {
+            Flaw::KeepsTheFirstInbox if is_known => Ok(()),
+            _ => self.bus.listen(address, inbox).await,
+        }
+    }
+
+    async fn send(
+        &self,
+        to: &PeerAddress,
+        kind: RpcKind,
+        request: Bytes,
+    ) -> Result<Bytes, TransportError> {
+        let send = || self.bus.send(to, kind, request.clone());
+        match self.flaw {
+            Flaw::DropsAKind if kind == RpcKind::Reverted => std::future::pending().await,
+            Flaw::Truncates => {
+                let part = request.slice(..request.len().min(4 << 20));
+                self.bus.send(to, kind, part).await
+            }
+            Flaw::OneAtATime => {
+                let _turn = self.connection.lock().await;
+                send().await
+            }
+            Flaw::KeepsStaleResponses if kind == RpcKind::Append => {
+                let mut unread = self.connection.lock().await;
+                unread.push_back(self.bus.publish(to, request.clone())?);
+                let response = (&mut unread[0]).await.unwrap();
+                unread.pop_front();
+                Ok(response)
+            }
+            Flaw::Duplicates if kind == RpcKind::Vote => send().await.and(send().await),
+            flaw => match (flaw, send().await) {
+                (Flaw::NoUnreachable, Err(TransportError::Unreachable { peer, source })) => {
+                    Err(TransportError::Interrupted { peer, source })
+                }
+                (Flaw::LostIsUnreachable, Err(TransportError::Interrupted { peer, source })) => {
+                    Err(TransportError::Unreachable { peer, source })
+                }
+                (Flaw::Retries, Err(TransportError::Interrupted { .. })) => send().await,
+                (_, result) => result,
+            },
+        }
+    }
+}
+
+/// The clock is paused, so that a transport that hangs costs no time.
+#[tokio::test(start_paused = true)]
+async fn the_conformance_suite_names_the_rule_that_a_broken_transport_violates() {
+    for (flaw, rule) in [
+        (Flaw::DropsAKind, "every kind"),
+        (Flaw::Truncates, "large bodies"),
+        (Flaw::OneAtATime, "does not block a heartbeat"),
+        (Flaw::KeepsStaleResponses, "a cancelled request"),
+        (Flaw::NoUnreachable, "without a node is unreachable"),
+        (Flaw::Duplicates, "at most once"),
+        (Flaw::Retries, "neither retried"),
+        (Flaw::LostIsUnreachable, "nor reported as unreachable"),
+        (Flaw::KeepsTheFirstInbox, "a restarted node"),
+    ] {
+        let broken = Broken {
+            bus: Bus::default(),
+            flaw,
+            connection: Arc::default(),
+        };
+        let violation = check_transport(|| broken.clone()).await.unwrap_err();
+        assert!(violation.rule.contains(rule), "{flaw:?}: {violation}");
+    }
+}
+
+/// TCP that counts the connections that one node opens, by their first bytes.
+#[derive(Clone, Debug, Default)]
+struct Tap {
+    http1: Arc<AtomicUsize>,
+    http2: Arc<AtomicUsize>,
+}
+
+impl Tap {
+    /// Returns whether the node has used HTTP/1.1, and whether HTTP/2.
+    fn used(&self) -> (bool, bool) {
+        let is_used = |count: &AtomicUsize| count.load(Ordering::SeqCst) > 0;
+        (is_used(&self.http1), is_used(&self.http2))
+    }
+}
+
+#[async_trait]
+impl Network for Tap {
+    async fn connect(&self, to: &Destination<'_>) -> io::Result<(BoxStream, Proof)> {
+        let (stream, proof) = TcpNetwork::default().connect(to).await?;
+        let mut unseen = Some(self.clone());
+        let stream = InspectWriter::new(stream, move |bytes: &[u8]| {
+            let Some(tap) = unseen.take() else { return };
+            // The connection preface, or the ALPN list in a TLS ClientHello.
+            let alpn = b"\x02h2\x08http/1.1";
+            let is_http2 = bytes.starts_with(b"PRI * HTTP/2")
+                || bytes.windows(alpn.len()).any(|it| it == alpn);
+            let count = if is_http2 { tap.http2 } else { tap.http1 };
+            count.fetch_add(1, Ordering::SeqCst);
+        });
+        Ok((Box::new(stream), proof))
+    }
+
+    async fn bind(&self, host: &str, port: u16) -> io::Result<Box<dyn Listener>> {
+        TcpNetwork::default().bind(host, port).await
+    }
+
+    fn is_own(&self, host: &str) -> bool {
+        TcpNetwork::default().is_own(host)
+    }
+
+    fn address_toward(&self, host: &str, port: u16) -> Option<IpAddr> {
+        TcpNetwork::default().address_toward(host, port)
+    }
+}
+
+struct Echo;
+
+#[async_trait]
+impl Answerer for Echo {
+    async fn answer(&self, _: RaftId, message: Bytes) -> Result<Bytes, String> {
+        Ok(message)
+    }
+}
+
+/// Forms a cluster of three nodes, each with a [`Tap`].
+async fn form(
+    change: impl Fn(usize, Options) -> Options + Send + Sync + 'static,
+) -> (TestCluster, [Tap; 3]) {
+    let taps = <[Tap; 3]>::default();
+    let networks = taps.clone();
+    let cluster = TestCluster::start_with(3, move |number, options| {
+        let mut environment = Environment::default();
+        environment.network = Arc::new(networks[number - 1].clone());
+        let options = options.environment(environment).profile(Profile::Wan);
+        change(number, options.partitions(8).answer("echo", Echo))
+    });
+    (cluster.await.unwrap(), taps)
+}
+
+/// Every node writes through Raft, and sends a message to every other one.
+async fn exercise(cluster: &TestCluster, round: &str) {
+    for node in cluster.running() {
+        let key = format!("{round}/{}", node.node_id());
+        node.set_data(&key, &b"written"[..]).await.unwrap();
+        for other in cluster
+            .running()
+            .filter(|it| it.node_id() != node.node_id())
+        {
+            other.read_barrier().await.unwrap();
+            assert!(
+                other.get_data(&key).is_some(),
+                "{key} on {}",
+                other.node_id()
+            );
+            let topology = node.topology();
+            let member = topology.nodes().iter().find(|it| it.id == *other.node_id());
+            let message = Bytes::from(key.clone());
+            let response = node.ask(member.unwrap().raft_id, "echo", message, LIMIT);
+            assert_eq!(response.await.unwrap(), key);
+        }
+    }
+}
+
+async fn restart(cluster: &mut TestCluster, number: usize) {
+    cluster.stop(number).await;
+    cluster.restart(number).await.unwrap();
+    cluster.settled().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_over_a_custom_transport_opens_no_connection() {
+    let bus = Bus::default();
+    let (mut cluster, taps) = form(move |_, options| options.peer_transport(bus.clone())).await;
+    exercise(&cluster, "formed").await;
+    restart(&mut cluster, 3).await;
+    exercise(&cluster, "restarted").await;
+    cluster.shutdown().await;
+    assert_eq!(taps.map(|tap| tap.used()), [(false, false); 3]);
+}
+
+/// Nodes 1 and 2 use gRPC. Node 3 uses HTTP/1.1, and switches in a restart.
+async fn mixed_cluster(token: Option<Token>) {
+    let grpc_nodes = Arc::new(AtomicUsize::new(2));
+    let switched = Arc::clone(&grpc_nodes);
+    let (mut cluster, taps) = form(move |number, options| {
+        let options = token.iter().fold(options, Options::token);
+        options.peer_transport(match number <= switched.load(Ordering::SeqCst) {
+            true => PeerTransport::Grpc,
+            false => PeerTransport::Http,
+        })
+    })
+    .await;
+    exercise(&cluster, "mixed").await;
+    let (only_grpc, only_http) = ((false, true), (true, false));
+    let used = taps.each_ref().map(Tap::used);
+    assert_eq!(used, [only_grpc, only_grpc, only_http]);
+
+    grpc_nodes.store(3, Ordering::SeqCst);
+    restart(&mut cluster, 3).await;
+    exercise(&cluster, "switched").await;
+    assert_eq!(taps[2].used(), (true, true));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_grpc_and_with_http_form_one_cluster() {
+    mixed_cluster(None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_grpc_and_with_http_form_one_secured_cluster() {
+    mixed_cluster(Some(Token::generate(Grant::Join).unwrap())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_secured_node_refuses_a_custom_transport() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = || options("node-1", dir.path());
+    let assert_refused = async |options: Options| {
+        let started = ClusterKit::start(options.peer_transport(Bus::default())).await;
+        let error = describe(&started.unwrap_err());
+        let expected = "peer_transport is `custom`, must be http or grpc on a secured node";
+        assert!(error.starts_with(expected), "{error}");
+    };
+    assert_refused(options().secure()).await;
+    let node = ClusterKit::start(options().secure()).await.unwrap();
+    node.shutdown().await;
+    // Only the data directory says that this node is secured.
+    assert_refused(options()).await;
+}
