@@ -110,6 +110,7 @@ pub use clusterkit_http::metrics::Metric;
 pub use clusterkit_http::net;
 #[cfg(feature = "tower")]
 pub use clusterkit_http::tower::{Body, BodyError, Endpoints};
+pub use clusterkit_http::transport;
 pub use clusterkit_raft::{Execution, disk, storage};
 pub use clusterkit_tls::{Token, TokenError};
 pub use config::environment::{Entropy, Environment};

@@ -3,6 +3,8 @@
 //! Its nodes are real: they use disks, sockets and Raft. Only the links between them can be cut. To test an application under
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
+mod transport;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -24,6 +26,7 @@ use crate::config::options::Options;
 use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
+pub use transport::{TransportViolation, check_transport};
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -198,7 +198,7 @@ impl Connection {
 }
 
 /// Splits `host:port`. An empty host means this machine.
-fn split_address(address: &str) -> Result<(&str, u16), HttpError> {
+pub(crate) fn split_address(address: &str) -> Result<(&str, u16), HttpError> {
     let refused = || HttpError::Invalid {
         field: "address",
         value: address.to_owned(),

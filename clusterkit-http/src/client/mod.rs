@@ -23,6 +23,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
 use crate::net::{DnsCache, Expect, Network, TcpNetwork};
+#[cfg(feature = "grpc")]
+pub(crate) use connection::split_address;
 use connection::{Connection, SendFailure};
 pub use error::HttpError;
 pub use events::{ServerEvent, ServerEvents};

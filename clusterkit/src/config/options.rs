@@ -16,6 +16,7 @@ use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_core::text::clean;
 use clusterkit_http::net::{DnsCache, Network};
+use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::disk::{Directory, OsDirectory};
 use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
@@ -27,6 +28,7 @@ use crate::config::profile::{
     BLOCKED_LIMITS, Profile, STOP_LIMIT, STOP_LIMITS, Timing, check_time, grace,
 };
 use crate::hooks::{HookSettings, Hooks, Subscriber};
+use crate::member::peer_addresses;
 use crate::ownership::program_store::ProgramStore;
 use crate::service::handlers::{Answerer, Answerers, Program};
 
@@ -66,6 +68,7 @@ pub struct Options {
     address: String,
     advertise: Option<String>,
     peer_address: Option<String>,
+    peer_transport: PeerTransport,
     name: Option<String>,
     seeds: Vec<String>,
     bootstrap: Option<bool>,
@@ -113,6 +116,7 @@ pub struct Settings {
     pub(crate) listen: HostPort,
     pub(crate) advertise: Option<HostPort>,
     pub(crate) peer_address: Option<HostPort>,
+    pub(crate) peer_transport: PeerTransport,
     pub(crate) name: String,
     pub(crate) seeds: Vec<HostPort>,
     pub(crate) bootstrap: Option<bool>,
@@ -225,6 +229,7 @@ impl Options {
             address: address.into(),
             advertise: None,
             peer_address: None,
+            peer_transport: PeerTransport::default(),
             name: None,
             seeds: Vec::new(),
             bootstrap: None,
@@ -298,6 +303,13 @@ impl Options {
     /// With `:port`, the host is that of the address that the node announces.
     pub fn peer_address(mut self, address: impl Into<String>) -> Self {
         self.peer_address = Some(address.into());
+        self
+    }
+
+    /// Sets how this node sends RPCs to other nodes: a [`PeerTransport`], or your own
+    /// [`CustomTransport`](crate::transport::CustomTransport), which a secured node refuses. Default HTTP/1.1.
+    pub fn peer_transport(mut self, transport: impl Into<PeerTransport>) -> Self {
+        self.peer_transport = transport.into();
         self
     }
 
@@ -718,6 +730,10 @@ impl Options {
         let directory = self.directory.clone();
         let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
         let (protection, is_secured) = self.effective_protection(&directory)?;
+        peer_addresses::check(
+            &self.peer_transport,
+            matches!(protection, Protection::Secured(_)),
+        )?;
         let mut environment = self.environment.clone();
         let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
         environment.network = Arc::new(cached);
@@ -730,6 +746,7 @@ impl Options {
             listen,
             advertise,
             peer_address,
+            peer_transport: self.peer_transport.clone(),
             seeds,
             bootstrap: self.bootstrap,
             expect: self.expect,

@@ -17,9 +17,7 @@ use clusterkit_core::id::{DiskId, Incarnation};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::text::clean;
-use clusterkit_http::client::ClientLimits;
 use clusterkit_http::server::RunningServer;
-use clusterkit_http::transport::HttpTransport;
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 
 use crate::config::address::{self, HostPort};
@@ -120,9 +118,9 @@ async fn open(
     let Environment {
         network, entropy, ..
     } = &environment;
-    let transport = HttpTransport::over(network, &ClientLimits::default());
+    let transport = Routes::new(&settings.peer_transport, network);
     let disk = identity.as_ref().map(|identity| identity.disk);
-    let server = bind::bind(&settings, &transport, &*storage, disk).await?;
+    let server = bind::bind(&settings, &*storage, disk).await?;
     let server = bind::add_peer_port(server, &settings, credentials.is_some()).await;
     let mut identity = identity
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
@@ -134,6 +132,7 @@ async fn open(
     identity.save(&*storage).map_err(at_storage)?;
 
     let mut spec = spec(&settings, &identity, server.local_addr().port())?;
+    let server = bind::add_inbox(server, &settings.peer_transport, spec.peer_address()).await?;
     spec.store = store;
     spec.key = credentials.as_ref().map(|it| it.key().id());
     let is_self = |peer: &&Peer| peer.disk == identity.disk;
@@ -148,7 +147,7 @@ async fn open(
         spec,
         Arc::clone(&storage),
         credentials,
-        Arc::new(Routes::new(transport)),
+        Arc::new(transport),
         identity.clone(),
         joining,
     ));

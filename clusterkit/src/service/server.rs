@@ -56,7 +56,9 @@ impl Handler for NodeHandler {
         match head.path().trim_end_matches('/') {
             "/health" | "/health/detailed" | "/v1/live" | "/ready" | "/v1/ready" | "/v1/status"
             | "/metrics" => RequestClass::Probe,
-            path if path.starts_with("/peer/") => RequestClass::Peer,
+            path if path.starts_with("/peer/") || path.starts_with("/clusterkit.v1.Peer/") => {
+                RequestClass::Peer
+            }
             _ => RequestClass::Client,
         }
     }

@@ -54,4 +54,5 @@ mod suspend;
 mod test_cluster;
 mod tower;
 mod traces;
+mod transports;
 mod work;

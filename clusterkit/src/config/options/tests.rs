@@ -120,6 +120,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.listen,
         it.advertise,
         it.peer_address,
+        it.peer_transport,
         it.seeds,
         it.services,
     );
@@ -177,6 +178,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             (_, "NAME=HOST:PORT,..") => "api=host:1",
             (_, "lan|fast|wan") => "wan",
             (_, "URL,..") => "http://host:1",
+            (_, "http|grpc") => "grpc",
             (_, "NAME") => "md5",
             (_, "TOKEN") => &token,
             (_, "FILE") => file.to_str().unwrap(),
@@ -214,6 +216,7 @@ fn an_ordinary_form_means_the_same_as_the_clean_one() {
         ("CLUSTERKIT_HASH", "MD5", "md5"),
         ("CLUSTERKIT_HASH", "SHA-256", "sha256"),
         ("CLUSTERKIT_PROFILE", "Fast", "fast"),
+        ("CLUSTERKIT_PEER_TRANSPORT", "gRPC", "grpc"),
         ("SECURE", "On", "true"),
         ("HTTP_ADDR", "LOCALHOST:8080", "localhost:8080"),
         ("HTTP_PORT", ":81", "81"),
@@ -257,6 +260,7 @@ fn an_unusable_value_is_refused_with_its_cause() {
             "4097",
             "expect is `4097`, must be 1 to 4096 nodes",
         ),
+        ("CLUSTERKIT_PEER_TRANSPORT", "quic", "must be http or grpc"),
         ("DATA_DIR", "~ada/x", "`~user` is not expanded"),
         (
             "TOKEN_FILE",

@@ -132,6 +132,12 @@ variables! {
     "ADVERTISE_ADDR" "HOST:PORT" "Address that others use for the node, if it is another one",
         |it, value| it.advertise(value.text);
     "RAFT_ADDR" "HOST:PORT" "Address that only other nodes use for the node. The node listens there too, unless it belongs to a proxy or another machine", |it, value| it.peer_address(value.text);
+    "CLUSTERKIT_PEER_TRANSPORT" "http|grpc" "How the node sends requests to other nodes; grpc needs the feature `grpc`. Default: http",
+        |it, value| it.peer_transport(match value.text.to_ascii_lowercase().as_str() {
+            "http" => crate::transport::PeerTransport::Http,
+            "grpc" => crate::transport::PeerTransport::Grpc,
+            _ => return Err(value.refuse("http or grpc")),
+        });
     "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",
         |it, value| input::words(value.text).fold(it, Options::join);
     "EXPECT" "NUMBER" "Number of nodes with which the cluster starts", |it, value| it.expect(value.number()?);
