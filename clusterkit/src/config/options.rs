@@ -1,7 +1,7 @@
 //! The configuration of one node: two required options, defaults for the rest.
 //!
-//! [`Options`] collects the values. [`Options::validate`] checks them once and returns `Settings`,
-//! before the node opens a file or a port. Settings that all nodes share are in [`ClusterConfig`].
+//! [`Options`] collects the values. [`Options::validate`] checks them once and returns `Settings`
+//! (`options/settings.rs`), before the node opens a file or a port. Settings that all nodes share are in [`ClusterConfig`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,26 +9,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::config::{ClusterConfig, ConfigError, NODES_MAX};
+use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::hash::{CustomHash, HashAlgorithm};
-use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
-use clusterkit_core::text::clean;
-use clusterkit_http::net::{DnsCache, Network};
 use clusterkit_http::transport::PeerTransport;
-use clusterkit_raft::disk::{Directory, OsDirectory};
-use clusterkit_raft::engine::ControlEngine;
+use clusterkit_raft::STANDBYS_MAX;
+use clusterkit_raft::disk::Directory;
 use clusterkit_raft::storage::Storage;
-use clusterkit_raft::{Execution, STANDBYS_MAX};
 
-use crate::config::address::HostPort;
 use crate::config::environment::Environment;
-use crate::config::profile::{
-    BLOCKED_LIMITS, Profile, STOP_LIMIT, STOP_LIMITS, Timing, check_time, grace,
-};
+use crate::config::profile::{Profile, STOP_LIMIT};
 use crate::hooks::{HookSettings, Hooks, Subscriber};
-use crate::member::peer_addresses;
 use crate::ownership::program_store::ProgramStore;
 use crate::service::handlers::{Answerer, Answerers, Program};
 
@@ -37,6 +29,7 @@ mod control;
 mod flags;
 mod key_hasher;
 mod protection;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod variables;
@@ -45,9 +38,8 @@ pub(crate) use control::RAFT;
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
 pub(crate) use protection::{KEYS, Protection, Reception, has_keys, read_file};
-
-/// The most hooks that may run at once.
-const HOOKS_AT_ONCE_MAX: usize = 10_000;
+use settings::Fixed;
+pub use settings::Settings;
 
 /// The options of one node.
 ///
@@ -109,62 +101,6 @@ pub struct Options {
     reception: Reception,
 }
 
-/// Validated options.
-#[derive(Clone)]
-pub struct Settings {
-    pub(crate) id: NodeId,
-    pub(crate) listen: HostPort,
-    pub(crate) advertise: Option<HostPort>,
-    pub(crate) peer_address: Option<HostPort>,
-    pub(crate) peer_transport: PeerTransport,
-    pub(crate) name: String,
-    pub(crate) seeds: Vec<HostPort>,
-    pub(crate) bootstrap: Option<bool>,
-    pub(crate) expect: usize,
-    pub(crate) directory: Arc<dyn Directory>,
-    pub(crate) config: ClusterConfig,
-    pub(crate) fixed: Fixed,
-    pub(crate) services: BTreeMap<String, HostPort>,
-    pub(crate) zone: String,
-    pub(crate) weight: u32,
-    pub(crate) feature_level: u32,
-    /// The control plane, unless it is Raft.
-    pub(crate) engine: Option<Arc<dyn ControlEngine>>,
-    pub(crate) max_voters: u32,
-    pub(crate) standbys: u32,
-    pub(crate) timing: Timing,
-    pub(crate) join_timeout: Duration,
-    pub(crate) leave_timeout: Duration,
-    pub(crate) leave_on_shutdown: bool,
-    pub(crate) hook_grace: Option<Duration>,
-    pub(crate) catch_signals: bool,
-    pub(crate) stop_limit: Duration,
-    pub(crate) blocked_limit: Duration,
-    pub(crate) legacy_addresses: bool,
-    pub(crate) hooks: Arc<dyn Subscriber>,
-    pub(crate) hook_settings: HookSettings,
-    pub(crate) strategy: Arc<dyn PlacementStrategy>,
-    pub(crate) storage: Option<Arc<dyn Storage>>,
-    pub(crate) store: Option<Arc<dyn ProgramStore>>,
-    pub(crate) answerers: Answerers,
-    pub(crate) program: Option<Program>,
-    pub(crate) environment: Environment,
-    /// The network without the cluster's TLS, for the application's ports.
-    #[cfg(feature = "tower")]
-    pub(crate) open_network: Arc<dyn Network>,
-    pub(crate) protection: Protection,
-    is_secured: bool,
-    pub(crate) reception: Reception,
-}
-
-/// Cluster settings that the application set explicitly. A cluster with other values rejects the node.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Fixed {
-    pub(crate) cluster_name: Option<String>,
-    pub(crate) partition_count: Option<u32>,
-    pub(crate) hash: Option<HashAlgorithm>,
-}
-
 impl fmt::Debug for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
@@ -173,49 +109,6 @@ impl fmt::Debug for Options {
             .field("seeds", &self.seeds)
             .field("data_dir", &self.data_dir)
             .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Settings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Settings")
-            .field("id", &self.id)
-            .field("listen", &self.listen)
-            .field("seeds", &self.seeds)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Settings {
-    /// Returns the number of partitions of a cluster that this node bootstraps.
-    #[must_use]
-    pub const fn partitions(&self) -> u32 {
-        self.config.partition_count
-    }
-
-    /// Returns the node's data directory. The application may keep files of its own there.
-    #[must_use]
-    pub fn directory(&self) -> Arc<dyn Directory> {
-        Arc::clone(&self.directory)
-    }
-
-    /// Returns the network of the node. The application may listen on ports of its own there.
-    #[must_use]
-    pub fn network(&self) -> Arc<dyn Network> {
-        Arc::clone(&self.environment.network)
-    }
-
-    /// Returns whether the node takes part only in a secured cluster: because of [`Options::secure`] or [`Options::token`], or
-    /// because its data directory belongs to one. A directory that cannot be read counts as secured.
-    #[must_use]
-    pub const fn is_secured(&self) -> bool {
-        self.is_secured
-    }
-
-    /// Returns where the node does work that blocks.
-    #[must_use]
-    pub fn execution(&self) -> Execution {
-        self.environment.execution
     }
 }
 
@@ -657,148 +550,5 @@ impl Options {
     pub fn environment(mut self, environment: Environment) -> Self {
         self.environment = environment;
         self
-    }
-
-    /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
-    ///
-    /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
-    ///
-    /// # Errors
-    /// [`ConfigError`] with the first invalid field, its value and the limit.
-    pub fn validate(&self) -> Result<Settings, ConfigError> {
-        let id = NodeId::new(clean(&self.id))?;
-        let listen = HostPort::parse("http_addr", &self.address)?;
-        let parse = |field: &str, text: &Option<String>| {
-            text.as_ref()
-                .map(|text| HostPort::parse(field, text))
-                .transpose()
-        };
-        let advertise = parse("advertise_addr", &self.advertise)?;
-        if let Some(advertise) = advertise.as_ref().filter(|address| !address.is_reachable()) {
-            let limit = "host:port that others can reach";
-            return Err(ConfigError::new("advertise_addr", advertise, limit));
-        }
-        if self.feature_level > FEATURE_LEVEL {
-            let limit = format_args!("at most {FEATURE_LEVEL}, the level of this build");
-            let given = self.feature_level;
-            return Err(ConfigError::new("feature_level", given, limit));
-        }
-        let peer_address = self.peer_address.as_ref();
-        let peer_address = peer_address
-            .map(|text| HostPort::parse_fixed("raft_addr", text))
-            .transpose()?;
-        let mut seeds = Vec::new();
-        for seed in &self.seeds {
-            seeds.push(HostPort::parse_fixed("join_addr", seed)?.or_loopback());
-        }
-        let mut services = BTreeMap::new();
-        for (name, service) in &self.services {
-            if name.is_empty() || service.is_empty() {
-                let shown = format_args!("{name}={service}");
-                return Err(ConfigError::new("services", shown, "a name and an address"));
-            }
-            let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
-            services.insert(name.clone(), address);
-        }
-        if !(1..=NODES_MAX).contains(&self.expect) {
-            let limit = format_args!("1 to {NODES_MAX} nodes");
-            return Err(ConfigError::new("expect", self.expect, limit));
-        }
-        let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
-        if !matches!(voters, 1 | 3 | 5 | 7) {
-            return Err(ConfigError::new("max_voters", voters, limit));
-        }
-        if !(1..=STANDBYS_MAX).contains(&self.standbys) {
-            return Err(ConfigError::new("standbys", self.standbys, "1 or 2"));
-        }
-        let at_once = self.hook_settings.at_once;
-        if !(1..=HOOKS_AT_ONCE_MAX).contains(&at_once) {
-            let limit = format_args!("1 to {HOOKS_AT_ONCE_MAX}");
-            return Err(ConfigError::new("hooks_at_once", at_once, limit));
-        }
-        check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
-        check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
-        // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
-        let mut config = self.config.clone();
-        config.name = clean(&config.name).to_owned();
-        let mut fixed = self.fixed.clone();
-        fixed.hash = self.chosen_hash()?;
-        config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
-        config.validate()?;
-        let timing = self.profile.timing();
-        timing.validate()?;
-        let directory = self.directory.clone();
-        let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
-        let (protection, is_secured) = self.effective_protection(&directory)?;
-        peer_addresses::check(
-            &self.peer_transport,
-            matches!(protection, Protection::Secured(_)),
-        )?;
-        let mut environment = self.environment.clone();
-        let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
-        environment.network = Arc::new(cached);
-        Ok(Settings {
-            name: self
-                .name
-                .as_deref()
-                .map_or_else(|| default_name(id.as_str()), |name| clean(name).to_owned()),
-            id,
-            listen,
-            advertise,
-            peer_address,
-            peer_transport: self.peer_transport.clone(),
-            seeds,
-            bootstrap: self.bootstrap,
-            expect: self.expect,
-            directory,
-            config,
-            fixed,
-            services,
-            zone: clean(&self.zone).to_owned(),
-            weight: self.weight,
-            feature_level: self.feature_level,
-            engine: self.engine()?,
-            max_voters: self.max_voters,
-            standbys: self.standbys,
-            timing,
-            join_timeout: self.join_timeout,
-            leave_timeout: self.leave_timeout,
-            leave_on_shutdown: self.leave_on_shutdown,
-            hook_grace: self.hook_grace,
-            catch_signals: self.catch_signals,
-            stop_limit: self.stop_limit,
-            blocked_limit: self.blocked_limit,
-            legacy_addresses: self.legacy_addresses,
-            hooks: Arc::clone(&self.hooks),
-            hook_settings: HookSettings {
-                grace: self.hook_grace.unwrap_or_else(|| grace(self.stop_limit)),
-                ..self.hook_settings.clone()
-            },
-            strategy: Arc::clone(&self.strategy),
-            storage: self.storage.clone(),
-            store: self.store.clone(),
-            answerers: self.answerers.clone(),
-            program: self.program.clone(),
-            #[cfg(feature = "tower")]
-            open_network: Arc::clone(&environment.network),
-            environment,
-            protection,
-            is_secured,
-            reception: self.reception.clone(),
-        })
-    }
-}
-
-/// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become
-/// `Server-7`.
-fn default_name(id: &str) -> String {
-    let number = id
-        .strip_prefix("node-")
-        .or_else(|| id.strip_prefix("server-"))
-        .unwrap_or(id);
-    if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
-        format!("Server-{number}")
-    } else {
-        id.to_owned()
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of the options: limits, the environment, defaults.
 
+use super::settings::default_name;
 use super::*;
+use crate::config::profile::Timing;
 
 fn check(options: &Options, expected: &str) {
     assert_eq!(options.validate().unwrap_err().to_string(), expected);
