@@ -322,14 +322,20 @@ impl Coordinator {
         self.detector.liveness(node, now)
     }
 
+    /// Returns whether `node` has sent a heartbeat in this leadership.
+    pub(crate) fn has_heard(&self, node: RaftId) -> bool {
+        self.applied.contains_key(&node)
+    }
+
     /// Returns whether every live node except `node` and the leader `me` has sent a heartbeat in
     /// this leadership. Before that the start of `node` must not be committed: it could promote
     /// nodes that are dead and not marked down yet.
     #[must_use]
     pub fn has_heard_all_except(&self, state: &ClusterState, node: RaftId, me: RaftId) -> bool {
-        let heard = |id: RaftId| self.applied.contains_key(&id);
         let mut live = state.nodes().filter(|other| other.status.is_live());
-        live.all(|other| other.raft_id == node || other.raft_id == me || heard(other.raft_id))
+        live.all(|other| {
+            other.raft_id == node || other.raft_id == me || self.has_heard(other.raft_id)
+        })
     }
 
     /// Returns what the leader has to propose on `state`.

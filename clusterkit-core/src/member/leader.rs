@@ -120,7 +120,16 @@ impl Member {
     }
 
     /// Hands the leadership over to one of `to`, unless a transfer is in progress.
-    pub(super) fn hand_over(&mut self, to: Vec<RaftId>) {
+    pub(super) fn hand_over(&mut self, mut to: Vec<RaftId>) {
+        if self.has_external_log {
+            // A sole survivor would otherwise yield to a dead node in every term, before it can mark that node down.
+            let is_heard = |node: &RaftId| self.coordinator.has_heard(*node);
+            let is_any_heard = to.is_empty() && self.state.nodes().any(|it| is_heard(&it.raft_id));
+            to.retain(is_heard);
+            if to.is_empty() && !is_any_heard {
+                return;
+            }
+        }
         if core::mem::replace(&mut self.leading.transfers, true) {
             return;
         }

@@ -71,6 +71,7 @@ pub struct Member {
     status: Participation,
     refused: Option<(Refusal, String)>,
     is_settled: bool,
+    has_external_log: bool,
     state: Arc<ClusterState>,
     leadership: Leadership,
     health: HealthReport,
@@ -104,6 +105,7 @@ impl Member {
             status: Participation::Announcing,
             refused: None,
             is_settled: false,
+            has_external_log: false,
             state: Arc::default(),
             leadership: Leadership::default(),
             health: HealthReport::default(),
@@ -123,6 +125,14 @@ impl Member {
             sleeps_until: None,
             settings,
         }
+    }
+
+    /// Declares whether the log is external. Such a log confirms a leader without any peer, and transfers the leadership
+    /// without a response from the successor. Default `false`.
+    #[must_use]
+    pub const fn with_external_log(mut self, is_external: bool) -> Self {
+        self.has_external_log = is_external;
+        self
     }
 
     /// Handles an input. Call [`Self::poll`] afterwards.

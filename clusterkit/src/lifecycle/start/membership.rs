@@ -257,7 +257,7 @@ pub(super) fn start_driver(
         timing: settings.timing.leases,
         seeds: seeds.map(|seed| Arc::from(seed.to_string())).collect(),
     };
-    let mut member = Member::new(part, coordinator);
+    let mut member = Member::new(part, coordinator).with_external_log(settings.engine.is_some());
     let (sender, inbox) = mpsc::channel(INBOX);
     let first = inner.member.inbox.set(sender).is_ok();
     assert!(first, "invariant: a process takes part in one cluster");
