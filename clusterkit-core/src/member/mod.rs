@@ -37,6 +37,7 @@ mod parts;
 mod probe;
 mod reachability;
 mod report;
+mod stragglers;
 #[cfg(test)]
 mod tests;
 
@@ -143,6 +144,8 @@ impl Member {
             Input::Proof(proof) => {
                 self.coordinator.handle_proof(proof, time.now);
                 self.check_reachability(proof);
+                let lease = self.settings.timing.lease;
+                self.leading.stragglers.confirmed(proof.begun_at, lease);
             }
             Input::Successors(successors) => self.coordinator.handle_successors(successors),
             Input::Found(peer) => {
@@ -355,6 +358,22 @@ impl Member {
         if !self.leadership.is_leader {
             return ReportReply::NotLeader;
         }
+        let (indexes, lease) = (
+            (report.applied, self.state.applied()),
+            self.settings.timing.lease,
+        );
+        let is_cut_off = self.has_external_log
+            && self
+                .leading
+                .stragglers
+                .is_cut_off(report.node, indexes, lease);
+        let down = is_cut_off.then(|| {
+            let mut down = report.clone();
+            down.health.health = Health::Down;
+            down.health.reason = Arc::from("it does not receive the log of the control plane");
+            down
+        });
+        let report = down.as_ref().unwrap_or(report);
         let (reply, is_news) = self.coordinator.handle_report(report, &self.state, time);
         if is_news {
             self.leading.wake();

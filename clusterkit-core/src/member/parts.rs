@@ -11,6 +11,7 @@ use super::io::{RequestId, Ticket};
 use super::joining::Peer;
 use super::message::{CopiesSeen, JoinRequest};
 use super::pace::Pace;
+use super::stragglers::Stragglers;
 use crate::command::Command;
 use crate::copying::{CopyBook, CopyReport};
 use crate::health::HealthReport;
@@ -116,6 +117,7 @@ pub(super) struct Leading {
     /// Whether a transfer of the leadership is in progress.
     pub(super) transfers: bool,
     pub(super) reachability: Reachability,
+    pub(super) stragglers: Stragglers,
     /// The members that should lead instead, once the queue is empty.
     pub(super) successors: Vec<RaftId>,
     /// When to decide next at the latest.

@@ -1,0 +1,76 @@
+//! [`Stragglers`]: members that reach the leader, but not an external log.
+//!
+//! Their heartbeats count, but they get no lease once the epoch has risen, so their partitions would be unavailable for
+//! as long as that lasts. The leader treats them as down. On Raft, a member that reaches the leader gets the log too.
+
+use alloc::collections::BTreeMap;
+use core::time::Duration;
+
+use crate::id::{LogIndex, RaftId};
+use crate::time::Instant;
+
+/// For how many leases a member may lack an entry.
+const LAG_LEASES: u32 = 3;
+
+/// The members that lack an entry which this leader has applied.
+#[derive(Debug, Default)]
+pub(super) struct Stragglers {
+    /// The index that each of them has to reach, and since when.
+    behind: BTreeMap<RaftId, (LogIndex, Instant)>,
+    /// The last confirmation of this leader. Only the time in which the log works is held against a member.
+    confirmed_at: Instant,
+}
+
+impl Stragglers {
+    /// Records a confirmation of this leader. After an outage of the log, every member gets the full time again.
+    pub(super) fn confirmed(&mut self, at: Instant, lease: Duration) {
+        if at > self.confirmed_at + lease {
+            self.behind.clear();
+        }
+        self.confirmed_at = self.confirmed_at.max(at);
+    }
+
+    /// Records that `node` has `applied` of the `committed` entries. Returns whether it has lacked one for too long.
+    pub(super) fn is_cut_off(
+        &mut self,
+        node: RaftId,
+        (applied, committed): (LogIndex, LogIndex),
+        lease: Duration,
+    ) -> bool {
+        match self.behind.get(&node) {
+            Some(&(needed, since)) if applied < needed => {
+                return self.confirmed_at > since + lease * LAG_LEASES;
+            }
+            _ if applied < committed => self.behind.insert(node, (committed, self.confirmed_at)),
+            _ => self.behind.remove(&node),
+        };
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: Duration = Duration::from_secs(1);
+
+    /// Returns the first second at which a member is cut off. The leader is confirmed in the `seconds`.
+    fn cut_off_at(seconds: &[u32], indexes: impl Fn(u64) -> (u64, u64)) -> Option<u32> {
+        let mut stragglers = Stragglers::default();
+        seconds.iter().copied().find(|&second| {
+            stragglers.confirmed(Instant::ZERO + LEASE * second, LEASE);
+            let (applied, committed) = indexes(second.into());
+            stragglers.is_cut_off(RaftId(2), (LogIndex(applied), LogIndex(committed)), LEASE)
+        })
+    }
+
+    #[test]
+    fn only_a_member_that_stands_still_while_the_log_works_is_cut_off() {
+        let steady = [1, 2, 3, 4, 5, 6, 7];
+        assert_eq!(cut_off_at(&steady, |_| (5, 6)), Some(5));
+        assert_eq!(cut_off_at(&steady, |_| (5, 5)), None);
+        assert_eq!(cut_off_at(&steady, |second| (second, second + 1)), None);
+        let outage = [1, 2, 20, 21, 22, 23, 24];
+        assert_eq!(cut_off_at(&outage, |_| (5, 6)), Some(24));
+    }
+}
