@@ -96,7 +96,7 @@ const WALLS: &[(&str, &[&str])] = &[
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     ("anyhow", &["clusterkit-examples", "xtask"]),
     ("prometheus-client", &["clusterkit-http"]),
-    ("prost", &["clusterkit-http", "clusterkit-etcd"]),
+    ("prost", &["clusterkit-http", "clusterkit-etcd"]), // and tests that call a node over gRPC
     ("rustls", &["clusterkit-tls"]),
     ("ring", &["clusterkit-tls"]),
     ("rcgen", &["clusterkit-tls"]),
@@ -149,7 +149,7 @@ fn check_dependency(name: &str, may: &[&str], dependency: &Value) -> Vec<Finding
     }
     if let Some((_, inside)) = WALLS.iter().find(|(walled, _)| *walled == target)
         && !inside.contains(&name)
-        && !(target == "rmp-serde" && of_tests)
+        && !(matches!(target, "rmp-serde" | "prost") && of_tests)
     {
         let message = format!("may not depend on {target}: only {} may", inside.join(", "));
         findings.push(Finding::error(name, "walls", message));
