@@ -1,0 +1,128 @@
+//! The leader: fencing, the changes that need no timer, adoption, and what an idle cluster writes.
+
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::control::ProposeError;
+use clusterkit_core::event::LeaveReason;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::time::UnixMillis;
+
+use super::process::{PREFIX, Process, Setup, set, start_etcd, until};
+use super::proxy::{Fault, Proxy};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deposed_leader_that_does_not_know_it_commits_and_confirms_nothing() {
+    let (server, etcd) = start_etcd();
+    let proxy = Proxy::start(&server).await;
+    let deposed = Process::found(&proxy.etcd).await;
+    let term = deposed.leads().await;
+    proxy.set_cut(true);
+    let successor = Setup::new(2).open(&etcd).await.join().await;
+    assert!(successor.leads().await > term);
+    let age = || deposed.log.confirmed().unwrap().begun_ago;
+    let deposed_ago = age();
+
+    proxy.hide(b"log/leader", usize::MAX);
+    proxy.set_cut(false);
+    let late = deposed.log.propose_as_leader(term, set("late", 1)).await;
+    assert_eq!(late, Err(ProposeError::NotLeading { term }));
+    for _ in 0..3 {
+        proxy.on_request(b"doubt/", Fault::None).await;
+    }
+    assert!(deposed.log.view().leadership.is_leader);
+    assert!(age() > deposed_ago, "a later round was confirmed");
+    successor.log.read_barrier().await.unwrap();
+    assert!(!successor.has("late"));
+
+    proxy.hide(b"log/leader", 0);
+    until("the news", || deposed.log.view().leadership.term > term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_most_standbys_do_not_hear_gives_way() {
+    let (_server, etcd) = start_etcd();
+    let leader = Process::found(&etcd).await;
+    let _second = Setup::new(2).open(&etcd).await.join().await;
+    let _third = Setup::new(3).open(&etcd).await.join().await;
+    until("a transfer", || leader.log.view().leadership.term > 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_or_removed_leader_is_replaced_without_a_timeout() {
+    let (_server, etcd) = start_etcd();
+    let is_stopped = |result| matches!(result, Err(ProposeError::Stopped { .. }));
+    let first = Setup::new(1).without_timer().open(&etcd).await.form().await;
+    let other = Setup::new(2).without_timer().open(&etcd).await.join().await;
+
+    let second = first.next().open(&etcd).await;
+    assert!(!second.log.view().leadership.is_leader);
+    let second = second.belong();
+    assert_eq!(second.leads().await, 2);
+    first.log.read_barrier().await.unwrap();
+    assert_eq!(first.log.confirmed(), None);
+    assert!(is_stopped(first.try_write("superseded").await));
+
+    let remove = Command::Remove {
+        node: RaftId::BOOTSTRAP,
+        reason: LeaveReason::Removed,
+        force: true,
+        at: UnixMillis(0),
+        by: None,
+    };
+    second.log.propose_as_leader(2, remove).await.unwrap();
+    assert!(!second.log.view().leadership.is_leader);
+    assert!(is_stopped(second.try_write("removed").await));
+    assert_eq!(other.leads().await, 3);
+    assert_eq!(other.state().term(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
+    let (_server, etcd) = start_etcd();
+    let founder = Process::found(&etcd).await;
+    founder.write("kept").await;
+    let mut setup = Setup::new(2);
+    setup.spec.id = founder.setup.spec.id.clone();
+    let spec = setup.spec.clone();
+    let wait = setup.context.leases.wait();
+    let adopter = setup.open(&etcd).await;
+    assert_eq!(adopter.log.adopt(spec.clone()).await, Ok(None));
+
+    founder.log.shutdown().await;
+    let adopting = adopter.log.adopt(spec);
+    let mut adopting = std::pin::pin!(adopting);
+    let early = tokio::time::timeout(wait, &mut adopting).await;
+    assert!(early.is_err(), "it has not waited for the leases");
+    let member = adopting.await.unwrap();
+    assert_eq!(member, Some(adopter.id()));
+    assert_eq!(adopter.leads().await, adopter.state().term());
+    assert_eq!(adopter.state().nodes().len(), 1);
+    assert!(adopter.state().was_replaced(RaftId::BOOTSTRAP) && adopter.has("kept"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_cluster_has_published_its_topology_and_adds_no_revision() {
+    let (server, etcd) = start_etcd();
+    let proxy = Proxy::start(&server).await;
+    let mut setup = Setup::new(1).without_timer();
+    setup.context.heartbeat = Duration::from_millis(5);
+    let leader = setup.open(&proxy.etcd).await.form().await;
+    let other = Setup::new(2).without_timer().open(&etcd).await.join().await;
+    let key = format!("{PREFIX}public/topology");
+    until("the topology", || {
+        let json = server.etcdctl(&["get", "--print-value-only", &key]);
+        let topology = serde_json::from_str::<serde_json::Value>(&json.unwrap());
+        topology.is_ok_and(|it| it["epoch"] == other.state().epoch().0)
+    })
+    .await;
+
+    let revision = server.revision().unwrap();
+    other.log.read_barrier().await.unwrap();
+    // The rarest request, which checks for free space, compares a revision with -1.
+    for _ in 0..2 {
+        proxy.on_request(b"\x30\xff\xff\xff\xff", Fault::None).await;
+    }
+    assert_eq!(leader.leads().await, 1);
+    assert_eq!(server.revision().unwrap(), revision);
+}

@@ -1,0 +1,209 @@
+//! [`Process`]: an open log with the identity and the storage of a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::command::{Applied, Command, Expected};
+use clusterkit_core::config::ClusterConfig;
+use clusterkit_core::control::ProposeError;
+use clusterkit_core::id::{ClusterId, DiskId, NodeId, RaftId};
+use clusterkit_core::node::NodeSpec;
+use clusterkit_core::state::ClusterState;
+use clusterkit_core::time::UnixMillis;
+use clusterkit_etcd::Etcd;
+use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog};
+use clusterkit_raft::storage::MemoryStorage;
+
+use crate::etcd_server::EtcdServer;
+
+pub(super) const PREFIX: &str = "/clusterkit/test/";
+
+/// Only a hang exceeds this.
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Starts an etcd of one member.
+pub(super) fn start_etcd() -> (EtcdServer, Etcd) {
+    let flags = ["--heartbeat-interval=20", "--election-timeout=200"];
+    let server = EtcdServer::start(1, &flags).unwrap();
+    let etcd = Etcd::new(&server.endpoints());
+    (server, etcd)
+}
+
+/// Returns the keys that begin with `start`, below the prefix of the cluster.
+pub(super) fn keys(server: &EtcdServer, start: &str) -> Vec<String> {
+    let start = format!("{PREFIX}{start}");
+    let keys = server.etcdctl(&["get", "--prefix", "--keys-only", &start]);
+    let keys = keys.unwrap();
+    let keys = keys.lines().filter_map(|key| key.strip_prefix(&start));
+    keys.map(str::to_owned).collect()
+}
+
+pub(super) async fn until(what: &str, mut is_met: impl FnMut() -> bool) {
+    let mut ticks = tokio::time::interval(Duration::from_millis(20));
+    within(what, async {
+        while !is_met() {
+            ticks.tick().await;
+        }
+    })
+    .await;
+}
+
+pub(super) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let done = tokio::time::timeout(LIMIT, work).await;
+    done.unwrap_or_else(|_| panic!("timed out: {what}"))
+}
+
+pub(super) fn set(key: &str, bytes: usize) -> Command {
+    let value = (0..=250).cycle().take(bytes).collect();
+    Command::write_data(key.to_owned(), Some(value), Expected::Any)
+}
+
+/// What a node starts with.
+#[derive(Clone)]
+pub(super) struct Setup {
+    pub(super) spec: NodeSpec,
+    pub(super) context: EngineContext,
+}
+
+impl Setup {
+    pub(super) fn new(number: u8) -> Self {
+        let id = NodeId::new(format!("node-{number}")).unwrap();
+        let (disk, address) = (DiskId::from_bytes([number; 16]), format!("{id}:1"));
+        let mut spec = NodeSpec::new(id, disk, &address);
+        spec.incarnation.random = number.into();
+        let storage = Arc::new(MemoryStorage::new());
+        let context = EngineContext::new("test", disk, spec.incarnation, storage);
+        Self { spec, context }
+    }
+
+    /// Makes the election timeout longer than any test.
+    pub(super) fn without_timer(mut self) -> Self {
+        self.context.election_timeout = LIMIT * 10;
+        self
+    }
+
+    pub(super) async fn try_open(self, etcd: &Etcd) -> Result<Process, EngineError> {
+        let log = etcd.open(self.context.clone()).await?;
+        Ok(Process { log, setup: self })
+    }
+
+    pub(super) async fn open(self, etcd: &Etcd) -> Process {
+        self.try_open(etcd).await.unwrap()
+    }
+}
+
+/// Until it is a member, it takes no part in elections, so it appends nothing by itself.
+pub(super) struct Process {
+    pub(super) log: Arc<dyn ExternalLog>,
+    pub(super) setup: Setup,
+}
+
+impl Process {
+    /// Forms the cluster as node 1.
+    pub(super) async fn found(etcd: &Etcd) -> Self {
+        Setup::new(1).open(etcd).await.form().await
+    }
+
+    pub(super) async fn form(self) -> Self {
+        assert!(self.log.form(self.bootstrap()).await.unwrap());
+        self
+    }
+
+    pub(super) fn bootstrap(&self) -> Command {
+        Command::Bootstrap {
+            cluster: ClusterId::from_bytes(
+                [self.setup.spec.incarnation.random.to_le_bytes()[0]; 16],
+            ),
+            config: ClusterConfig::default(),
+            node: self.setup.spec.clone(),
+            at: UnixMillis(0),
+        }
+    }
+
+    pub(super) async fn join(self) -> Self {
+        let (node, replaces, at) = (self.setup.spec.clone(), None, UnixMillis(0));
+        let join = Command::Join { node, replaces, at };
+        let node = self.log.propose(join).await.unwrap().node.unwrap();
+        let activate = Command::Activate { node, at };
+        self.log.propose(activate).await.unwrap();
+        self.belong()
+    }
+
+    /// Makes this process the member that has its disk.
+    pub(super) fn belong(self) -> Self {
+        self.log.belongs(self.id());
+        self
+    }
+
+    /// Returns the setup of the next process of this node.
+    pub(super) fn next(&self) -> Setup {
+        let Setup { mut spec, context } = self.setup.clone();
+        spec.incarnation = spec.incarnation.next(0);
+        let mut next = EngineContext::new("test", spec.disk, spec.incarnation, context.storage);
+        (next.cluster, next.election_timeout) = (self.state().cluster(), context.election_timeout);
+        Setup {
+            spec,
+            context: next,
+        }
+    }
+
+    pub(super) fn state(&self) -> Arc<ClusterState> {
+        Arc::clone(&self.log.view().state)
+    }
+
+    pub(super) fn id(&self) -> RaftId {
+        let (state, disk) = (self.state(), self.setup.spec.disk);
+        let me = state.nodes().find(|node| node.disk == disk);
+        me.unwrap().raft_id
+    }
+
+    pub(super) fn index(&self) -> u64 {
+        self.log.view().applied.0
+    }
+
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.state().data(key).is_some()
+    }
+
+    pub(super) async fn try_write(&self, key: &str) -> Result<Applied, ProposeError> {
+        self.log.propose(set(key, 1)).await
+    }
+
+    pub(super) async fn write(&self, key: &str) -> Applied {
+        self.try_write(key).await.unwrap()
+    }
+
+    /// Writes as the leader until the log has reached `segment`.
+    pub(super) async fn fill(&self, server: &EtcdServer, segment: u64) {
+        let root = format!("{PREFIX}log/root");
+        let current = || {
+            let root = server.etcdctl(&["get", "--print-value-only", &root]);
+            let root: serde_json::Value = serde_json::from_str(&root.unwrap()).unwrap();
+            root["segment"].as_u64().unwrap()
+        };
+        for next in current() + 1..=segment {
+            // Four of these make a snapshot due, and leave no large value in the state.
+            for _ in 0..4 {
+                let refused = self.log.propose(set("filler", (1 << 20) + 1)).await;
+                assert!(matches!(refused, Err(ProposeError::Rejected(_))));
+            }
+            until("a snapshot", || current() == next).await;
+        }
+    }
+
+    /// Waits until this process is the confirmed leader, and returns its term.
+    pub(super) async fn leads(&self) -> u64 {
+        until("a confirmation", || self.log.confirmed().is_some()).await;
+        self.log.view().leadership.term
+    }
+
+    /// Waits until this process has the state of `other`.
+    pub(super) async fn reaches(&self, other: &Self) {
+        until("equal states", || self.state() == other.state()).await;
+    }
+
+    pub(super) async fn has_trouble(&self, part: &str) {
+        let is_named = |text: String| text.starts_with("etcd") && text.contains(part);
+        until(part, || self.log.trouble().is_some_and(is_named)).await;
+    }
+}
