@@ -31,8 +31,6 @@ pub(crate) struct ResponseHeader {
 pub(crate) struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    #[prost(int64, tag = "2")]
-    pub(crate) create_revision: i64,
     #[prost(int64, tag = "3")]
     pub(crate) mod_revision: i64,
     #[prost(int64, tag = "4")]
@@ -90,7 +88,7 @@ pub(crate) struct Compare {
     target: i32,
     #[prost(bytes = "bytes", tag = "3")]
     key: Bytes,
-    #[prost(oneof = "Target", tags = "4, 6, 7")]
+    #[prost(oneof = "Target", tags = "6, 7")]
     target_union: Option<Target>,
 }
 
@@ -98,15 +96,12 @@ pub(crate) struct Compare {
 pub(crate) enum CompareResult {
     Equal = 0,
     Greater = 1,
-    Less = 2,
     NotEqual = 3,
 }
 
 /// The property of a key that is compared, and the operand.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum Target {
-    #[prost(int64, tag = "4")]
-    Version(i64),
     #[prost(int64, tag = "6")]
     ModRevision(i64),
     #[prost(bytes = "bytes", tag = "7")]
@@ -118,7 +113,6 @@ impl Compare {
         Self {
             result: result.into(),
             target: match target {
-                Target::Version(_) => 0,
                 Target::ModRevision(_) => 2,
                 Target::Value(_) => 3,
             },
@@ -188,8 +182,6 @@ pub(crate) struct RangeRequest {
     pub(crate) sort_order: i32,
     #[prost(int32, tag = "6")]
     pub(crate) sort_target: i32,
-    #[prost(bool, tag = "8")]
-    pub(crate) keys_only: bool,
     #[prost(int64, tag = "10")]
     pub(crate) min_mod_revision: i64,
 }
@@ -275,8 +267,6 @@ pub(crate) enum Response {
 pub(crate) struct RangeResponse {
     #[prost(message, repeated, tag = "2")]
     pub(crate) kvs: Vec<KeyValue>,
-    #[prost(bool, tag = "3")]
-    pub(crate) more: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -55,7 +55,7 @@ enum Phase {
 pub(super) enum Incumbent {
     /// A process that may be alive.
     Other,
-    /// An earlier process of this member.
+    /// An earlier process of this member. It is alive if this one runs on a copy of its data directory.
     Predecessor,
     /// No member, or a process that has ended or was removed.
     Vacant,
@@ -88,7 +88,9 @@ impl Election {
 
     /// Returns the next step.
     pub(super) fn poll(&mut self, incumbent: Incumbent, is_standby: bool, now: Instant) -> Step {
-        if let (Incumbent::Other, Phase::Doubted { revision, at, took }) = (incumbent, self.phase) {
+        if let Phase::Doubted { revision, at, took } = self.phase
+            && incumbent != Incumbent::Vacant
+        {
             // A slow write shows that etcd delays the leader too. An observer doubts too rarely to notice that.
             let longest = self.timeout * RECOVERY_TIMEOUTS;
             let grace = match is_standby {
@@ -110,7 +112,7 @@ impl Election {
         if now < due {
             return Step::Wait(due);
         }
-        if incumbent != Incumbent::Other {
+        if incumbent == Incumbent::Vacant {
             return Step::Claim { doubt: None };
         }
         if matches!(self.phase, Phase::Following) {

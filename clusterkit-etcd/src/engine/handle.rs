@@ -150,7 +150,13 @@ impl ControlPlane for EtcdLog {
     }
 
     async fn shutdown(&self) {
-        self.tasks.stop().await;
+        if !self.shared.stop.is_cancelled() {
+            self.shared.shut_down();
+            let shared = Arc::clone(&self.shared);
+            let resigning = async move { leadership::resign(&shared).await };
+            self.tasks.spawn_graceful(resigning);
+        }
+        self.tasks.join().await;
     }
 }
 

@@ -211,7 +211,7 @@ pub(super) struct Blob {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Leader {
     pub(super) term: u64,
-    /// `None` while a new node adopts the cluster.
+    /// `None` after the leader has shut down, and while a new node adopts the cluster.
     pub(super) member: Option<RaftId>,
     pub(super) incarnation: Incarnation,
 }
@@ -224,4 +224,30 @@ pub(super) struct Doubt {
     pub(super) incarnation: Incarnation,
     /// Whether the leader has not responded at all.
     pub(super) silent: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_stable<T: Serialize + DeserializeOwned>(json: &str) {
+        let value: T = serde_json::from_str(json).unwrap();
+        assert_eq!(Stored::new(value).bytes, json.replace([' ', '\n'], ""));
+    }
+
+    #[test]
+    fn the_keys_and_values_of_format_1_do_not_change() {
+        let (keys, name) = (Keys::new("/c/"), name(26, "ab-1"));
+        assert_eq!(keys.entry(&name), "/c/log/entry/000000000000001a/ab-1");
+        assert_eq!(keys.chunk(&name, 11), "/c/blob/000000000000001a/ab-1/000b");
+        assert_stable::<Root>(
+            r#"{"format": 1, "cluster": "05050505050505050505050505050505", "generation": 0, "base": 0,
+                "segment": 1, "snapshot": {"blob": {"name": "1/ab-1", "length": 9, "checksum": 7},
+                "position": {"index": 5, "bytes": 90, "segment": 0, "last": {"name": "0/ab-0", "revision": 8}}},
+                "halted": {"member": 1, "node": "node-1", "index": 6}}"#,
+        );
+        let process = r#""member": 1, "incarnation": {"count": 2, "random": 3}"#;
+        assert_stable::<Leader>(&format!(r#"{{"term": 4, {process}}}"#));
+        assert_stable::<Doubt>(&format!(r#"{{{process}, "silent": true}}"#));
+    }
 }

@@ -101,7 +101,7 @@ impl Leadership {
                 *lock(&self.confirmed) = Some((record.value.term, begun));
                 let (known, now) = (shared.known(), self.now());
                 for doubt in doubts.iter().filter(|it| it.silent) {
-                    if let Some(member) = doubt.member {
+                    if let Some(member) = doubt.member.filter(|it| Some(*it) != known.me) {
                         complaints.record(member, doubt.incarnation, now + context.leases.lease);
                     }
                 }
@@ -178,6 +178,21 @@ pub(super) async fn transfer(shared: &Shared, preferred: &[RaftId]) -> Result<()
             deposed.await.map(drop).ok_or_else(|| shared.behind())
         }
         result => result,
+    }
+}
+
+/// Vacates the leadership of this process, which has stopped, so that the next leader need not wait for a timeout.
+pub(super) async fn resign(shared: &Shared) {
+    if let Some(record) = shared.known().leadership()
+        && let Some(mut txn) = if_current(shared, record)
+    {
+        let vacancy = Stored::new(Leader {
+            member: None,
+            ..record.value
+        });
+        txn.success = replace_leader(shared, &vacancy);
+        // After a failure, the timeout applies.
+        let _ = shared.link.attempt(&txn, shared.link.timeout).await;
     }
 }
 

@@ -142,7 +142,11 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
 pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), ProposeError> {
     let (keys, context) = (&shared.keys, &shared.context);
     let refused = |reason| ProposeError::Stopped { reason };
-    let is_recorded = |it: &Known| it.witness().is_some() || !it.is_halted();
+    // This member may be about to record itself as the witness.
+    let is_recorded = |it: &Known| {
+        let is_current = |witness: &Witness| witness.index >= it.log.position.index;
+        it.log.divergence.is_none() || it.witness().is_some_and(is_current)
+    };
     let known = shared.catch_up(is_recorded).await;
     let known = known.ok_or_else(|| shared.behind())?;
     let (root, witness, me) = check_recovery(&known, lost).map_err(refused)?;

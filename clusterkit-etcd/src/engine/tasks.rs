@@ -62,9 +62,8 @@ impl Tasks {
         }
     }
 
-    /// Stops the log, and waits for its tasks.
-    pub(super) async fn stop(&self) {
-        self.shared.shut_down();
+    /// Waits for the tasks of a log that has stopped.
+    pub(super) async fn join(&self) {
         self.tracker.close();
         self.tracker.wait().await;
     }

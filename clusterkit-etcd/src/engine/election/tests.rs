@@ -106,10 +106,19 @@ fn an_observer_leaves_the_standbys_time() {
 #[test]
 fn a_leader_that_is_known_to_be_gone_is_replaced_without_a_doubt() {
     let claim = Step::Claim { doubt: None };
-    assert_eq!(election().poll(Incumbent::Predecessor, false, at(0)), claim);
     assert_eq!(election().poll(Incumbent::Vacant, true, at(0)), claim);
     let observer = |millis| election().poll(Incumbent::Vacant, false, at(millis));
     assert_eq!((observer(0), observer(300)), (Step::Wait(at(300)), claim));
+}
+
+#[test]
+fn a_restarted_leader_doubts_its_predecessor_at_once() {
+    let mut election = election();
+    let step = election.poll(Incumbent::Predecessor, true, at(0));
+    assert_eq!(step, Step::Doubt { is_silent: false });
+    election.doubted(7, at(0));
+    let step = election.poll(Incumbent::Predecessor, true, at(150));
+    assert_eq!(step, Step::Claim { doubt: Some(7) });
 }
 
 /// Returns the successor of leader 1, among `count` standbys.

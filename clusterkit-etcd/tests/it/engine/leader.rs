@@ -11,6 +11,10 @@ use clusterkit_core::time::UnixMillis;
 use super::process::{PREFIX, Process, Setup, set, start_etcd, until};
 use super::proxy::{Fault, Proxy};
 
+const fn is_stopped<T>(result: &Result<T, ProposeError>) -> bool {
+    matches!(result, Err(ProposeError::Stopped { .. }))
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deposed_leader_that_does_not_know_it_commits_and_confirms_nothing() {
     let (server, etcd) = start_etcd();
@@ -49,19 +53,16 @@ async fn a_leader_that_most_standbys_do_not_hear_gives_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_or_removed_leader_is_replaced_without_a_timeout() {
+async fn a_stopped_or_removed_leader_is_replaced_without_a_timeout() {
     let (_server, etcd) = start_etcd();
-    let is_stopped = |result| matches!(result, Err(ProposeError::Stopped { .. }));
     let first = Setup::new(1).without_timer().open(&etcd).await.form().await;
-    let other = Setup::new(2).without_timer().open(&etcd).await.join().await;
-
+    first.log.shutdown().await;
     let second = first.next().open(&etcd).await;
-    assert!(!second.log.view().leadership.is_leader);
+    assert_eq!(second.log.view().leadership.leader, None);
     let second = second.belong();
     assert_eq!(second.leads().await, 2);
-    first.log.read_barrier().await.unwrap();
-    assert_eq!(first.log.confirmed(), None);
-    assert!(is_stopped(first.try_write("superseded").await));
+    let other = Setup::new(2).without_timer().open(&etcd).await;
+    let other = other.join().await;
 
     let remove = Command::Remove {
         node: RaftId::BOOTSTRAP,
@@ -72,9 +73,32 @@ async fn a_restarted_or_removed_leader_is_replaced_without_a_timeout() {
     };
     second.log.propose_as_leader(2, remove).await.unwrap();
     assert!(!second.log.view().leadership.is_leader);
-    assert!(is_stopped(second.try_write("removed").await));
+    assert!(is_stopped(&second.try_write("removed").await));
     assert_eq!(other.leads().await, 3);
     assert_eq!(other.state().term(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_later_process_of_the_leader_takes_over_only_after_the_earlier_one_is_gone() {
+    let (server, etcd) = start_etcd();
+    let (early, late) = (Proxy::start(&server).await, Proxy::start(&server).await);
+    let original = Process::found(&early.etcd).await;
+    let mut setup = original.next();
+    setup.context.election_timeout = Duration::from_secs(3);
+    let claim = late.on_request(b"Lead", Fault::None);
+    let copy = setup.open(&late.etcd).await.belong();
+    claim.await;
+    copy.log.read_barrier().await.unwrap();
+    assert_eq!(copy.log.view().leadership.term, 1);
+    copy.log.shutdown().await;
+
+    early.set_cut(true);
+    let restarted = original.next().open(&etcd).await.belong();
+    assert_eq!(restarted.leads().await, 2);
+    early.set_cut(false);
+    original.log.read_barrier().await.unwrap();
+    assert_eq!(original.log.confirmed(), None);
+    assert!(is_stopped(&original.try_write("superseded").await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,11 +113,13 @@ async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
     let adopter = setup.open(&etcd).await;
     assert_eq!(adopter.log.adopt(spec.clone()).await, Ok(None));
 
-    founder.log.shutdown().await;
-    let adopting = adopter.log.adopt(spec);
-    let mut adopting = std::pin::pin!(adopting);
-    let early = tokio::time::timeout(wait, &mut adopting).await;
-    assert!(early.is_err(), "it has not waited for the leases");
+    drop(founder);
+    let mut adopting = adopter.log.adopt(spec);
+    tokio::select! {
+        biased;
+        () = tokio::time::sleep(wait) => {}
+        early = &mut adopting => panic!("{early:?} before the leases have expired"),
+    }
     let member = adopting.await.unwrap();
     assert_eq!(member, Some(adopter.id()));
     assert_eq!(adopter.leads().await, adopter.state().term());
