@@ -96,6 +96,7 @@ pub(crate) struct Compare {
 pub(crate) enum CompareResult {
     Equal = 0,
     Greater = 1,
+    Less = 2,
     NotEqual = 3,
 }
 

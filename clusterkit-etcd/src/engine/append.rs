@@ -3,6 +3,8 @@
 //! Each proposal has its own key, so proposers do not conflict, and a repeated transaction finds its own entry. A
 //! request that etcd receives after that entry was trimmed fails the comparison of `root`.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use bytes::Bytes;
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::ProposeError;
@@ -12,7 +14,7 @@ use super::layout::{self, Leader, Root, Stored, holds, written_at};
 use super::link::{RETRY_TIMEOUT, Sent};
 use super::shared::Shared;
 use crate::client::EtcdError;
-use crate::client::messages::{Compare, RequestOp, TxnRequest};
+use crate::client::messages::{Compare, CompareResult, RequestOp, Target, TxnRequest};
 use crate::clock;
 
 /// A larger command becomes a blob, which bounds the size of a page of entries.
@@ -57,6 +59,55 @@ pub(super) async fn append(
         Err(error) => outcome.try_recv().map_err(|_| error)?,
     };
     outcome.map_err(ProposeError::Rejected)
+}
+
+/// The round of one proposal of the leader. Dropping it ends the round, unless the outcome is known.
+///
+/// As in a Raft log, a proposal with an unknown outcome must not commit after a later one: a late `MarkDown` would hit a
+/// node that has returned since. So an entry of a later round fences those of earlier rounds.
+pub(super) struct Round<'a> {
+    pub(super) number: u64,
+    pub(super) is_outcome_known: bool,
+    current: &'a AtomicU64,
+}
+
+impl<'a> Round<'a> {
+    pub(super) fn current(shared: &'a Shared) -> Self {
+        Self {
+            number: shared.round.load(Ordering::SeqCst),
+            is_outcome_known: false,
+            current: &shared.round,
+        }
+    }
+}
+
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        if !self.is_outcome_known {
+            self.current.fetch_max(self.number + 1, Ordering::SeqCst);
+        }
+    }
+}
+
+/// Commits `command` only while this process is the leader of `term`, and no [`Round`] after `round` has an entry.
+pub(super) async fn append_as_leader(
+    shared: &Shared,
+    (term, round): (u64, u64),
+    command: &Command,
+) -> Result<Applied, ProposeError> {
+    let known = shared.known();
+    let record = known.leadership().filter(|it| it.value.term == term);
+    let mut fence = Fence::new(shared, record.ok_or(ProposeError::NotLeading { term })?);
+    let (key, next) = (&shared.keys.round, Target::Value(layout::round(round + 1)));
+    fence
+        .compare
+        .push(Compare::new(key, CompareResult::Less, next));
+    fence.also.push(RequestOp::put(key, layout::round(round)));
+    let result = append(shared, command, &fence).await;
+    result.map_err(|error| match error {
+        ProposeError::NoLeader { .. } => ProposeError::NotLeading { term },
+        error => error,
+    })
 }
 
 /// Writes the entry `id`, in as many segments as it takes.

@@ -9,7 +9,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_raft::engine::ExternalLog;
 
-use super::append::{self, Fence};
+use super::append::{self, Fence, Round};
 use super::follow::Follower;
 use super::leadership::{self, Leadership};
 use super::shared::Shared;
@@ -74,16 +74,14 @@ impl ControlPlane for EtcdLog {
         term: u64,
         command: Command,
     ) -> Result<Applied, ProposeError> {
+        let mut round = Round::current(&self.shared);
+        let number = round.number;
         let proposed = self.call(|shared| async move {
-            let known = shared.known();
-            let record = known.leadership().filter(|it| it.value.term == term);
-            let record = record.ok_or(ProposeError::NotLeading { term })?;
-            append::append(&shared, &command, &Fence::new(&shared, record)).await
+            append::append_as_leader(&shared, (term, number), &command).await
         });
-        proposed.await.map_err(|error| match error {
-            ProposeError::NoLeader { .. } => ProposeError::NotLeading { term },
-            error => error,
-        })
+        let result = proposed.await;
+        round.is_outcome_known = !matches!(result, Err(ProposeError::Unknown { .. }));
+        result
     }
 
     fn view(&self) -> Arc<View> {

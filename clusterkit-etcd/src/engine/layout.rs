@@ -20,6 +20,8 @@ pub(super) struct Keys {
     /// Written with every entry, so that its version counts the entries.
     pub(super) head: String,
     pub(super) leader: String,
+    /// The round of the leader's last proposal in this term: see `Round`.
+    pub(super) round: String,
     /// Never exists. Deleting it sends a transaction through etcd's log, and adds no revision.
     pub(super) barrier: String,
     pub(super) entries: String,
@@ -36,6 +38,7 @@ impl Keys {
             root: key("log/root"),
             head: key("log/head"),
             leader: key("log/leader"),
+            round: key("round"),
             barrier: key("log/barrier"),
             entries: key("log/entry/"),
             blobs: key("blob/"),
@@ -77,6 +80,11 @@ impl Keys {
 /// Returns the name of an entry or a blob. With an empty `id`, it precedes all names of the segment.
 pub(super) fn name(segment: u64, id: &str) -> String {
     format!("{segment:016x}/{id}")
+}
+
+/// Returns the value of `round`. etcd compares values as bytes.
+pub(super) fn round(number: u64) -> Bytes {
+    format!("{number:016x}").into()
 }
 
 /// Returns the comparison that `key` has the value `record`, or is absent.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::append::{Fence, append};
 use super::election::{Complaints, Election, Step};
 use super::known::Known;
-use super::layout::{Doubt, Leader, Stored, holds, written_at};
+use super::layout::{self, Doubt, Leader, Stored, holds, written_at};
 use super::shared::{Shared, lock};
 use crate::client::EtcdError;
 use crate::client::messages::{DeleteRangeRequest, RequestOp, TxnRequest};
@@ -222,6 +222,7 @@ pub(super) async fn begin_term(
 pub(super) fn replace_leader(shared: &Shared, next: &Stored<Leader>) -> Vec<RequestOp> {
     vec![
         RequestOp::put(&shared.keys.leader, next.bytes.clone()),
+        RequestOp::put(&shared.keys.round, layout::round(0)),
         RequestOp::delete_range(DeleteRangeRequest::prefix(&shared.keys.doubts)),
     ]
 }

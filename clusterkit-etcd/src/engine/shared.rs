@@ -35,6 +35,8 @@ pub(super) struct Shared {
     /// Cancelled by a shutdown or a failure.
     pub(super) stop: CancellationToken,
     pub(super) failure: watch::Sender<Option<String>>,
+    /// Rises with every proposal of the leader whose outcome is unknown.
+    pub(super) round: AtomicU64,
     next_id: AtomicU64,
     known: watch::Sender<Arc<Known>>,
     publishing: Mutex<Publishing>,
@@ -60,6 +62,7 @@ impl Shared {
             hurry: Notify::new(),
             stop: CancellationToken::new(),
             failure: watch::Sender::default(),
+            round: AtomicU64::new(0),
             next_id: AtomicU64::new(0),
             known: watch::Sender::default(),
             publishing: Mutex::default(),

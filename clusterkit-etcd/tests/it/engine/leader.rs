@@ -7,8 +7,9 @@ use clusterkit_core::control::ProposeError;
 use clusterkit_core::event::LeaveReason;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
+use tokio::sync::oneshot;
 
-use super::process::{PREFIX, Process, Setup, set, start_etcd, until};
+use super::process::{PREFIX, Process, Setup, set, start_etcd, until, within};
 use super::proxy::{Fault, Proxy};
 
 const fn is_stopped<T>(result: &Result<T, ProposeError>) -> bool {
@@ -41,6 +42,27 @@ async fn a_deposed_leader_that_does_not_know_it_commits_and_confirms_nothing() {
 
     proxy.hide(b"log/leader", 0);
     until("the news", || deposed.log.view().leadership.term > term).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_proposal_of_the_leader_does_not_commit_after_a_later_one() {
+    let (server, _) = start_etcd();
+    let proxy = Proxy::start(&server).await;
+    let leader = Setup::new(1).open(&proxy.etcd).await.form().await;
+    let (release, released) = oneshot::channel();
+    let delayed = proxy.on_request(b"abandoned", Fault::Delay(released));
+    tokio::select! {
+        biased;
+        () = delayed => {}
+        result = leader.log.propose_as_leader(1, set("abandoned", 1)) => panic!("{result:?}"),
+    }
+    let later = leader.log.propose_as_leader(1, set("later", 1)).await;
+
+    let (done, response) = oneshot::channel();
+    release.send(done).unwrap();
+    within("etcd's response", response).await.unwrap();
+    leader.log.read_barrier().await.unwrap();
+    assert_eq!(leader.index(), later.unwrap().index.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
