@@ -1,7 +1,7 @@
 //! The keys of one cluster in etcd, and their values. docs/formats.md describes them for operators.
 
 use bytes::Bytes;
-use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
+use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -178,6 +178,8 @@ pub(super) struct Snapshot {
 pub(super) struct Witness {
     pub(super) member: RaftId,
     pub(super) node: String,
+    /// Identifies it: a node that joins the restored log may get the same member id.
+    pub(super) disk: DiskId,
     pub(super) index: u64,
 }
 
@@ -252,7 +254,7 @@ mod tests {
             r#"{"format": 1, "cluster": "05050505050505050505050505050505", "generation": 0, "base": 0,
                 "segment": 1, "snapshot": {"blob": {"name": "1/ab-1", "length": 9, "checksum": 7},
                 "position": {"index": 5, "bytes": 90, "segment": 0, "last": {"name": "0/ab-0", "revision": 8}}},
-                "halted": {"member": 1, "node": "node-1", "index": 6}}"#,
+                "halted": {"member": 1, "node": "node-1", "disk": "02020202020202020202020202020202", "index": 6}}"#,
         );
         let process = r#""member": 1, "incarnation": {"count": 2, "random": 3}"#;
         assert_stable::<Leader>(&format!(r#"{{"term": 4, {process}}}"#));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::control::ProposeError;
-use clusterkit_core::id::{LogIndex, RaftId};
+use clusterkit_core::id::{DiskId, LogIndex, RaftId};
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
 use clusterkit_raft::codec;
@@ -128,6 +128,7 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     halted.halted = Some(Witness {
         member: me.raft_id,
         node: me.id.to_string(),
+        disk: me.disk,
         index,
     });
     let txn = TxnRequest {
@@ -149,12 +150,19 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     };
     let known = shared.catch_up(is_recorded).await;
     let known = known.ok_or_else(|| shared.behind())?;
-    let (root, witness, me) = check_recovery(&known, lost).map_err(refused)?;
+    let (root, witness, me) = check_recovery(&known, context.disk, lost).map_err(refused)?;
 
     let mut state = ClusterState::clone(&known.state);
-    let last = LogIndex(known.log.position.index.max(witness.index));
-    let (term, at) = (known.term() + TERM_LEAP, context.wall_clock.wall());
-    let index = state.begin_generation(lost, last, at).0 + 1;
+    let (mut term, at) = (known.term(), context.wall_clock.wall());
+    let index = loop {
+        let before = state.applied();
+        let last = state.begin_generation(lost, before, at);
+        term += TERM_LEAP;
+        // A lost witness may be generations ahead. Each of them has used the epochs and terms of one leap.
+        if state.generation().midpoint(before.0) > witness.index {
+            break last.0 + 1;
+        }
+    };
     let led = state.apply(LogIndex(index), &Command::Lead { node: me, term, at });
     led.map_err(ProposeError::Rejected)?;
     let generation = state.generation();
@@ -215,6 +223,7 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
 /// Returns the halted root, its witness and this member, if this member may recover.
 fn check_recovery<'a>(
     known: &'a Known,
+    disk: DiskId,
     lost: &[RaftId],
 ) -> Result<(&'a Stored<Root>, &'a Witness, RaftId), String> {
     let (Some(root), Some(witness)) = (&known.log.root, known.witness()) else {
@@ -229,7 +238,7 @@ fn check_recovery<'a>(
     };
     // A node that has not diverged has only what etcd has, even if its index is higher.
     let is_newest = known.log.divergence.is_some() && known.log.position.index >= witness.index;
-    if !is_newest && witness.member != me && !lost.contains(&witness.member) {
+    if !is_newest && witness.disk != disk && !lost.contains(&witness.member) {
         let Witness { node, index, .. } = witness;
         return Err(format!(
             "node `{node}` has more of the lost entries, up to index {index}: recover there, or \

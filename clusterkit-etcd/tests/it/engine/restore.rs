@@ -82,6 +82,27 @@ async fn nodes_that_start_after_a_restore_halt_it_although_a_new_node_has_writte
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_skips_the_epochs_of_a_later_generation_that_is_lost() {
+    let (server, etcd) = start_etcd();
+    let witness = Process::found(&etcd).await;
+    let absent = Setup::new(2).open(&etcd).await.join().await;
+    absent.log.shutdown().await;
+    for is_first in [true, false] {
+        server.etcdctl(&["del", "--prefix", PREFIX]).unwrap();
+        witness.has_trouble("on node `node-1`").await;
+        if is_first {
+            witness.log.recover(&[]).await.unwrap();
+        }
+    }
+    witness.log.shutdown().await;
+
+    let survivor = absent.next().open(&etcd).await.belong();
+    survivor.log.recover(&[witness.id()]).await.unwrap();
+    let (lost, state) = (witness.state(), survivor.state());
+    assert!(state.epoch().0 > lost.epoch().0 + 1_000_000 && state.term() > lost.term() + 1_000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_prefix_is_recovered_and_another_cluster_is_refused() {
     let (server, etcd) = start_etcd();
     let node = Process::found(&etcd).await;
