@@ -31,8 +31,11 @@ pub(super) struct Election {
     /// The start of the timer: the last renewal, change of leader, or failed attempt.
     since: Instant,
     responded_at: Instant,
-    /// Added to the timeout. Only a renewal resets it, so that members that cannot reach each other calm down.
+    /// Added to the timeout, until a renewal or another leader.
     backoff: Duration,
+    /// Whether this member gave way to complaints, and has heard no leader since. It calls none silent then, so
+    /// members that cannot reach each other do not pass the leadership round forever.
+    has_yielded: bool,
     phase: Phase,
 }
 
@@ -82,6 +85,7 @@ impl Election {
             since: now,
             responded_at: now,
             backoff: Duration::ZERO,
+            has_yielded: false,
             phase: Phase::Following,
         }
     }
@@ -118,15 +122,14 @@ impl Election {
         if matches!(self.phase, Phase::Following) {
             self.phase = Phase::Doubting { since: now };
         }
-        let is_silent = now >= self.responded_at + self.timeout;
+        let is_silent = !self.has_yielded && now >= self.responded_at + self.timeout;
         Step::Doubt { is_silent }
     }
 
     /// Records a response of the leader.
     pub(super) fn responded(&mut self, renewed: bool, now: Instant) {
-        self.responded_at = now;
+        (self.responded_at, self.has_yielded) = (now, false);
         if renewed {
-            self.backoff = Duration::ZERO;
             self.restart(now);
         }
     }
@@ -134,7 +137,12 @@ impl Election {
     /// Restarts the timer, for a new leader.
     pub(super) fn restart(&mut self, now: Instant) {
         (self.since, self.responded_at) = (now, now);
-        self.phase = Phase::Following;
+        (self.phase, self.backoff) = (Phase::Following, Duration::ZERO);
+    }
+
+    /// Records that this member gives up the leadership, because most standbys call it silent.
+    pub(super) fn yielded(&mut self) {
+        self.has_yielded = true;
     }
 
     /// Records that etcd has stored the doubt.
@@ -173,13 +181,25 @@ impl Election {
 ///
 /// A leader that reaches only etcd would mark all other nodes down. Doubts of members that still get responses are not
 /// counted: a slow etcd causes them, and would delay any other leader as well.
-#[derive(Debug, Default)]
-pub(super) struct Complaints(BTreeMap<RaftId, (Incarnation, Instant)>);
+#[derive(Debug)]
+pub(super) struct Complaints {
+    validity: Duration,
+    /// The process of each member, and when its complaint expires.
+    silent: BTreeMap<RaftId, (Incarnation, Instant)>,
+}
 
 impl Complaints {
-    /// Records that a process has called the leader silent. The complaint is valid until `until`.
-    pub(super) fn record(&mut self, member: RaftId, process: Incarnation, until: Instant) {
-        self.0.insert(member, (process, until));
+    /// Returns no complaints. Each lasts until a standby with the election timeout `timeout` repeats it.
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self {
+            validity: BACKOFF_MAX + timeout * (1 + RECOVERY_TIMEOUTS),
+            silent: BTreeMap::new(),
+        }
+    }
+
+    /// Records that a process has called the leader silent.
+    pub(super) fn record(&mut self, member: RaftId, process: Incarnation, now: Instant) {
+        self.silent.insert(member, (process, now + self.validity));
     }
 
     /// Returns the process that should lead instead, if more than half of the `standbys` complain. The leader is one of
@@ -190,11 +210,14 @@ impl Complaints {
         is_live: impl Fn(RaftId) -> bool,
         now: Instant,
     ) -> Option<(RaftId, Incarnation)> {
-        self.0
+        self.silent
             .retain(|member, (_, until)| now < *until && standbys.contains(member));
-        let counts = |member: &&RaftId| is_live(**member) || self.0.contains_key(member);
-        let is_majority = self.0.len() * 2 > standbys.iter().filter(counts).count();
-        let best = self.0.iter().min_by_key(|(member, _)| !is_live(**member));
+        let counts = |member: &&RaftId| is_live(**member) || self.silent.contains_key(member);
+        let is_majority = self.silent.len() * 2 > standbys.iter().filter(counts).count();
+        let best = self
+            .silent
+            .iter()
+            .min_by_key(|(member, _)| !is_live(**member));
         best.filter(|_| is_majority)
             .map(|(member, (process, _))| (*member, *process))
     }

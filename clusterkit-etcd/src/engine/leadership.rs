@@ -30,6 +30,8 @@ pub(super) struct Leadership {
     shared: Arc<Shared>,
     /// The origin of the times in `election`.
     origin: Instant,
+    /// The election timeout.
+    timeout: Duration,
     election: Mutex<Election>,
     /// The term and the beginning of the last successful confirmation.
     confirmed: Mutex<Option<(u64, Instant)>>,
@@ -42,6 +44,7 @@ impl Leadership {
         Self {
             shared,
             origin: clock::now(),
+            timeout,
             election: Mutex::new(Election::new(timeout, fastrand::f64(), time::Instant::ZERO)),
             confirmed: Mutex::default(),
         }
@@ -94,7 +97,7 @@ impl Leadership {
     /// Confirms the leadership of `record` once per heartbeat.
     async fn lead(&self, record: &Stored<Leader>) {
         let (shared, context) = (&*self.shared, &self.shared.context);
-        let (mut complaints, mut timeout) = (Complaints::default(), shared.link.timeout);
+        let (mut complaints, mut timeout) = (Complaints::new(self.timeout), shared.link.timeout);
         loop {
             let begun = clock::now();
             if let Ok(Some(doubts)) = confirm(shared, record, timeout).await {
@@ -102,7 +105,7 @@ impl Leadership {
                 let (known, now) = (shared.known(), self.now());
                 for doubt in doubts.iter().filter(|it| it.silent) {
                     if let Some(member) = doubt.member.filter(|it| Some(*it) != known.me) {
-                        complaints.record(member, doubt.incarnation, now + context.leases.lease);
+                        complaints.record(member, doubt.incarnation, now);
                     }
                 }
                 let is_live = |member| known.state.is_live(member);
@@ -111,7 +114,8 @@ impl Leadership {
                         to = known.state.name_of(successor.0),
                         "transferring leadership: most standbys cannot reach this node"
                     );
-                    complaints = Complaints::default();
+                    complaints = Complaints::new(self.timeout);
+                    lock(&self.election).yielded();
                     let _ = begin_term(shared, record, successor, None).await;
                 }
             }

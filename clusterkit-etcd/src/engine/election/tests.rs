@@ -121,11 +121,23 @@ fn a_restarted_leader_doubts_its_predecessor_at_once() {
     assert_eq!(step, Step::Claim { doubt: Some(7) });
 }
 
+#[test]
+fn a_leader_that_gave_way_does_not_complain_before_it_has_heard_another() {
+    let mut election = election();
+    election.yielded();
+    assert_eq!(
+        standby(&mut election, 300),
+        Step::Doubt { is_silent: false }
+    );
+    election.responded(true, at(400));
+    assert_eq!(standby(&mut election, 700), SILENT);
+}
+
 /// Returns the successor of leader 1, among `count` standbys.
 fn successor(count: u64, down: &[u64], complaining: &[u64], millis: u64) -> Option<u64> {
-    let mut complaints = Complaints::default();
+    let mut complaints = Complaints::new(Duration::from_millis(300));
     for member in complaining {
-        complaints.record(RaftId(*member), Incarnation::first(0), at(1_000));
+        complaints.record(RaftId(*member), Incarnation::first(0), at(0));
     }
     let standbys: Vec<_> = (1..=count).map(RaftId).collect();
     let successor = complaints.successor(&standbys, |it| !down.contains(&it.0), at(millis));
@@ -137,7 +149,12 @@ fn a_leader_yields_only_to_a_majority_of_the_standbys() {
     assert_eq!(successor(3, &[], &[3], 0), None, "one node is cut off");
     assert_eq!(successor(3, &[], &[2, 3], 0), Some(2), "the leader is");
     assert_eq!(successor(2, &[], &[2], 0), None, "either may be");
-    assert_eq!(successor(3, &[], &[2, 3], 1_000), None, "expired");
+    assert_eq!(
+        successor(3, &[], &[2, 3], 5_500),
+        Some(2),
+        "the longest backoff"
+    );
+    assert_eq!(successor(3, &[], &[2, 3], 6_200), None, "expired");
     assert_eq!(successor(3, &[], &[3, 8, 9], 0), None, "observers");
     assert_eq!(successor(5, &[], &[2, 3], 0), None);
     assert_eq!(successor(5, &[2, 4, 5], &[2, 3], 0), Some(3));
