@@ -18,7 +18,7 @@ async fn etcd_passes_the_conformance_suite_beside_another_cluster() {
     let neighbour = Process::found(&etcd).await;
     neighbour.write("neighbour").await;
 
-    check_engine(&Etcd::new(&server.endpoints())).await.unwrap();
+    check_engine(&Etcd::new(server.endpoints())).await.unwrap();
 
     neighbour.log.read_barrier().await.unwrap();
     assert_eq!(neighbour.index(), 2);

@@ -13,7 +13,7 @@ async fn a_frozen_member_is_avoided_and_a_lost_quorum_is_named() {
     let first = (server.leader().unwrap() + 1) % 3;
     let [frozen, killed, _] = [0, 1, 2].map(|offset| (first + offset) % 3);
     let endpoints = [0, 1, 2].map(|offset| server.endpoint((first + offset) % 3));
-    let node = Process::found(&Etcd::new(&endpoints.join(","))).await;
+    let node = Process::found(&Etcd::new(endpoints.join(","))).await;
     server.pause(frozen).unwrap();
     assert_eq!(node.write("frozen").await.index.0, 2);
 
@@ -30,7 +30,7 @@ async fn a_frozen_member_is_avoided_and_a_lost_quorum_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_etcd_is_named_until_its_alarm_is_cleared() {
     let server = EtcdServer::start(1, &["--quota-backend-bytes=2000000"]).unwrap();
-    let node = Process::found(&Etcd::new(&server.endpoints())).await;
+    let node = Process::found(&Etcd::new(server.endpoints())).await;
     until("the alarm", || {
         server.put("junk", &[b'x'; 400_000]).is_err()
     })

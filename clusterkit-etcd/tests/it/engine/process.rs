@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 pub(super) fn start_etcd() -> (EtcdServer, Etcd) {
     let flags = ["--heartbeat-interval=20", "--election-timeout=200"];
     let server = EtcdServer::start(1, &flags).unwrap();
-    let etcd = Etcd::new(&server.endpoints());
+    let etcd = Etcd::new(server.endpoints());
     (server, etcd)
 }
 

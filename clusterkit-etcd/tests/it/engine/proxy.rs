@@ -26,11 +26,13 @@ pub(super) struct Proxy {
     _task: JoinSet<()>,
 }
 
+/// The marker of a request, its fault, and a signal that it has come.
+type RequestRule = (&'static [u8], Fault, oneshot::Sender<()>);
+
 #[derive(Default)]
 struct Rules {
     is_cut: watch::Sender<bool>,
-    /// The marker of a request, its fault, and a signal that it has come.
-    request: Mutex<Option<(&'static [u8], Fault, oneshot::Sender<()>)>>,
+    request: Mutex<Option<RequestRule>>,
     /// The marker of responses that are dropped, and how many.
     hidden: Mutex<(&'static [u8], usize)>,
 }
@@ -51,7 +53,7 @@ pub(super) enum Fault {
 impl Proxy {
     pub(super) async fn start(server: &EtcdServer) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let etcd = Etcd::new(&listener.local_addr().unwrap().to_string());
+        let etcd = Etcd::new(listener.local_addr().unwrap().to_string());
         let (rules, port) = (Arc::<Rules>::default(), server.port(0));
         let (shared, mut task) = (Arc::clone(&rules), JoinSet::new());
         task.spawn(async move {
