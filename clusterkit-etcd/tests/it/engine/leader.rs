@@ -125,24 +125,37 @@ async fn a_later_process_of_the_leader_takes_over_only_after_the_earlier_one_is_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
-    let (_server, etcd) = start_etcd();
+    let (server, etcd) = start_etcd();
     let founder = Process::found(&etcd).await;
     founder.write("kept").await;
     let mut setup = Setup::new(2);
     setup.spec.id = founder.setup.spec.id.clone();
     let spec = setup.spec.clone();
-    let wait = setup.context.leases.wait();
     let adopter = setup.open(&etcd).await;
     assert_eq!(adopter.log.adopt(spec.clone()).await, Ok(None));
-
     drop(founder);
-    let mut adopting = adopter.log.adopt(spec);
+
+    // While a lease may be live, a node only deletes doubts.
+    let proxy = Proxy::start(&server).await;
+    let mut setup = Setup::new(3);
+    setup.context.leases.lease = Duration::from_secs(600);
+    let waiting = setup.open(&proxy.etcd).await;
+    let rounds = async {
+        for _ in 0..10 {
+            proxy.on_request(b"doubt/", Fault::None).await;
+        }
+    };
     tokio::select! {
-        biased;
-        () = tokio::time::sleep(wait) => {}
-        early = &mut adopting => panic!("{early:?} before the leases have expired"),
+        () = rounds => assert!(waiting.state().is_live(RaftId::BOOTSTRAP)),
+        early = waiting.log.adopt(waiting.setup.spec.clone()) => panic!("{early:?}"),
     }
-    let member = adopting.await.unwrap();
+    waiting.log.shutdown().await;
+
+    until("the vacancy", || {
+        adopter.log.view().leadership.leader.is_none()
+    })
+    .await;
+    let member = adopter.log.adopt(spec).await.unwrap();
     assert_eq!(member, Some(adopter.id()));
     assert_eq!(adopter.leads().await, adopter.state().term());
     assert_eq!(adopter.state().nodes().len(), 1);
