@@ -36,6 +36,9 @@ x-environment: &environment
   # The nodes find each other in etcd, and need no seeds.
   CLUSTERKIT_ETCD: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
   EXPECT: "2"
+  # A node accepts writes while the other one is down. Those are then on one disk only.
+  CLUSTERKIT_REPLICATION_FACTOR: "2"
+  CLUSTERKIT_MIN_IN_SYNC: "1"
   # The application's port.
   PORT: "7301"
 

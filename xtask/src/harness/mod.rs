@@ -125,14 +125,19 @@ impl Member {
 
     /// Returns the value of `field` in every line about a call of a hook that has this field.
     fn hooks(&self, field: &str) -> anyhow::Result<Vec<String>> {
-        let log = std::fs::read_to_string(&self.log);
-        let log = log.with_context(|| format!("cannot read {}", self.log.display()))?;
+        let log = self.read_log()?;
         let start = format!(" hook {field}=");
         let values = log.lines().filter_map(|line| {
             let (_, value) = line.split_once(&start)?;
             value.split(' ').next().map(str::to_owned)
         });
         Ok(values.collect())
+    }
+
+    /// Returns the output of all its processes.
+    pub(crate) fn read_log(&self) -> anyhow::Result<String> {
+        let log = std::fs::read_to_string(&self.log);
+        log.with_context(|| format!("cannot read {}", self.log.display()))
     }
 
     /// Returns the binary that the process runs, as the kernel reports it.

@@ -210,6 +210,7 @@ impl Test {
             Scenario::RollingUpgradeKv => return self.rolling_upgrade_kv().await,
             Scenario::MixedTransports => return self.mixed_transports().await,
             Scenario::KillOneOfTwo => return self.kill_one_of_two().await,
+            Scenario::KillTwoOfThree => return self.kill_two_of_three().await,
             Scenario::CutFromEtcd => return self.cut_from_etcd().await,
             Scenario::EtcdLeaderKilled => return self.etcd_leader_killed().await,
             Scenario::EtcdUnreachable => return self.etcd_unreachable().await,

@@ -45,8 +45,15 @@ impl Test {
         let transports = [PeerTransport::Grpc, PeerTransport::Http];
         for (id, transport) in self.ids.iter().zip(transports.into_iter().cycle()) {
             self.cluster.set_peer_transport(id, transport)?;
+            let filter = "info,openraft=warn,clusterkit_http::transport::grpc=debug";
+            self.cluster.set_option(id, "RUST_LOG", filter)?;
         }
         self.form_with_both_workloads().await?;
+        // Later, a kill during a handshake can cause a fallback.
+        for member in self.cluster.members() {
+            let fell_back = member.read_log()?.contains("does not serve gRPC");
+            ensure!(!fell_back, "{} fell back to HTTP/1.1", member.id);
+        }
         for victim in self.ids.clone().iter().take(transports.len()) {
             self.kill_and_restart(victim).await?;
             self.healed(&format!("{victim} to rejoin")).await?;
@@ -55,6 +62,7 @@ impl Test {
     }
 
     pub(super) async fn kill_one_of_two(&mut self) -> anyhow::Result<()> {
+        self.allow_writes_on_one_node()?;
         self.form_with_both_workloads().await?;
         let leader = self.leader().await?;
         for victim in [self.follower_of(&leader)?, leader] {
@@ -62,6 +70,26 @@ impl Test {
             self.healed(&format!("{victim} to rejoin")).await?;
         }
         self.settle_both_workloads().await
+    }
+
+    pub(super) async fn kill_two_of_three(&mut self) -> anyhow::Result<()> {
+        self.allow_writes_on_one_node()?;
+        self.form_with_both_workloads().await?;
+        let leader = self.leader().await?;
+        let victims = [self.follower_of(&leader)?, leader];
+        victims.iter().try_for_each(|id| self.cluster.kill(id))?;
+        for victim in &victims {
+            self.failed_over(victim).await?;
+        }
+        self.more_writes().await?;
+        victims.iter().try_for_each(|id| self.cluster.restart(id))?;
+        self.settle_both_workloads().await
+    }
+
+    /// By default, `kv` refuses a write that only one replica would have.
+    fn allow_writes_on_one_node(&mut self) -> anyhow::Result<()> {
+        let mut ids = self.ids.iter();
+        ids.try_for_each(|id| self.cluster.set_option(id, "CLUSTERKIT_MIN_IN_SYNC", "1"))
     }
 
     pub(super) async fn pause(&mut self) -> anyhow::Result<()> {

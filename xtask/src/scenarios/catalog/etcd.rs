@@ -13,6 +13,7 @@ use super::{FAILOVER_TIMEOUT, Test};
 use crate::harness::{Cluster, ControlPlane, Etcd};
 
 /// What a status says about each cause.
+const NO_RESPONSE: &str = "no response";
 const UNREACHABLE: &str = "unreachable";
 const FULL: &str = "full";
 const RESTORED: &str = "restored";
@@ -24,7 +25,7 @@ impl Test {
         let leader = self.leader().await?;
         self.note(&format!("the leader {leader} is cut off from etcd"));
         self.cluster.network()?.cut_from_etcd(&leader)?;
-        self.troubled(slice::from_ref(&leader), UNREACHABLE).await?;
+        self.troubled(slice::from_ref(&leader), NO_RESPONSE).await?;
         let other = self.follower_of(&leader)?;
         let is_replaced = async |cluster: &Cluster| {
             let seen = cluster.leader_seen_by(&other).await?;
@@ -34,7 +35,9 @@ impl Test {
         self.cluster
             .wait_until("another leader", FAILOVER_TIMEOUT, is_replaced)
             .await?;
-        self.more_accepted().await?;
+        // It cannot apply this change, and must not hold up the cluster.
+        self.cluster.set_weight(&other, 2).await?;
+        self.replaced_and_lasted(&leader).await?;
         self.cluster.network()?.heal()?;
         self.untroubled().await?;
 
@@ -43,7 +46,7 @@ impl Test {
         self.cluster.network()?.cut_from_etcd(&leader)?;
         self.cluster.network()?.isolate(&leader)?;
         self.replaced_and_lasted(&leader).await?;
-        self.troubled(&[leader], UNREACHABLE).await?;
+        self.troubled(&[leader], NO_RESPONSE).await?;
         self.cluster.network()?.heal()?;
         self.settle_on_etcd().await
     }
@@ -68,7 +71,7 @@ impl Test {
         let mark = self.cluster.mark().await?;
         self.note("etcd is paused");
         self.cluster.etcd_mut()?.pause()?;
-        self.stopped_by(UNREACHABLE).await?;
+        self.stopped_by(NO_RESPONSE).await?;
         self.cluster.etcd_mut()?.resume()?;
         self.untroubled().await?;
         self.more_accepted().await?;

@@ -69,6 +69,7 @@ pub(in crate::scenarios) enum Scenario {
     Systemd,
     MixedTransports,
     KillOneOfTwo,
+    KillTwoOfThree,
     CutFromEtcd,
     EtcdLeaderKilled,
     EtcdUnreachable,
@@ -219,8 +220,11 @@ impl Scenario {
             Self::KillOneOfTwo => {
                 "two nodes on etcd: kill -9 of the follower, restart, then the same for the leader"
             }
+            Self::KillTwoOfThree => {
+                "kill -9 of the leader and a follower at once: on etcd, the third node takes over"
+            }
             Self::CutFromEtcd => {
-                "the leader is cut off from etcd; then the next one from etcd and all nodes"
+                "the leader is cut off from etcd, and marked down; then the next one from etcd and all nodes"
             }
             Self::EtcdLeaderKilled => {
                 "kill -9 of etcd's leader: writes continue, and no node is marked down"
@@ -252,6 +256,7 @@ impl Scenario {
             (
                 ControlPlane::Raft,
                 Self::KillOneOfTwo
+                | Self::KillTwoOfThree
                 | Self::CutFromEtcd
                 | Self::EtcdLeaderKilled
                 | Self::EtcdUnreachable
@@ -341,6 +346,7 @@ impl Scenario {
             | Self::Strangers
             | Self::Systemd
             | Self::MixedTransports
+            | Self::KillTwoOfThree
             | Self::CutFromEtcd
             | Self::EtcdLeaderKilled
             | Self::EtcdUnreachable
@@ -383,7 +389,7 @@ impl Scenario {
     pub(super) const fn is_fixed(self) -> bool {
         matches!(
             self,
-            Self::Form1 | Self::Form3 | Self::Form5 | Self::KillOneOfTwo
+            Self::Form1 | Self::Form3 | Self::Form5 | Self::KillOneOfTwo | Self::KillTwoOfThree
         )
     }
 }
