@@ -60,23 +60,25 @@ impl Cluster {
         })
     }
 
-    /// Returns the transfers and plans since `mark`. All running nodes must agree.
+    /// Returns the transfers and plans since `mark`. All running nodes must agree, on the plans as far as they remember.
     pub(crate) async fn moved_since(&self, mark: &Mark) -> anyhow::Result<Movement> {
-        let mut seen: Option<(String, Movement)> = None;
+        let mut seen = Vec::new();
         for id in self.up() {
-            let movement = Movement {
-                copied: self.copied_since(&id, mark).await?,
-                plans: self.plans_since(&id, mark).await?,
-            };
-            match &seen {
-                None => seen = Some((id, movement)),
-                Some((first, other)) => ensure!(
-                    *other == movement,
-                    "{first} and {id} report different transfers or plans: {other:?}, {movement:?}"
-                ),
-            }
+            let (after, plans) = self.plans_since(&id, mark).await?;
+            let copied = self.copied_since(&id, mark).await?;
+            seen.push((after, id, Movement { copied, plans }));
         }
-        seen.map(|(_, movement)| movement).context("no node runs")
+        let longest = seen.iter().min_by_key(|(after, ..)| *after);
+        let (_, first, whole) = longest.context("no node runs")?;
+        for (after, id, movement) in &seen {
+            let mut expected = whole.clone();
+            expected.plans.retain(|plan| is_after(plan, *after));
+            ensure!(
+                *movement == expected,
+                "{first} and {id} report different transfers or plans: {expected:?}, {movement:?}"
+            );
+        }
+        Ok(whole.clone())
     }
 
     /// Checks that no running node has an event since `mark` that a node left or was marked down,
@@ -137,16 +139,19 @@ impl Cluster {
         }
     }
 
-    async fn plans_since(&self, id: &str, mark: &Mark) -> anyhow::Result<Vec<PlanDocument>> {
-        let known: PlansDocument = self.read(id, "/v1/plans").await?;
+    /// Returns the log index after which `id` has every plan since `mark`, and those plans.
+    async fn plans_since(&self, id: &str, mark: &Mark) -> anyhow::Result<(u64, Vec<PlanDocument>)> {
+        let mut known: PlansDocument = self.read(id, "/v1/plans").await?;
+        // On etcd, a node restarts from a checkpoint, which has no plans. A plan that no node remembers justifies no transfer.
         ensure!(
-            known.after.0 <= mark.plan,
+            known.after.0 <= mark.plan || self.etcd.is_some(),
             "{id} has dropped the plans up to log index {}, but those after {} are needed",
             known.after,
             mark.plan
         );
-        let is_later = |plan: &PlanDocument| plan.plan.is_some_and(|plan| plan.0 > mark.plan);
-        Ok(known.plans.into_iter().filter(is_later).collect())
+        let after = known.after.0.max(mark.plan);
+        known.plans.retain(|plan| is_after(plan, after));
+        Ok((after, known.plans))
     }
 
     async fn read<T: serde::de::DeserializeOwned>(
@@ -159,6 +164,10 @@ impl Cluster {
         let response = self.http.json(&address, request).await;
         response.with_context(|| format!("{id} does not respond to {path}"))
     }
+}
+
+fn is_after(plan: &PlanDocument, index: u64) -> bool {
+    plan.plan.is_some_and(|plan| plan.0 > index)
 }
 
 fn events_after(cursor: u64) -> String {
