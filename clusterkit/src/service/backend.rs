@@ -197,16 +197,18 @@ impl Backend for NodeBackend {
         let stats = self.inner.raft.try_control().map(|control| control.stats());
         let stats = stats.map(|stats| (stats.voters, stats.learners));
         let (voters, standbys) = stats.unwrap_or_default();
-        let votes = Votes {
+        let external = self.inner.raft.try_control().and_then(Control::external);
+        let mut votes = Votes {
             voters,
             have_majority: self.inner.ownership.has_lease(),
-            standbys,
+            // The standbys of an external log do not limit the failures: any member can lead.
+            standbys: external.map_or_else(|| standbys.clone(), |_| Vec::new()),
         };
         let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
+        votes.standbys = standbys;
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
         }
-        let external = self.inner.raft.try_control().and_then(Control::external);
         let trouble = external.and_then(ExternalLog::trouble);
         let name = self.inner.settings.control_plane_name();
         if let Some(trouble) = &trouble {

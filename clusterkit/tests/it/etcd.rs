@@ -53,7 +53,8 @@ async fn ten_nodes_that_start_at_once_without_seeds_form_one_cluster() {
     let status = status(&nodes[3]).await;
     assert_eq!(status.control_plane.name, "etcd");
     assert_eq!((&*status.state, status.quorum.voters.len()), ("healthy", 0));
-    assert_eq!(status.may_fail.limited_by, "copies");
+    let spare = (status.may_fail.nodes, &*status.may_fail.limited_by);
+    assert_eq!((spare, status.quorum.standbys.len()), ((2, "copies"), 5));
 
     let source = EtcdSource::new(&etcd, &nodes[0].cluster().name).unwrap();
     let client = source.into_builder().connect().await.unwrap();
