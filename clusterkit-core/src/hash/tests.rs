@@ -196,7 +196,6 @@ fn a_custom_hash_gets_the_key_group_and_may_replace_the_reduction() {
 }
 
 #[test]
-#[should_panic(expected = "cannot map a key without the key hasher `own`")]
 fn a_decoded_custom_hash_never_falls_back_to_another_function() {
     let decoded = custom(&FNV).to_string().parse().unwrap();
     let mut partitioner = Partitioner::new(decoded, 64).unwrap();
@@ -205,7 +204,10 @@ fn a_decoded_custom_hash_never_falls_back_to_another_function() {
         ..FNV
     };
     partitioner.supply(CustomHash::new(&NAMESAKE).unwrap());
-    let _ = partitioner.partition(b"user:123");
+    extern crate std;
+    let mapped = std::panic::catch_unwind(|| partitioner.partition(b"user:123"));
+    let text = *mapped.unwrap_err().downcast::<String>().unwrap();
+    assert!(text.contains("without the key hasher `own`"), "{text}");
 }
 
 #[test]
