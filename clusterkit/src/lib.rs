@@ -55,19 +55,6 @@ pub mod metrics {
     pub use clusterkit_http::metrics::{Counters, Gauges};
 }
 
-/// The interface for a control plane other than embedded Raft: see [`Options::control_plane`].
-pub mod engine {
-    pub use clusterkit_core::command::{Applied, Command, Rejected};
-    pub use clusterkit_core::control::{Confirmation, ControlPlane, Leadership};
-    pub use clusterkit_core::id::DiskId;
-    pub use clusterkit_core::lease::LeaseTiming;
-    pub use clusterkit_raft::engine::{
-        ControlEngine, EngineContext, EngineError, ExternalLog, LocalState,
-    };
-    pub use clusterkit_raft::testing::{ControlViolation, check_control_plane, check_engine};
-    pub use clusterkit_raft::{WallClock, codec};
-}
-
 pub use admin::Admin;
 pub use admin::custom_data::{Cas, DataValue};
 pub use admin::placement::{Explained, RebalanceReport};
@@ -111,7 +98,7 @@ pub use clusterkit_http::net;
 #[cfg(feature = "tower")]
 pub use clusterkit_http::tower::{Body, BodyError, Endpoints};
 pub use clusterkit_http::transport;
-pub use clusterkit_raft::{Execution, disk, storage};
+pub use clusterkit_raft::{Execution, disk, engine, storage};
 pub use clusterkit_tls::{Token, TokenError};
 pub use config::environment::{Entropy, Environment};
 #[cfg(feature = "clap")]

@@ -2,7 +2,7 @@
 //!
 //! An engine replaces the Raft log and its election, and nothing else: heartbeats, leases, failure detection and
 //! admission stay between the nodes. It orders encoded commands and names a leader. It feeds both to the node's
-//! [`LocalState`], which applies the commands and publishes the views. [`crate::testing::check_engine`] is the
+//! [`LocalState`], which applies the commands and publishes the views. [`check_engine`] is the
 //! conformance suite.
 //!
 //! The safety of leases rests on two obligations of [`ControlPlane`]:
@@ -20,18 +20,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit_core::command::Command;
-use clusterkit_core::control::{ControlPlane, ProposeError};
-use clusterkit_core::id::{ClusterId, DiskId, Incarnation, RaftId};
-use clusterkit_core::lease::LeaseTiming;
+pub use clusterkit_core::command::{Applied, Command, Rejected};
+use clusterkit_core::control::ProposeError;
+pub use clusterkit_core::control::{Confirmation, ControlPlane, Leadership};
+pub use clusterkit_core::id::DiskId;
+use clusterkit_core::id::{ClusterId, Incarnation, RaftId};
+pub use clusterkit_core::lease::LeaseTiming;
 use clusterkit_core::node::NodeSpec;
 
-pub use local_state::LocalState;
-
-use crate::options::WallClock;
+pub use crate::codec;
+pub use crate::options::WallClock;
 use crate::rt::clock::SystemWallClock;
 use crate::rt::execution::Execution;
 use crate::storage::Storage;
+pub use crate::testing::{ControlViolation, check_control_plane, check_engine};
+pub use local_state::LocalState;
 
 /// A control plane outside the nodes. A node opens it once per start.
 #[async_trait]

@@ -16,6 +16,7 @@ use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::STANDBYS_MAX;
 use clusterkit_raft::disk::Directory;
+use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 
 use crate::config::environment::Environment;
@@ -25,6 +26,7 @@ use crate::ownership::program_store::ProgramStore;
 use crate::service::handlers::{Answerer, Answerers, Program};
 
 mod control;
+mod etcd;
 #[cfg(feature = "clap")]
 mod flags;
 mod key_hasher;
@@ -32,14 +34,15 @@ mod protection;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod validate;
 mod variables;
 
-pub(crate) use control::RAFT;
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
-pub(crate) use protection::{KEYS, Protection, Reception, has_keys, read_file};
-use settings::Fixed;
+pub(crate) use protection::{KEYS, has_keys, read_file};
 pub use settings::Settings;
+use settings::{Fixed, Reception};
+pub(crate) use settings::{Protection, RAFT};
 
 /// The options of one node.
 ///
@@ -75,7 +78,8 @@ pub struct Options {
     zone: String,
     weight: u32,
     feature_level: u32,
-    control: control::Choice,
+    engine: Option<Arc<dyn ControlEngine>>,
+    etcd: etcd::EtcdVariables,
     max_voters: u32,
     standbys: u32,
     profile: Profile,
@@ -137,7 +141,8 @@ impl Options {
             zone: String::new(),
             weight: 1,
             feature_level: FEATURE_LEVEL,
-            control: control::Choice::default(),
+            engine: None,
+            etcd: etcd::EtcdVariables::default(),
             max_voters: 5,
             standbys: STANDBYS_MAX,
             profile: Profile::default(),

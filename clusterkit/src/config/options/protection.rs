@@ -9,42 +9,11 @@ use clusterkit_raft::disk::{Directory, OsDirectory};
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_tls::Token;
 
-use super::{Options, Settings};
+use super::Options;
+use super::settings::Protection;
 
 /// The name under which the storage has the keys of a secured node.
 pub(crate) const KEYS: &str = "keys";
-
-/// How the options protect the port of the node.
-#[derive(Clone, Debug)]
-pub(crate) enum Protection {
-    /// No option is set: the port must be on the loopback interface, or the directory belongs to a secured cluster.
-    Unset,
-    /// Something else guards the network.
-    Guarded,
-    /// The cluster is secured. With a token, all nodes have the same one.
-    Secured(Option<Token>),
-}
-
-/// How a node receives clients.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Reception {
-    /// Whether unauthenticated callers may read the state of the cluster.
-    pub(crate) open_reads: bool,
-    /// Whether the health and the metrics can also be read without encryption.
-    pub(crate) plain_reads: bool,
-    /// The files with the certificate for clients, and its key.
-    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
-    /// Whether the gRPC services for clients are served.
-    #[cfg(feature = "grpc")]
-    pub(crate) grpc: bool,
-}
-
-impl Settings {
-    /// Returns whether the application has set the token, which is then valid until it is revoked.
-    pub(crate) const fn has_token(&self) -> bool {
-        matches!(self.protection, Protection::Secured(Some(_)))
-    }
-}
 
 impl Options {
     /// Secures the cluster that this node bootstraps: members and clients authenticate, and all traffic uses TLS.

@@ -1,6 +1,6 @@
 //! Tests of the options: limits, the environment, defaults.
 
-use super::settings::default_name;
+use super::validate::default_name;
 use super::*;
 use crate::config::profile::Timing;
 
@@ -111,7 +111,7 @@ fn from_variables(variables: &[(&str, &str)]) -> Result<Options, ConfigError> {
 fn outcome(variables: &[(&str, &str)]) -> String {
     let validated = from_variables(variables).and_then(|mut options| {
         // These variables are valid only together.
-        let etcd = std::mem::take(&mut options.control.etcd);
+        let etcd = std::mem::take(&mut options.etcd);
         Ok((options.validate()?, etcd))
     });
     let (it, etcd) = match validated {

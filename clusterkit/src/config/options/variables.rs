@@ -12,7 +12,7 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::input;
 
-use super::control::EtcdVariables;
+use super::etcd::EtcdVariables;
 use super::{Options, read_file};
 use crate::config::profile::Profile;
 

@@ -1,0 +1,166 @@
+//! [`Options::validate`]: checks the options of a node against their limits, and returns its [`Settings`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use clusterkit_core::config::{ConfigError, NODES_MAX};
+use clusterkit_core::id::NodeId;
+use clusterkit_core::level::FEATURE_LEVEL;
+use clusterkit_core::text::clean;
+use clusterkit_http::net::DnsCache;
+use clusterkit_raft::STANDBYS_MAX;
+use clusterkit_raft::disk::OsDirectory;
+
+use super::{Options, Protection, Settings};
+use crate::config::address::HostPort;
+use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, check_time, grace};
+use crate::hooks::HookSettings;
+use crate::member::peer_addresses;
+
+/// The most hooks that may run at once.
+const HOOKS_AT_ONCE_MAX: usize = 10_000;
+
+impl Options {
+    /// Checks every option. Removes white space and quotes around the id, the names, the zone and the addresses.
+    ///
+    /// If no option says whether the cluster is secured, this reads the data directory. It changes nothing there.
+    ///
+    /// # Errors
+    /// [`ConfigError`] with the first invalid field, its value and the limit.
+    pub fn validate(&self) -> Result<Settings, ConfigError> {
+        let id = NodeId::new(clean(&self.id))?;
+        let listen = HostPort::parse("http_addr", &self.address)?;
+        let parse = |field: &str, text: &Option<String>| {
+            text.as_ref()
+                .map(|text| HostPort::parse(field, text))
+                .transpose()
+        };
+        let advertise = parse("advertise_addr", &self.advertise)?;
+        if let Some(advertise) = advertise.as_ref().filter(|address| !address.is_reachable()) {
+            let limit = "host:port that others can reach";
+            return Err(ConfigError::new("advertise_addr", advertise, limit));
+        }
+        if self.feature_level > FEATURE_LEVEL {
+            let limit = format_args!("at most {FEATURE_LEVEL}, the level of this build");
+            let given = self.feature_level;
+            return Err(ConfigError::new("feature_level", given, limit));
+        }
+        let peer_address = self.peer_address.as_ref();
+        let peer_address = peer_address
+            .map(|text| HostPort::parse_fixed("raft_addr", text))
+            .transpose()?;
+        let mut seeds = Vec::new();
+        for seed in &self.seeds {
+            seeds.push(HostPort::parse_fixed("join_addr", seed)?.or_loopback());
+        }
+        let mut services = BTreeMap::new();
+        for (name, service) in &self.services {
+            if name.is_empty() || service.is_empty() {
+                let shown = format_args!("{name}={service}");
+                return Err(ConfigError::new("services", shown, "a name and an address"));
+            }
+            let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
+            services.insert(name.clone(), address);
+        }
+        if !(1..=NODES_MAX).contains(&self.expect) {
+            let limit = format_args!("1 to {NODES_MAX} nodes");
+            return Err(ConfigError::new("expect", self.expect, limit));
+        }
+        let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
+        if !matches!(voters, 1 | 3 | 5 | 7) {
+            return Err(ConfigError::new("max_voters", voters, limit));
+        }
+        if !(1..=STANDBYS_MAX).contains(&self.standbys) {
+            return Err(ConfigError::new("standbys", self.standbys, "1 or 2"));
+        }
+        let at_once = self.hook_settings.at_once;
+        if !(1..=HOOKS_AT_ONCE_MAX).contains(&at_once) {
+            let limit = format_args!("1 to {HOOKS_AT_ONCE_MAX}");
+            return Err(ConfigError::new("hooks_at_once", at_once, limit));
+        }
+        check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
+        check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
+        // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
+        let mut config = self.config.clone();
+        config.name = clean(&config.name).to_owned();
+        let mut fixed = self.fixed.clone();
+        fixed.hash = self.chosen_hash()?;
+        config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
+        config.validate()?;
+        let timing = self.profile.timing();
+        timing.validate()?;
+        let directory = self.directory.clone();
+        let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
+        let (protection, is_secured) = self.effective_protection(&directory)?;
+        peer_addresses::check(
+            &self.peer_transport,
+            matches!(protection, Protection::Secured(_)),
+        )?;
+        let mut environment = self.environment.clone();
+        let cached = DnsCache::over(environment.network).bind_timeout(self.join_timeout);
+        environment.network = Arc::new(cached);
+        Ok(Settings {
+            name: self
+                .name
+                .as_deref()
+                .map_or_else(|| default_name(id.as_str()), |name| clean(name).to_owned()),
+            id,
+            listen,
+            advertise,
+            peer_address,
+            peer_transport: self.peer_transport.clone(),
+            seeds,
+            bootstrap: self.bootstrap,
+            expect: self.expect,
+            directory,
+            config,
+            fixed,
+            services,
+            zone: clean(&self.zone).to_owned(),
+            weight: self.weight,
+            feature_level: self.feature_level,
+            engine: self.engine()?,
+            max_voters: self.max_voters,
+            standbys: self.standbys,
+            timing,
+            join_timeout: self.join_timeout,
+            leave_timeout: self.leave_timeout,
+            leave_on_shutdown: self.leave_on_shutdown,
+            hook_grace: self.hook_grace,
+            catch_signals: self.catch_signals,
+            stop_limit: self.stop_limit,
+            blocked_limit: self.blocked_limit,
+            legacy_addresses: self.legacy_addresses,
+            hooks: Arc::clone(&self.hooks),
+            hook_settings: HookSettings {
+                grace: self.hook_grace.unwrap_or_else(|| grace(self.stop_limit)),
+                ..self.hook_settings.clone()
+            },
+            strategy: Arc::clone(&self.strategy),
+            storage: self.storage.clone(),
+            store: self.store.clone(),
+            answerers: self.answerers.clone(),
+            program: self.program.clone(),
+            #[cfg(feature = "tower")]
+            open_network: Arc::clone(&environment.network),
+            environment,
+            protection,
+            is_secured,
+            reception: self.reception.clone(),
+        })
+    }
+}
+
+/// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become
+/// `Server-7`.
+pub(super) fn default_name(id: &str) -> String {
+    let number = id
+        .strip_prefix("node-")
+        .or_else(|| id.strip_prefix("server-"))
+        .unwrap_or(id);
+    if !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit()) {
+        format!("Server-{number}")
+    } else {
+        id.to_owned()
+    }
+}
