@@ -24,6 +24,9 @@ pub(crate) struct Cli {
     /// at the level `core`.
     #[arg(long, requires = "level")]
     pub(crate) hours: Option<u32>,
+    /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
+    #[arg(long, requires = "level", conflicts_with = "planted")]
+    pub(crate) external_log: bool,
     /// Run only this seed.
     #[arg(long)]
     pub(crate) seed: Option<u64>,

@@ -9,17 +9,20 @@ use clusterkit_sim::{FaultSchedule, Level, RunOptions, SeedOutcome, SeedReport, 
 
 use crate::cli::Cli;
 
-/// Runs `seed` at `level`.
-fn run(level: Level, seed: u64, options: &RunOptions) -> Result<SeedReport, String> {
-    match level {
+/// Runs `seed` at the level of `cli`.
+fn run(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedReport, String> {
+    match cli.level() {
+        Level::Core if cli.external_log => Ok(clusterkit_sim::core_level::run_with_external_log(
+            seed, options,
+        )),
         Level::Core => Ok(clusterkit_sim::core_level::run(seed, options)),
         Level::Full => Ok(clusterkit_sim::full::run(seed, options)),
     }
 }
 
 /// Runs `seed` and turns a panic into a violation.
-fn outcome(level: Level, seed: u64, options: &RunOptions) -> Result<SeedOutcome, String> {
-    let caught = catch_unwind(AssertUnwindSafe(|| run(level, seed, options)));
+fn outcome(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedOutcome, String> {
+    let caught = catch_unwind(AssertUnwindSafe(|| run(cli, seed, options)));
     match caught {
         Ok(report) => report.map(|report| report.outcome),
         Err(panic) => {
@@ -27,7 +30,7 @@ fn outcome(level: Level, seed: u64, options: &RunOptions) -> Result<SeedOutcome,
             let violation = Violation::new("nothing-panics", message, Duration::ZERO);
             Ok(SeedOutcome::new(
                 seed,
-                level,
+                cli.level(),
                 Some(violation),
                 Duration::ZERO,
                 0,
@@ -46,7 +49,7 @@ fn message(panic: &(dyn Any + Send)) -> &str {
 pub(crate) fn work(cli: &Cli) -> Result<(), String> {
     let options = options(cli)?;
     for seed in cli.from..cli.from.saturating_add(cli.seeds) {
-        println!("{}", outcome(cli.level(), seed, &options)?);
+        println!("{}", outcome(cli, seed, &options)?);
     }
     Ok(())
 }
@@ -54,7 +57,7 @@ pub(crate) fn work(cli: &Cli) -> Result<(), String> {
 /// Runs one seed and prints its trace, faults and result. Returns true if every invariant held.
 pub(crate) fn show(cli: &Cli, seed: u64) -> Result<bool, String> {
     let options = options(cli)?;
-    let report = run(cli.level(), seed, &options)?;
+    let report = run(cli, seed, &options)?;
     for line in report.trace.lines() {
         println!("{line}");
     }
@@ -78,7 +81,7 @@ pub(crate) fn faults(cli: &Cli, seed: u64) -> Option<FaultSchedule> {
         hours: cli.hours,
         ..RunOptions::default()
     };
-    let caught = catch_unwind(AssertUnwindSafe(|| run(cli.level(), seed, &options)));
+    let caught = catch_unwind(AssertUnwindSafe(|| run(cli, seed, &options)));
     caught.ok()?.ok().map(|report| report.faults)
 }
 

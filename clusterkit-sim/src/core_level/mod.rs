@@ -27,7 +27,19 @@ use crate::{Level, SeedOutcome};
 /// Runs `seed` at the core level.
 #[must_use]
 pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
-    let mut world = world::setup::build(seed, options);
+    finish(seed, world::setup::build(seed, options, false))
+}
+
+/// Runs `seed` at the core level, over an idealised external log such as etcd.
+///
+/// That log confirms a leader without any peer, so a single surviving node can lead. In the faults it is node 0:
+/// `cut from=n2 to=n0 both=true lasts=3s` separates a node from it, and `pause node=0 lasts=3s` is an outage.
+#[must_use]
+pub fn run_with_external_log(seed: u64, options: &RunOptions) -> SeedReport {
+    finish(seed, world::setup::build(seed, options, true))
+}
+
+fn finish(seed: u64, mut world: world::World) -> SeedReport {
     let violation = world.run().err();
     let (now, hash) = (world.now, world.trace.hash());
     let mut outcome = SeedOutcome::new(seed, Level::Core, violation, now, hash);

@@ -5,6 +5,7 @@
 
 mod cascade;
 mod duel;
+mod external_log;
 mod fault;
 mod generate;
 mod removal;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 pub(crate) use cascade::crash;
 pub use duel::DuelConfig;
+pub(crate) use external_log::LOG;
 pub use fault::{Fault, FaultKind, Side, Unsynced};
 pub(crate) use generate::STORES;
 pub use generate::ScheduleConfig;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clusterkit_core::lease::LeaseTiming;
 
-use super::{Fault, FaultSchedule, ScheduledFault, Side};
+use super::{Fault, FaultSchedule, LOG, ScheduledFault, Side};
 
 /// Multiple of the time that a leader waits for a silent node. A fault that ended earlier than that
 /// has no effect any more.
@@ -109,7 +109,7 @@ impl FaultSchedule {
     }
 
     /// Returns true if all messages between `a` and `b` arrived without delay.
-    fn reaches(&self, a: Place, b: Place, since: Duration, until: Duration) -> bool {
+    pub(crate) fn reaches(&self, a: Place, b: Place, since: Duration, until: Duration) -> bool {
         let hits = |scheduled: &&ScheduledFault| match scheduled.fault {
             Fault::Loss { .. }
             | Fault::Delay { .. }
@@ -126,8 +126,11 @@ impl FaultSchedule {
     /// Returns true if one cut separated `a` and `b` for the whole time, in at least one direction.
     fn is_cut(&self, a: Place, b: Place, since: Duration, until: Duration) -> bool {
         self.faults.iter().any(|scheduled| {
-            let Fault::Cut { from, to, .. } = scheduled.fault else {
-                return false;
+            let lasts = scheduled.at <= since && scheduled.ends_at() >= until;
+            let (from, to) = match scheduled.fault {
+                Fault::Cut { from, to, .. } => (from, to),
+                Fault::Pause { node, .. } => return lasts && b == LOG && node == LOG.0,
+                _ => return false,
             };
             // A node that returns at a new address is not affected by an earlier cut.
             let moves = |other: &ScheduledFault| {
@@ -135,10 +138,7 @@ impl FaultSchedule {
                     if nodes.contains(&a.0) || nodes.contains(&b.0));
                 moved && other.at >= scheduled.at && other.at <= until
             };
-            scheduled.at <= since
-                && scheduled.ends_at() >= until
-                && parts(from, to, a, b)
-                && !self.faults.iter().any(moves)
+            lasts && parts(from, to, a, b) && !self.faults.iter().any(moves)
         })
     }
 }

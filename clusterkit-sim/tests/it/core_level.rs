@@ -40,6 +40,45 @@ fn every_promise_holds_over_some_seeds() {
 }
 
 #[test]
+fn every_promise_holds_with_an_external_log() {
+    let trace_of = |seed, nodes, faults: Option<&str>| {
+        let options = RunOptions {
+            nodes,
+            faults: faults.map(|faults| faults.parse().unwrap()),
+            trace: true,
+            ..RunOptions::default()
+        };
+        let report = core_level::run_with_external_log(seed, &options);
+        let violation = &report.outcome.violation;
+        assert_eq!(*violation, None, "seed {seed}:\n{}", report.faults);
+        report.trace.lines().join("\n")
+    };
+    let traces: String = (1..=20).map(|seed| trace_of(seed, None, None)).collect();
+    for situation in [
+        "confirmed-without-peers",
+        "confirmed-in-minority",
+        "leader-without-log",
+        "member-without-log",
+        "log-outage",
+    ] {
+        assert!(traces.contains(situation), "{situation} never happened");
+    }
+
+    // A sole survivor marks the others down long before they return, whichever node was the leader.
+    for (nodes, crashed) in [(2, "1"), (2, "2"), (3, "1,2"), (3, "1,3"), (3, "2,3")] {
+        let faults = format!("8s crash-many nodes={crashed} lasts=10s");
+        let trace = trace_of(7, Some(nodes), Some(&faults));
+        let (_, after) = trace.split_once("fault crash-many").unwrap();
+        let (alone, _) = after.split_once("  boot ").unwrap();
+        assert!(alone.contains("MarkDown"), "{faults}:\n{alone}");
+        assert!(
+            alone.matches("  elected ").count() <= 1,
+            "{faults}:\n{alone}"
+        );
+    }
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run_with_and_without_a_trace() {
     for seed in 100..110 {
         let read = RunOptions {

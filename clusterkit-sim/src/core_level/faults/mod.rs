@@ -21,6 +21,7 @@ use super::oracles::violation::Check;
 use super::world::World;
 use super::world::agenda::{Event, Purpose, Slot};
 use crate::Fault;
+use crate::schedule::LOG;
 use crate::standing::Standing;
 
 /// Time between the announcement of a restart and the restart.
@@ -98,6 +99,10 @@ impl World {
             Fault::LoseCopy { node, partition } => self.lose_copy(*node, *partition),
             Fault::SlowDisk { node, extra, .. } => {
                 self.log.slow.insert(*node, *extra);
+            }
+            Fault::Pause { node, lasts } if *node == LOG.0 => {
+                self.log.paused_until = self.log.paused_until.max(self.now + *lasts);
+                self.doubt_leader();
             }
             Fault::Pause { node, lasts } => {
                 if self.is_known_slot(*node) {

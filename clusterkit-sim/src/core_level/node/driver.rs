@@ -79,7 +79,8 @@ impl World {
             .expect("invariant: the simulator draws settings within their limits");
         coordinator.expect(self.settings.expected);
         let coordinator = coordinator.with_process(process.disk.incarnation);
-        Some(Box::new(Member::new(settings, coordinator)))
+        let member = Member::new(settings, coordinator);
+        Some(Box::new(member.with_external_log(self.log.is_external)))
     }
 
     /// Passes the applied state and the known leader to the member.
@@ -113,10 +114,10 @@ impl World {
         self.tell(slot, Input::State { state, leadership })
     }
 
-    /// Lets `slot` learn who leads, if the leader reaches it. Returns true if that is news.
+    /// Lets `slot` learn who leads, if the log reaches it. Returns true if that is news.
     fn hear_of_leader(&mut self, slot: Slot) -> bool {
         let leader = self.log.leader.filter(|&leader| leader != slot);
-        let Some(leader) = leader.filter(|&leader| self.reaches(leader, slot)) else {
+        let Some(leader) = leader.filter(|_| self.receives_log(slot)) else {
             return false;
         };
         let known = self.process(leader).disk.raft_id;
@@ -248,7 +249,9 @@ impl World {
                     to.iter().filter_map(|&id| self.home_of(id)).collect();
                 if to.is_empty() {
                     successors = self.log.voters().to_vec();
-                    successors.retain(|&other| other != slot && self.can_lead(other));
+                    // An external log does not ask the successor.
+                    let is_able = |other| self.log.is_external || self.can_lead(other);
+                    successors.retain(|&other| other != slot && is_able(other));
                 }
                 if !successors.is_empty() {
                     self.yield_to(slot, successors);
@@ -495,6 +498,10 @@ impl World {
         if self.log.leader != Some(slot) || self.log.term != term {
             return Ok(());
         }
+        if !self.receives_log(slot) {
+            self.plan(slot, DEPOSED_RETRY, What::Elected { term });
+            return Ok(());
+        }
         // A new leader has applied everything that was committed before its election.
         self.catch_up(slot)?;
         let process = self.process_mut(slot);
@@ -537,6 +544,9 @@ impl World {
             return;
         }
         let truly = self.log.leader == Some(slot) && leads == Some(self.log.term);
+        if truly && self.log.is_external {
+            self.trace_situation(slot);
+        }
         if truly && self.can_lead(slot) {
             // The begin of the round, not later than it really was, by a clock that may be fast.
             let took = Duration::ZERO..=Duration::from_millis(60);

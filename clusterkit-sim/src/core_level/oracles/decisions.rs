@@ -28,10 +28,11 @@ impl World {
             is_present.then_some((seen.node, asked_at, process))
         });
         let sightings: Vec<_> = sightings.collect();
+        let is_straggler = self.is_straggler(report.applied);
         let process = self.process_mut(slot);
         let told_at = process.clock.monotonic(now);
         let leader_history = &mut process.leader_history;
-        if report.health.health == clusterkit_core::health::Health::Down {
+        if report.health.health == clusterkit_core::health::Health::Down || is_straggler {
             // Such a node does not count as heard and gets no lease.
             leader_history.heard.remove(&report.node);
             leader_history.gone.insert(report.node, told_at);

@@ -3,7 +3,7 @@
 //! A leader must be awake and reach more than half of the live members. Proposals take time. If the
 //! leader changes in between, some proposals are lost and others arrive late. Every command is
 //! applied once to the state that all nodes share. A second replica applies the same commands later
-//! and must reach the same state.
+//! and must reach the same state. `external_log` has the variant without a quorum of members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::FaultSchedule;
 use crate::core_level::node::process::Phase;
 use crate::core_level::oracles::facts::Step;
 use crate::core_level::oracles::violation::{Broken, Check, ensure};
-use crate::schedule::UNCONFIRMED;
+use crate::schedule::{LOG, UNCONFIRMED};
 
 /// Time for which a leader that cannot reach a quorum stays the leader.
 const CHECK_QUORUM_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Timeout for a proposal.
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of forwarded proposals in a thousand that arrive much later.
 const LATE_PERMILLE: u32 = 25;
@@ -40,6 +40,7 @@ impl World {
         let life = self.process(slot).life;
         let believes = self.process(slot).leads;
         let (way, lost) = match (believes, self.log.leader) {
+            _ if self.log.is_external => (Duration::ZERO, false),
             (Some(term), Some(leader)) if leader == slot && term == self.log.term => {
                 (Duration::ZERO, false)
             }
@@ -84,6 +85,7 @@ impl World {
             term: self.log.term,
             decided_at: None,
             is_sole_voter: false,
+            repeats: Vec::new(),
             tries: 0,
         };
         self.accept(proposal, way);
@@ -113,13 +115,20 @@ impl World {
             term,
             decided_at: Some(self.now),
             is_sole_voter: self.log.voters().iter().all(|&voter| voter == slot),
+            repeats: Vec::new(),
             tries: 0,
         };
         self.accept(proposal, Duration::ZERO);
     }
 
     /// Stores a proposal that reaches the leader after `way`.
-    fn accept(&mut self, proposal: Proposal, way: Duration) {
+    fn accept(&mut self, mut proposal: Proposal, mut way: Duration) {
+        if self.log.is_external {
+            let Some(delay) = self.send_to_log(&mut proposal) else {
+                return;
+            };
+            way = delay;
+        }
         let id = self.log.proposed;
         self.log.proposed += 1;
         self.log.proposals.insert(id, proposal);
@@ -142,7 +151,10 @@ impl World {
     /// Commits a proposal if the leader can, or tries again later.
     pub(crate) fn append(&mut self, id: u64) -> Check {
         let term = self.log.term;
-        let able = self.log.leader.is_some_and(|leader| self.can_lead(leader));
+        let able = match self.log.is_external {
+            true => self.now >= self.log.paused_until,
+            false => self.log.leader.is_some_and(|leader| self.can_lead(leader)),
+        };
         let Some(proposal) = self.log.proposals.get_mut(&id) else {
             return Ok(());
         };
@@ -223,8 +235,11 @@ impl World {
         let others = self.processes.iter().map(|it| it.slot);
         let others = others.filter(|&slot| slot != leader && !proposal.is_sole_voter);
         let others = others.map(place);
-        let others: Vec<(Slot, u32)> = others.collect();
-        for &node in nodes {
+        let others: Vec<(Slot, u32)> = match self.log.is_external {
+            true => vec![LOG],
+            false => others.collect(),
+        };
+        for &node in nodes.iter().filter(|it| !proposal.repeats.contains(it)) {
             let Some(home) = self.home_of(node) else {
                 continue;
             };
@@ -236,6 +251,10 @@ impl World {
                 continue;
             }
             let (from, to) = (place(leader), place(home));
+            // Without an external log, a node does not learn to which leader its heartbeats must go.
+            if self.log.is_external && !self.faults.reaches(to, LOG, stable_since, now) {
+                continue;
+            }
             let lease_ago = now.saturating_sub(timing.lease);
             let is_alone = self.faults.is_alone(from, &others, lease_ago, now);
             let broken = self.faults.false_removal(from, to, &others, timing, now);
@@ -267,10 +286,7 @@ impl World {
 
     fn give_answer(&mut self, proposal: &Proposal, result: Answer) {
         let from = proposal.from;
-        let heard = self
-            .log
-            .leader
-            .is_some_and(|leader| self.reaches(leader, from));
+        let heard = self.receives_log(from);
         // A leader learns nothing about its decisions after its term.
         let is_over = proposal.decided_at.is_some() && proposal.term != self.log.term;
         let (result, after) = if heard && !is_over && !matches!(result, Answer::Unknown) {
@@ -295,6 +311,9 @@ impl World {
         let outcome = Arc::make_mut(&mut self.log.state).apply(index, command);
         self.log.index = index;
         self.log.last_entry_at = self.now;
+        if self.log.is_external {
+            self.log.committed_at.insert(index, self.now);
+        }
         self.log.last_change_at = self.now;
         let after = Arc::clone(&self.log.state);
         let numbers = [
@@ -374,10 +393,15 @@ impl World {
         }
     }
 
+    /// Returns true if committed entries reach `slot`: from the leader, or from the external log.
+    pub(crate) fn receives_log(&self, slot: Slot) -> bool {
+        match self.log.is_external {
+            true => self.reaches_log(slot),
+            false => self.log.leader.is_some_and(|it| self.reaches(it, slot)),
+        }
+    }
+
     pub(crate) fn spread_to(&mut self, slot: Slot) {
-        let Some(leader) = self.log.leader else {
-            return;
-        };
         let process = self.process(slot);
         let lags = process.running
             && !process.catching_up
@@ -385,10 +409,10 @@ impl World {
             && process.disk.cluster == self.log.state.cluster()
             && !matches!(process.phase, Phase::Left | Phase::Returning)
             && process.view.applied() < self.log.index;
-        if !lags || !self.reaches(leader, slot) {
+        if !lags || !self.receives_log(slot) {
             return;
         }
-        let after = if leader == slot {
+        let after = if self.log.leader == Some(slot) {
             Duration::from_micros(500)
         } else {
             let slow = self.log.slow.get(&slot).copied().unwrap_or_default();
@@ -406,14 +430,10 @@ impl World {
         self.plan(slot, after, What::CatchUp);
     }
 
-    /// Applies the committed entries on `slot`, if it reaches the leader.
+    /// Applies the committed entries on `slot`, if they reach it.
     pub(crate) fn catch_up(&mut self, slot: Slot) -> Check {
         self.process_mut(slot).catching_up = false;
-        let heard = self
-            .log
-            .leader
-            .is_some_and(|leader| self.reaches(leader, slot));
-        if !heard {
+        if !self.receives_log(slot) {
             return Ok(());
         }
         let state = Arc::clone(&self.log.state);
@@ -440,18 +460,25 @@ impl World {
                 .collect()
         };
         let live = of(&NodeStatus::takes_part);
-        self.log.voters = if live.is_empty() { of(&|_| true) } else { live };
+        let are_all = live.is_empty() || self.log.is_external;
+        self.log.voters = if are_all { of(&|_| true) } else { live };
     }
 
     /// Returns true if `slot` can be the leader: it votes or leads already, and it reaches a
     /// quorum.
     pub(crate) fn can_lead(&self, slot: Slot) -> bool {
-        let may = self.log.leader == Some(slot) || self.log.voters.contains(&slot);
+        let may = match self.log.is_external {
+            true => self.is_candidate(slot),
+            false => self.log.leader == Some(slot) || self.log.voters.contains(&slot),
+        };
         self.is_awake(slot) && may && self.reaches_quorum(slot)
     }
 
-    /// Returns true if `slot` can talk to more than half of the voters.
+    /// Returns true if `slot` can talk to more than half of the voters, or to the external log.
     pub(crate) fn reaches_quorum(&self, slot: Slot) -> bool {
+        if self.log.is_external {
+            return self.reaches_log(slot);
+        }
         let voters = &self.log.voters;
         let with = voters
             .iter()
@@ -468,6 +495,8 @@ impl World {
             let term = self.log.term;
             let patience =
                 CHECK_QUORUM_TIMEOUT + self.log.rng.duration(Duration::ZERO..=CHECK_QUORUM_TIMEOUT);
+            // An external log is asked for a new term after a few missed renewals.
+            let patience = patience / if self.log.is_external { 3 } else { 1 };
             self.agenda
                 .plan(self.now + patience, Event::StepDown { term });
         }
@@ -477,7 +506,10 @@ impl World {
         let Some(leader) = self.log.leader.filter(|_| self.log.term == term) else {
             return;
         };
-        if !self.can_lead(leader) {
+        // In an external log, a term lasts until another member claims the next one.
+        if self.log.is_external && !self.log.voters.iter().any(|&it| self.can_lead(it)) {
+            self.doubt_leader();
+        } else if !self.can_lead(leader) {
             self.depose(Duration::ZERO);
         }
     }

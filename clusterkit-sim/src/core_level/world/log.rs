@@ -1,6 +1,6 @@
 //! The idealised Raft log and the state that it leads to. `consensus` appends to it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ pub(crate) struct Proposal {
     pub(crate) decided_at: Option<Duration>,
     /// Whether the proposer was the only node with a vote. Then no other node has to confirm it as the leader.
     pub(crate) is_sole_voter: bool,
+    /// The nodes that it marks down again, because an external log left the first outcome unknown.
+    pub(crate) repeats: Vec<RaftId>,
     /// How often no leader could append it.
     pub(crate) tries: u32,
 }
@@ -47,6 +49,8 @@ pub(crate) struct Log {
     /// Successors that the last leader asked for. One of them is elected next, if one can lead.
     pub(crate) successors: Vec<Slot>,
     pub(crate) last_entry_at: Duration,
+    /// When each entry of an external log was committed.
+    pub(crate) committed_at: BTreeMap<LogIndex, Duration>,
     /// Time of the last entry or election.
     pub(crate) last_change_at: Duration,
     /// Delay that a slow disk adds, by slot.
@@ -56,12 +60,18 @@ pub(crate) struct Log {
     pub(crate) second: ClusterState,
     pub(crate) ahead: VecDeque<(LogIndex, Command, Result<Applied, Rejected>)>,
     pub(crate) catch_ups: u32,
-    /// Slots of the nodes with a vote.
+    /// Slots of the nodes with a vote. With an external log, those of all members.
     pub(crate) voters: Vec<Slot>,
+    /// Whether the log is external: see `external_log`.
+    pub(crate) is_external: bool,
+    /// An external log responds to nobody before this time.
+    pub(crate) paused_until: Duration,
+    /// The situations of leaders that are in the trace, each with its term.
+    pub(crate) situations: BTreeSet<(u64, &'static str)>,
 }
 
 impl Log {
-    pub(crate) fn new(rng: Rng) -> Self {
+    pub(crate) fn new(rng: Rng, is_external: bool) -> Self {
         Self {
             rng,
             state: Arc::default(),
@@ -73,6 +83,7 @@ impl Log {
             members: BTreeMap::new(),
             successors: Vec::new(),
             last_entry_at: Duration::ZERO,
+            committed_at: BTreeMap::new(),
             last_change_at: Duration::ZERO,
             slow: BTreeMap::new(),
             proposals: BTreeMap::new(),
@@ -81,6 +92,9 @@ impl Log {
             ahead: VecDeque::new(),
             catch_ups: 0,
             voters: Vec::new(),
+            is_external,
+            paused_until: Duration::ZERO,
+            situations: BTreeSet::new(),
         }
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod agenda;
 pub(crate) mod bootstrap;
 pub(crate) mod consensus;
+pub(crate) mod external_log;
 pub(crate) mod join_tokens;
 pub(crate) mod log;
 pub(crate) mod net;

@@ -62,7 +62,7 @@ const CASCADE_PERMILLE: u32 = 80;
 const CASCADE_BEGINS: Duration = Duration::from_secs(5);
 
 /// Builds the world of `seed`, in which all nodes start for the first time.
-pub(crate) fn build(seed: u64, options: &RunOptions) -> World {
+pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> World {
     let root = Rng::new(seed);
     let mut sizes = root.split("sizes");
     let mut profile = root.split("profile");
@@ -124,7 +124,11 @@ pub(crate) fn build(seed: u64, options: &RunOptions) -> World {
     let cascade = (is_plain && scene.chance(CASCADE_PERMILLE)).then(|| {
         FaultSchedule::cascade(&mut scene, nodes, CASCADE_BEGINS, settings.detector.lease)
     });
-    let drawn = cascade.flatten().unwrap_or(drawn);
+    let mut drawn = cascade.flatten().unwrap_or(drawn);
+    if has_external_log {
+        let mut rng = root.split("external log");
+        drawn = drawn.with_external_log(&mut rng, nodes, settings.detector.lease);
+    }
     let faults = options.faults.clone().unwrap_or(drawn);
     let begins = faults.ends_at().max(Duration::from_secs(5));
     let mut world = World {
@@ -135,7 +139,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions) -> World {
         probes_rng: root.split("probes"),
         questions: BTreeMap::new(),
         requests: 0,
-        log: Log::new(root.split("log")),
+        log: Log::new(root.split("log"), has_external_log),
         keys: root.split("keys").chance(SECURED_PERMILLE).then(Keys::new),
         processes: Vec::new(),
         app: App::new(
