@@ -28,6 +28,9 @@ pub(crate) struct SimArgs {
     /// cluster whose machines are far apart. Only at the level `core`.
     #[arg(long)]
     hours: Option<u32>,
+    /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
+    #[arg(long)]
+    external_log: bool,
     /// Run only this seed.
     #[arg(long)]
     seed: Option<u64>,
@@ -72,6 +75,7 @@ impl SimArgs {
         option("plant", self.plant.clone());
         option("jobs", self.jobs.map(|jobs| jobs.to_string()));
         for (name, given) in [
+            ("external-log", self.external_log),
             ("trace", self.trace),
             ("faults", self.faults),
             ("planted", self.planted),
