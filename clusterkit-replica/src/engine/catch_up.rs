@@ -157,13 +157,14 @@ impl<S: Store> Engine<S> {
         let mut data = self.fetch_snapshot(primary, partition, Some(stage)).await?;
         // A primary that cannot commit may have acknowledged more than it has applied. Keep what this replica has of
         // that.
-        let positions = |local: &mut LocalPartition<_>| local.replica.applied_and_last();
-        let (_, last) = self.peek(partition, positions).ok_or(NOT_NEEDED)?;
+        let last = self.peek(partition, |local| local.replica.last());
+        let last = last.ok_or(NOT_NEEDED)?;
         let entries = self.fetch_log(partition, data.position, (last, primary));
         data.entries = entries.await?.unwrap_or_default();
         self.install_snapshot(partition, data, ReplicaState::is_assigned)
             .await?;
-        Ok(self.peek(partition, positions).ok_or(NOT_NEEDED)?)
+        let positions = self.peek(partition, |local| local.replica.applied_and_last());
+        Ok(positions.ok_or(NOT_NEEDED)?)
     }
 
     /// Fetches a snapshot of `partition` from the member `from`: with a `stage` for catch-up, without for

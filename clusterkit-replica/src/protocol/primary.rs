@@ -41,7 +41,7 @@ impl ReplicaState {
         planted!(AckBeforeCopies => return false);
         planted!(AckBeforeReported if progress.reported_at.is_some() => return false);
         planted!(AdmitLate => return self.assignment.promotable.contains(&node));
-        progress.is_admitted || self.assignment.promotable.contains(&node)
+        progress.is_required(node, &self.assignment)
     }
 
     /// Appends an operation as the primary, or a no-op entry for `None`.

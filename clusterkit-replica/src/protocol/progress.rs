@@ -157,13 +157,12 @@ impl ReplicaState {
         let has_expired = |since: Instant| now.saturating_since(since) >= LAG_TIMEOUT;
         for (node, progress) in &mut primary.followers {
             planted!(AckBeforeCopies if progress.match_seq < last => progress.rejecting_since.get_or_insert(now));
-            let is_required = progress.is_admitted || self.assignment.promotable.contains(node);
             let is_stuck = unresponsive_since
                 .get(node)
                 .copied()
                 .is_some_and(has_expired)
                 || progress.rejecting_since.is_some_and(has_expired);
-            if is_required
+            if progress.is_required(*node, &self.assignment)
                 && progress.match_seq < last
                 && is_stuck
                 && progress.reported_at.is_none_or(has_expired)
@@ -260,10 +259,9 @@ impl ReplicaState {
         primary.pins.retain(|_, (_, expires_at)| now < *expires_at);
         if self.log.size() > RETAINED_MAX_BYTES {
             // Followers that are not required must start over with a snapshot.
-            let promotable = &self.assignment.promotable;
             primary
                 .followers
-                .retain(|node, progress| progress.is_admitted || promotable.contains(node));
+                .retain(|node, progress| progress.is_required(*node, &self.assignment));
             primary.pins.clear();
         }
         let replicated = primary.followers.values().map(|it| it.next_seq - 1);

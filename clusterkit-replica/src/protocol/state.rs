@@ -77,6 +77,13 @@ pub(super) struct Progress {
     pub(super) reported_at: Option<Instant>,
 }
 
+impl Progress {
+    /// Returns whether this follower, on `node`, is in the ISR or admitted to it.
+    pub(super) fn is_required(&self, node: RaftId, assignment: &Assignment) -> bool {
+        self.is_admitted || assignment.promotable.contains(&node)
+    }
+}
+
 /// A point in the log of one replica, which identifies a WAL write when its fsync completes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
