@@ -55,6 +55,9 @@ pub enum Error {
         partition: PartitionId,
     },
     /// The encoded operation is too large. Nothing was written.
+    ///
+    /// serde encodes a `Vec<u8>` as a list of numbers, in which each byte above 127 takes two. `bytes::Bytes`, and a
+    /// field with `#[serde(with = "serde_bytes")]`, keep their size.
     #[error("the operation has {bytes} bytes, must be at most {limit}")]
     TooLarge {
         /// Its length.

@@ -15,7 +15,7 @@ pub const FILE: &str = wal::FILE;
 /// Appends `records` with valid checksums, whatever they contain.
 pub fn append(directory: &Arc<dyn Directory>, records: &[&[u8]]) -> Result<(), StorageError> {
     let wal = Wal::open(directory, |_| Ok(()))?;
-    records.iter().try_for_each(|it| wal.append(it, &[]))?;
+    records.iter().try_for_each(|it| wal.append(it))?;
     // A replay reads all zeros after the last record, which would take most of the time.
     let file = directory.open(FILE);
     let cut = file.and_then(|it| it.map_or(Ok(()), |it| it.set_len(wal.size() + 1_024)));
@@ -34,5 +34,5 @@ pub fn records(directory: &Arc<dyn Directory>) -> Result<Vec<Vec<u8>>, StorageEr
 
 /// Opens the WAL as a node does at startup.
 pub fn replay(directory: &Arc<dyn Directory>) -> Result<(), StorageError> {
-    Disk::open(directory, Execution::Inline).map(drop)
+    Disk::open(directory, Execution::Inline, |_| Ok(())).map(drop)
 }

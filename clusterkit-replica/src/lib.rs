@@ -15,7 +15,8 @@
 //!
 //! - [`Ack`] chooses what a write waits for, and [`Fresh`] how stale a read may be.
 //! - [`Replica::run_each`] runs a job for each partition, on one node at a time.
-//! - A [`State`] lives in memory. Implement [`Store`] to keep the data in a database of your own.
+//! - A [`State`] lives in memory. For data that is larger than memory, use `OnDisk` (feature `redb`), or implement
+//!   [`Store`] for a database of your own and test it with [`check_store`].
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 

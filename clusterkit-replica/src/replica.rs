@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::future::ready;
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -11,9 +12,12 @@ use clusterkit::{
     ClusterKit, Epoch, GuardError, NoToken, Options, PartitionId, StartError, StopCause, Volatile,
 };
 use clusterkit_raft::codec;
+use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::ack::Ack;
-use crate::engine::{Encoded, Engine, HANDLERS_MAX, OPERATION_MAX_BYTES, WAIT_TIMEOUT};
+use crate::engine::{
+    Encoded, Engine, HANDLERS_MAX, OPERATION_MAX_BYTES, STORE_CALLS_MAX, WAIT_TIMEOUT,
+};
 use crate::error::Error;
 use crate::net::envelope::{Request, Response};
 use crate::persist::restore::{expect_empty, restore};
@@ -122,27 +126,29 @@ impl<S: Store> Replica<S> {
         let (directory, execution) = (settings.directory(), settings.execution());
         let path = directory.path();
         let storage_error = |source: StoreError| StartError::Storage { path, source };
-        let opened = execution.run(move || Disk::open(&directory, execution));
-        let opened = opened.await.map_err(StoreError::from);
-        let opened = opened.and_then(|opened| opened.map_err(StoreError::from));
-        let (disk, mut replicas) = match opened {
+        let partitions = (0..settings.partitions()).map(PartitionId);
+        // Before the node starts, which may bootstrap a cluster or replace a member.
+        let opened = execution.run(move || {
+            let (disk, indexed) = Disk::open(&directory, execution, check_operation::<S>)?;
+            let replicas = match disk.cluster() {
+                Some(_) => restore(&store, &disk, indexed)?,
+                None => expect_empty(&store, partitions).map(|()| BTreeMap::new())?,
+            };
+            Ok((store, disk, replicas))
+        });
+        let (store, disk, mut replicas) = match opened.await.unwrap_or_else(|it| Err(it.into())) {
             Ok(opened) => opened,
             Err(error) => return Err(storage_error(error).into()),
         };
-        // Before the node starts, which may bootstrap a cluster or replace a member.
-        let restored = match disk.cluster() {
-            Some(_) => restore(&store, &mut replicas),
-            None => expect_empty(&store, (0..settings.partitions()).map(PartitionId)),
-        };
-        if let Err(error) = restored {
-            return Err(storage_error(error).into());
-        }
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
         let engine = Arc::new(Engine::new(store, Some(Arc::clone(&disk)), execution));
         let node = engine.start_node(options).await?;
+        let partitions = (0..node.topology().partition_count()).map(PartitionId);
         if disk.cluster().as_deref() != Some(&node.cluster().id)
-            && let Err(error) = expect_empty(&engine.store, node.topology().partitions())
+            && let Err(error) = engine
+                .call_store(|it| expect_empty(&it.store, partitions))
+                .await
         {
             node.shutdown().await;
             disk.close();
@@ -154,7 +160,7 @@ impl<S: Store> Replica<S> {
             Ok(false) => replicas.clear(),
             Err(error) => return Err(storage_error(error).into()),
         }
-        engine.begin(node, replicas).map_err(Error::Store)?;
+        engine.begin(node, replicas).await.map_err(Error::Store)?;
         Self::spawn_tasks(engine)
     }
 
@@ -170,7 +176,10 @@ impl<S: Store> Replica<S> {
         let execution = options.validate().map_err(StartError::Config)?.execution();
         let engine = Arc::new(Engine::new(store, None, execution));
         let node = engine.start_node(options.store(Volatile)).await?;
-        engine.begin(node, BTreeMap::new()).map_err(Error::Store)?;
+        engine
+            .begin(node, BTreeMap::new())
+            .await
+            .map_err(Error::Store)?;
         Self::spawn_tasks(engine)
     }
 
@@ -179,6 +188,11 @@ impl<S: Store> Replica<S> {
         if let Some(disk) = &engine.disk {
             let writing = Arc::clone(&engine).write_changes(Arc::clone(disk));
             engine.tasks.spawn(writing);
+            let compacting = Arc::clone(&engine).compact_when_due(Arc::clone(disk));
+            engine.tasks.spawn(compacting);
+        }
+        if engine.is_blocking {
+            engine.tasks.spawn(Arc::clone(&engine).apply_batches());
         }
         engine.tasks.spawn(Arc::clone(&engine).watch_assignments());
         engine.tasks.spawn(Arc::clone(&engine).tick_primaries());
@@ -277,6 +291,8 @@ impl<S: Store> Replica<S> {
 
     /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
     ///
+    /// `read` runs in the calling task. If it waits for a disk, use [`Self::read_blocking`].
+    ///
     /// # Errors
     /// [`Error::NotPrimary`] for [`Fresh::Latest`] on a node other than the primary. [`Error::TooOld`] when the local
     /// replica did not catch up within 5 s. [`Error::NoCopy`] on a node without a replica.
@@ -289,34 +305,108 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
+        let view = || self.0.store.view(partition, read);
+        if self.0.is_blocking {
+            let view = |_shared| ready(Ok(view()));
+            return Box::pin(self.read_shared(partition, fresh, view)).await;
+        }
+        let Some(position) = self.oldest_allowed(partition, fresh).await? else {
+            return self.read_latest(partition, async { Ok(view()) }).await;
+        };
+        let mut view = Some(view);
+        let found = self.0.wait_for(partition, WAIT_TIMEOUT, |local| {
+            // The lock is held, so the replica cannot be deleted between the check and the read.
+            view.take_if(|_| local.is_readable(position))
+                .map(|view| view())
+        });
+        found.await.ok_or(Error::TooOld { partition })
+    }
+
+    /// Reads as [`Self::read`] does, but calls `read` on tokio's pool for blocking work if the store
+    /// [may block](Store::is_blocking). Operations of the partition wait until it returns.
+    ///
+    /// # Errors
+    /// As [`Self::read`]. [`Error::Store`] when `read` panics on the pool.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not stop `read` once it has begun.
+    pub async fn read_blocking<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        read: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        if !self.0.is_blocking {
+            return self.read(partition, fresh, read).await;
+        }
+        let view = |shared| self.view_on_pool(partition, shared, read);
+        Box::pin(self.read_shared(partition, fresh, view)).await
+    }
+
+    async fn view_on_pool<T: Send + 'static>(
+        &self,
+        partition: PartitionId,
+        shared: OwnedRwLockReadGuard<()>,
+        read: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let viewing = self.0.call_store(move |engine| {
+            let _shared = shared;
+            Ok(engine.store.view(partition, read))
+        });
+        viewing.await.map_err(Error::Store)
+    }
+
+    /// Reads from a blocking store: calls `view` with the lock that keeps its data unchanged.
+    async fn read_shared<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+        view: impl FnOnce(OwnedRwLockReadGuard<()>) -> F,
+    ) -> Result<T, Error> {
+        let oldest = self.oldest_allowed(partition, fresh).await?;
+        let reading = async {
+            let shared = self
+                .0
+                .share_data(partition, oldest.unwrap_or_default())
+                .await?;
+            view(shared).await
+        };
+        match oldest {
+            Some(_) => reading.await,
+            None => self.read_latest(partition, reading).await,
+        }
+    }
+
+    /// Returns the position that a read on any replica needs, or `None` if only the primary can serve it.
+    async fn oldest_allowed(
+        &self,
+        partition: PartitionId,
+        fresh: Fresh,
+    ) -> Result<Option<Position>, Error> {
         let position = match fresh {
-            Fresh::Latest => return self.read_latest(partition, read).await,
+            Fresh::Latest => return Ok(None),
             _ if self.0.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
             Fresh::After(position) => position,
             Fresh::Within(age) => self.read_index(partition, age).await?,
         };
         // The replica may not have seen its assignment yet.
         self.0.update(partition, |_| ());
-        let mut read = Some(read);
-        let found = self.0.wait_for(partition, WAIT_TIMEOUT, |local| {
-            let has_all = !local.is_restoring && local.replica.is_assigned();
-            // The lock is held, so the replica cannot be deleted between the check and the read.
-            let read = read.take_if(|_| has_all && local.replica.applied() >= position)?;
-            Some(self.0.store.view(partition, read))
-        });
-        found.await.ok_or(Error::TooOld { partition })
+        Ok(Some(position))
     }
 
+    /// Runs `reading` as the primary, after the read barrier.
     async fn read_latest<T>(
         &self,
         partition: PartitionId,
-        read: impl FnOnce(&S::View) -> T,
+        reading: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let mut result = None;
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let guarded = self.cluster().guard(partition, async |token| {
-            let established = self.0.read_barrier(partition, token.epoch()).await;
-            result = Some(established.map(|_| self.0.store.view(partition, read)));
+            result = Some(match self.0.read_barrier(partition, token.epoch()).await {
+                Ok(_) => reading.await,
+                Err(error) => Err(error),
+            });
         });
         match (guarded.await, result) {
             (Ok(()), Some(result)) => result,
@@ -494,8 +584,8 @@ impl<S: Store> Replica<S> {
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].
     ///
     /// # Errors
-    /// The WAL could not be written, and the node has stopped: restart the application. Or signals cannot be received,
-    /// and the node keeps running.
+    /// The WAL could not be written or the store has failed, and the node has stopped: restart the application. Or
+    /// signals cannot be received, and the node keeps running.
     ///
     /// # Cancel safety
     /// The same as [`ClusterKit::run_until_signal`].
@@ -504,6 +594,9 @@ impl<S: Store> Replica<S> {
             return Ok(());
         }
         self.shutdown().await;
+        if let Some(error) = self.0.store_failure.get() {
+            return Err(io::Error::other(format!("the store has failed: {error}")));
+        }
         match self.0.disk.as_ref().and_then(|disk| disk.failure()) {
             Some(error) => Err(io::Error::other(format!("cannot write the WAL: {error}"))),
             None => Ok(()),
@@ -527,6 +620,8 @@ impl<S: Store> Replica<S> {
             tracing::warn!(%error, "could not flush the WAL at shutdown");
         }
         self.0.tasks.end().await;
+        let calls = self.0.store_calls.acquire_many(STORE_CALLS_MAX);
+        drop(tokio::time::timeout(WAIT_TIMEOUT, calls).await);
         if let Some(disk) = &self.0.disk {
             disk.close();
         }
@@ -603,7 +698,7 @@ impl<S: Store> OwnedPartition<S> {
         engine.record_write(begun, written.await)
     }
 
-    /// Calls `read` with the latest data of the partition.
+    /// Calls `read` with the latest data of the partition, in the calling task.
     ///
     /// # Errors
     /// [`Error::TooOld`] when this node does not have it within 5 s.
@@ -611,11 +706,44 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
+        let _shared = self.read_barrier().await?;
+        Ok(self.replica.0.store.view(self.partition(), read))
+    }
+
+    /// Reads as [`Self::read`] does, on the thread that [`Replica::read_blocking`] would use.
+    ///
+    /// # Errors
+    /// As [`Self::read`]. [`Error::Store`] when `read` panics on the pool.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not stop `read` once it has begun.
+    pub async fn read_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S::View) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let (replica, partition) = (&self.replica, self.partition());
+        match self.read_barrier().await? {
+            Some(shared) => replica.view_on_pool(partition, shared, read).await,
+            None => Ok(replica.0.store.view(partition, read)),
+        }
+    }
+
+    /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
+    async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
         let (engine, partition) = (&self.replica.0, self.partition());
         let seen = engine.read_barrier(partition, self.epoch()).await?;
+        let shared = match engine.is_blocking {
+            true => Some(engine.share_data(partition, seen).await?),
+            false => None,
+        };
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = seen;
-        Ok(engine.store.view(partition, read))
+        Ok(shared)
     }
+}
+
+fn check_operation<S: Store>(op: &[u8]) -> Result<(), String> {
+    let decoded = codec::decode::<S::Op>("operation", op);
+    decoded.map(drop).map_err(|error| error.to_string())
 }
 
 fn encode<S: Store>(op: &S::Op) -> Result<Encoded, Error> {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,7 +28,8 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 /// [`Error::Unknown`](crate::Error::Unknown).
 #[doc(alias = "StateMachine")]
 pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static {
-    /// An operation that changes the data.
+    /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
+    /// [`Error::TooLarge`](crate::Error::TooLarge).
     type Op: Serialize + DeserializeOwned + Send + 'static;
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
@@ -43,12 +45,16 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
 }
 
 /// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`] makes a store
-/// from a [`State`].
+/// from a [`State`], and `OnDisk` (feature `redb`) is a store on disk.
 ///
 /// The store need not be durable: each start then empties it with [`Self::clear`], and refills it from the WAL
 /// (`replica.log`) or from other nodes. A durable store says so in [`Self::kept`].
+///
+/// Calls may block: see [`Self::is_blocking`]. Calls for different partitions may overlap. Test an implementation with
+/// [`check_store`](crate::check_store).
 pub trait Store: Send + Sync + 'static {
-    /// An operation that changes the data.
+    /// An operation that changes the data. Use `bytes::Bytes` for binary data: see
+    /// [`Error::TooLarge`](crate::Error::TooLarge).
     type Op: Serialize + DeserializeOwned + Send + 'static;
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
@@ -57,9 +63,34 @@ pub trait Store: Send + Sync + 'static {
 
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
     ///
-    /// If the database fails, end the process with [`std::process::abort`]: other nodes take over, and the next start
-    /// applies the operation again. After a panic, this replica would continue without the operation, and diverge.
+    /// A store whose database can fail implements [`Self::apply_batch`], or ends the process with
+    /// [`std::process::abort`]. After a panic, this replica would continue without the operation, and diverge.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Applies the next operations of `partition`, for example in one transaction. Returns one result for each: `None`
+    /// if it panicked. The effect must not depend on how operations are grouped. The default calls [`Self::apply`].
+    ///
+    /// # Errors
+    /// The database has failed. The node stops, as it does after a panic of this function: other nodes take over, and
+    /// the next start applies the operations that the store has not kept.
+    fn apply_batch(
+        &self,
+        partition: PartitionId,
+        writes: Vec<Write<Self::Op>>,
+    ) -> Result<Vec<Option<Self::Answer>>, StoreError> {
+        let apply = |write: Write<_>| {
+            catch_apply(partition, write.position, || self.apply(partition, write))
+        };
+        Ok(writes.into_iter().map(apply).collect())
+    }
+
+    /// Returns whether calls may block, for example on a disk. The default is true: operations are then applied in
+    /// batches on a dedicated thread, and no call occupies a thread that runs async tasks, except for the closure of
+    /// [`Replica::read`](crate::Replica::read). Otherwise [`Self::apply`] runs on whichever thread commits the
+    /// operation, which is faster. The result must never change.
+    fn is_blocking(&self) -> bool {
+        true
+    }
 
     /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others
     /// get [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
@@ -82,6 +113,35 @@ pub trait Store: Send + Sync + 'static {
     #[doc(alias = "last_applied")]
     fn kept(&self, _partition: PartitionId) -> Option<Position> {
         None
+    }
+
+    /// Makes the applied operations of `partition` durable, so that [`Self::kept`] returns the last of them. WAL
+    /// compaction calls it only if `kept` is far behind, so one fsync can serve many partitions. The default does
+    /// nothing.
+    ///
+    /// # Errors
+    /// Any error of the store. The compaction is retried later.
+    fn sync(&self, _partition: PartitionId) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Returns whether the store implements [`Self::keep_snapshot`]. A snapshot from another node then streams through a
+    /// temporary file. Otherwise it is buffered in memory, and written to the WAL too. The default is false.
+    fn keeps_snapshots(&self) -> bool {
+        false
+    }
+
+    /// Makes the pages that [`Self::restore`] has added durable, and `position` with them: [`Self::kept`] must return
+    /// it from now on. Called after the last page, if [`Self::keeps_snapshots`] returns true.
+    ///
+    /// # Errors
+    /// Any error of the store. The snapshot transfer starts over.
+    fn keep_snapshot(
+        &self,
+        _partition: PartitionId,
+        _position: Position,
+    ) -> Result<(), StoreError> {
+        Err("the store does not implement keep_snapshot".into())
     }
 
     /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
@@ -107,6 +167,35 @@ pub trait Snapshot: Send {
     /// # Errors
     /// Any error of the store. The snapshot transfer starts over.
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
+}
+
+/// Decodes an operation of the log. Every replica runs this code, so all of them skip one that cannot be decoded.
+pub(crate) fn decode_write<Op: DeserializeOwned>(
+    partition: PartitionId,
+    position: Position,
+    time: UnixMillis,
+    op: &[u8],
+) -> Option<Write<Op>> {
+    let op = codec::decode("operation", op).inspect_err(|error| {
+        tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
+    });
+    Some(Write::new(position, time, op.ok()?))
+}
+
+/// Runs the application's `apply`. Returns `None` if it panics.
+pub(crate) fn catch_apply<A>(
+    partition: PartitionId,
+    position: Position,
+    apply: impl FnOnce() -> A,
+) -> Option<A> {
+    let answer = catch_unwind(AssertUnwindSafe(apply)).ok();
+    if answer.is_none() {
+        tracing::error!(
+            %partition, %position,
+            "the application panicked in apply; its partial changes stay on every replica"
+        );
+    }
+    answer
 }
 
 /// A [`Store`] that keeps one [`State`] for each partition in memory.
@@ -155,6 +244,10 @@ impl<T: State> Store for InMemory<T> {
 
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         self.with(partition, |state| state.apply(write))
+    }
+
+    fn is_blocking(&self) -> bool {
+        false
     }
 
     fn is_delete(op: &T::Op) -> bool {

@@ -7,16 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId, UnixMillis};
+use bytes::BytesMut;
+use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
 
-use crate::engine::{Engine, LocalPartition};
+use crate::engine::Engine;
+use crate::engine::install::{FetchedSnapshot, NOT_NEEDED};
 use crate::net::envelope::{Request, Response};
-use crate::persist::record::Change;
-use crate::persist::restore::fill;
 use crate::persist::space::needs_full_replicas;
 use crate::position::Position;
-use crate::protocol::log::Entry;
 use crate::protocol::{NotFollowed, ReplicaState};
 use crate::store::{Store, StoreError};
 
@@ -25,9 +23,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The backoff before another attempt.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-
-/// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the WAL.
-const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The backoff after the disk had no space for a snapshot.
 const NO_SPACE_BACKOFF: Duration = Duration::from_secs(10);
@@ -39,21 +34,10 @@ const EPOCH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPLACED: &str = "another node has become the primary";
-const NOT_NEEDED: &str = "the replica is no longer needed";
 
 #[derive(Debug, thiserror::Error)]
 #[error("the disk has no space for a snapshot of this partition")]
 struct NoSpace;
-
-/// A snapshot of a partition at `position`, from another node. The default is an empty partition.
-#[derive(Default)]
-pub(crate) struct FetchedSnapshot {
-    pub(crate) position: Position,
-    time: UnixMillis,
-    pages: Vec<Bytes>,
-    /// The log after it.
-    pub(crate) entries: Vec<Entry>,
-}
 
 impl<S: Store> Engine<S> {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
@@ -161,8 +145,8 @@ impl<S: Store> Engine<S> {
         let last = last.ok_or(NOT_NEEDED)?;
         let entries = self.fetch_log(partition, data.position, (last, primary));
         data.entries = entries.await?.unwrap_or_default();
-        self.install_snapshot(partition, data, ReplicaState::is_assigned)
-            .await?;
+        let is_due = |replica: &ReplicaState| replica.is_assigned() && replica.last() == last;
+        self.install_snapshot(partition, data, is_due).await?;
         let positions = self.peek(partition, |local| local.replica.applied_and_last());
         Ok(positions.ok_or(NOT_NEEDED)?)
     }
@@ -170,12 +154,12 @@ impl<S: Store> Engine<S> {
     /// Fetches a snapshot of `partition` from the member `from`: with a `stage` for catch-up, without for
     /// reconciliation.
     pub(crate) async fn fetch_snapshot(
-        &self,
+        self: &Arc<Self>,
         from: RaftId,
         partition: PartitionId,
         stage: Option<StageId>,
     ) -> Result<FetchedSnapshot, StoreError> {
-        let (mut page, mut pages) = (BytesMut::new(), Vec::new());
+        let (mut page, mut data) = (BytesMut::new(), FetchedSnapshot::default());
         let mut size = 0;
         for part in 0.. {
             let request = Request::Copy {
@@ -191,6 +175,11 @@ impl<S: Store> Engine<S> {
                     ends_page,
                     is_last,
                 } => {
+                    if part == 0 {
+                        (data.position, data.time) = (position, time);
+                    } else if position != data.position {
+                        return Err("the chunk belongs to another snapshot".into());
+                    }
                     size += bytes.len();
                     // Reconciliation is exempt: the partition is unavailable without this snapshot.
                     if stage.is_some() && !self.has_space_for_snapshot(partition, size) {
@@ -198,15 +187,11 @@ impl<S: Store> Engine<S> {
                     }
                     page.extend_from_slice(&bytes);
                     if ends_page {
-                        pages.push(page.split().freeze());
+                        let page = std::mem::take(&mut page).freeze();
+                        self.add_page(partition, &mut data, page).await?;
                     }
                     if is_last {
-                        return Ok(FetchedSnapshot {
-                            position,
-                            time,
-                            pages,
-                            entries: Vec::new(),
-                        });
+                        return self.finish_pages(data).await;
                     }
                 }
                 Response::NotFollowed(reason) => return Err(reason.into()),
@@ -214,56 +199,6 @@ impl<S: Store> Engine<S> {
             }
         }
         Err("the snapshot has too many chunks".into())
-    }
-
-    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. The WAL changes before the store: after
-    /// a crash, the store gets all pages from it.
-    pub(crate) async fn install_snapshot(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        data: FetchedSnapshot,
-        is_due: impl FnOnce(&ReplicaState) -> bool,
-    ) -> Result<(), StoreError> {
-        let (position, pages) = (data.position, data.pages.clone());
-        let begun = self.update(partition, |local| {
-            is_due(&local.replica).then(|| self.reset_to_snapshot(partition, local, data))
-        });
-        begun.flatten().ok_or(NOT_NEEDED)?;
-        self.flushed().await?;
-        let restored = self.update(partition, |local| {
-            (local.is_restoring && local.replica.applied() == position).then(|| {
-                let restored = fill(&self.store, partition, pages);
-                match restored {
-                    Ok(()) => local.is_restoring = false,
-                    // Pages that the application cannot read would prevent its next start.
-                    Err(_) => self.reset_to_snapshot(partition, local, FetchedSnapshot::default()),
-                }
-                restored
-            })
-        });
-        let restored = restored.flatten().ok_or(NOT_NEEDED)?;
-        if let Err(error) = &restored {
-            tracing::warn!(%partition, %error, "the store rejected a snapshot; retrying in {RESTORE_BACKOFF:?}");
-            tokio::time::sleep(RESTORE_BACKOFF).await;
-        }
-        restored
-    }
-
-    /// Resets the log to `data`, and submits it to the WAL. The store does not have it yet.
-    fn reset_to_snapshot(
-        &self,
-        partition: PartitionId,
-        local: &mut LocalPartition<S::Answer>,
-        data: FetchedSnapshot,
-    ) {
-        local.is_restoring = true;
-        local.replica.reset_to(data.position);
-        local.replica.advance_time(data.time);
-        local.replica.merge_entries(data.position, data.entries);
-        if let Some(disk) = &self.disk {
-            let change = Change::Data(partition, data.position, data.time, data.pages);
-            disk.submit(partition, &mut local.replica, Some(change));
-        }
     }
 
     fn is_needed(&self, partition: PartitionId) -> bool {

@@ -1,28 +1,19 @@
-//! Handles the requests of other nodes: appends, catch-up, snapshot transfers and reconciliation.
+//! Handles the requests of other nodes: appends, catch-up and reconciliation. `snapshots` serves snapshot transfers.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, PartitionId, RaftId, StageId};
-use clusterkit_core::time::Instant;
+use clusterkit::{Answerer, RaftId};
 use clusterkit_raft::codec;
 
 use crate::engine::Engine;
 use crate::net::envelope::{PROTOCOL, Request, Response};
-use crate::net::outgoing::SnapshotTransfer;
 use crate::net::relay;
 use crate::position::Position;
 use crate::protocol::{Append, NotFollowed, Reply};
 use crate::store::{PAGE_BYTES, Store};
-
-/// How long a node may take to request the next chunk of a snapshot.
-const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How many snapshots this node sends at the same time, for all partitions together.
-const TRANSFERS_MAX: usize = 32;
 
 /// How long the response is delayed when the disk has no space for entries. The primary sends them again at once.
 const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
@@ -30,106 +21,6 @@ const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
 pub(super) const STOPPED: &str = "the replica has stopped";
 
 impl<S: Store> Engine<S> {
-    /// Returns whether another snapshot transfer from this node may start.
-    fn has_transfer_slot(&self, key: (PartitionId, RaftId), now: Instant) -> bool {
-        let mut transfers = self
-            .transfers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        // A node that no longer requests chunks has given up.
-        transfers.retain(|_, it| now.saturating_since(it.requested_at) < TRANSFER_IDLE_TIMEOUT);
-        transfers.len() < TRANSFERS_MAX || transfers.contains_key(&key)
-    }
-
-    /// Returns a chunk of a snapshot of `partition` for the node `to`. The request for chunk 0 takes the snapshot.
-    fn snapshot_chunk(
-        self: &Arc<Self>,
-        to: RaftId,
-        (partition, stage, part): (PartitionId, Option<StageId>, u32),
-    ) -> Response {
-        let key = (partition, to);
-        let now = self.now();
-        if part == 0 {
-            if !self.has_transfer_slot(key, now) {
-                return Response::Busy;
-            }
-            let begun = self.update(partition, |local| {
-                if local.is_restoring {
-                    return Err(NotFollowed::NeedsData);
-                }
-                // The lock is held, so no operation is applied between the position and the snapshot.
-                let position = match stage {
-                    Some(stage) => local.replica.pin_log(to, stage, now)?,
-                    None => local.replica.applied(),
-                };
-                Ok((
-                    position,
-                    local.replica.time(),
-                    self.store.snapshot(partition),
-                ))
-            });
-            let (position, time, mut snapshot) = match begun {
-                Some(Ok(begun)) => begun,
-                Some(Err(reason)) => return Response::NotFollowed(reason),
-                None => return Response::NotFollowed(NotFollowed::NotPrimary),
-            };
-            let mut chunks = VecDeque::new();
-            loop {
-                match snapshot.next_page(PAGE_BYTES) {
-                    Ok(None) => break,
-                    Ok(Some(mut page)) => {
-                        while page.len() > PAGE_BYTES {
-                            chunks.push_back((page.split_to(PAGE_BYTES), false));
-                        }
-                        chunks.push_back((page, true));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%partition, %error, "could not read a snapshot from the store");
-                        return Response::Busy;
-                    }
-                }
-            }
-            let transfer = SnapshotTransfer {
-                stage,
-                position,
-                time,
-                requested_at: now,
-                chunks,
-                next: 0,
-            };
-            let mut transfers = self
-                .transfers
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            transfers.insert(key, transfer);
-        } else if stage.is_some() {
-            self.peek(partition, |local| local.replica.extend_pin(to, now));
-        }
-        let mut transfers = self
-            .transfers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let known = transfers.get_mut(&key);
-        let Some(transfer) = known.filter(|it| (it.stage, it.next) == (stage, part)) else {
-            return Response::Busy;
-        };
-        transfer.next += 1;
-        transfer.requested_at = now;
-        let (position, time) = (transfer.position, transfer.time);
-        let (bytes, ends_page) = transfer.chunks.pop_front().unwrap_or_default();
-        let is_last = transfer.chunks.is_empty();
-        if is_last {
-            transfers.remove(&key);
-        }
-        Response::Part {
-            position,
-            time,
-            bytes,
-            ends_page,
-            is_last,
-        }
-    }
-
     fn handle_request(self: &Arc<Self>, from: RaftId, request: Request) -> Response {
         match request {
             Request::Append(appends) => {
@@ -165,15 +56,11 @@ impl<S: Store> Engine<S> {
                     Err(reason) => Response::NotFollowed(reason),
                 }
             }
-            Request::Copy {
-                partition,
-                stage,
-                part,
-            } => self.snapshot_chunk(from, (partition, stage, part)),
             Request::Compare(partitions) => {
                 let compare = |(partition, epoch)| {
                     let compared = self.update(partition, |local| match local.is_restoring {
-                        true => Some(Position::default()),
+                        // It cannot provide a log before the store has the snapshot, so the primary asks again.
+                        true => Some(local.replica.last()).filter(|it| *it == Position::START),
                         false => local.replica.handle_compare(epoch),
                     });
                     compared.flatten()
@@ -189,8 +76,10 @@ impl<S: Store> Engine<S> {
                 });
                 Response::Intact(partitions)
             }
-            // A request is relayed only once.
-            Request::Relay { .. } | Request::Relayed { .. } => Response::Busy,
+            // The caller has handled these. A request is relayed only once.
+            Request::Copy { .. } | Request::Relay { .. } | Request::Relayed { .. } => {
+                Response::Busy
+            }
             Request::After(partition, position) => {
                 let entries = self.peek(partition, |local| {
                     local.replica.entries_after(position, PAGE_BYTES)
@@ -226,6 +115,21 @@ impl<S: Store> Answerer for RequestHandler<S> {
             Request::Relayed { from, request } => (from, decode(&request)?),
             request => (from, request),
         };
+        let encode = |it: &Response| {
+            let bytes = codec::encode(PROTOCOL, it);
+            bytes.map(Bytes::from).map_err(|error| error.to_string())
+        };
+        if let Request::Copy {
+            partition,
+            stage,
+            part,
+        } = request
+        {
+            return encode(&engine.snapshot_chunk((partition, from), stage, part).await);
+        }
+        if matches!(request, Request::Append(_)) && !engine.store_keeps_up().await {
+            return encode(&Response::Busy);
+        }
         let lacks_space = |it: &Append| !engine.has_space_for_entries(it.partition, it.size());
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
@@ -242,7 +146,6 @@ impl<S: Store> Answerer for RequestHandler<S> {
         if matches!(response, Response::Appended(_)) && engine.flushed().await.is_err() {
             response = Response::Busy;
         }
-        let bytes = codec::encode(PROTOCOL, &response).map_err(|error| error.to_string())?;
-        Ok(bytes.into())
+        encode(&response)
     }
 }

@@ -9,8 +9,8 @@ use clusterkit::{
     RebalanceStarted, StartError, Subscriber,
 };
 
-use crate::engine::catch_up::FetchedSnapshot;
 use crate::engine::handlers::{RequestHandler, STOPPED};
+use crate::engine::install::FetchedSnapshot;
 use crate::engine::{Engine, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
 use crate::store::Store;

@@ -45,6 +45,8 @@ impl<S: Store> Engine<S> {
             let lags = lags.into_iter().filter_map(named).collect();
             self.metrics.set_lags(&lags, &published);
             published = lags;
+            drop(released);
+            self.drop_idle_transfers().await;
         }
     }
 }

@@ -3,20 +3,23 @@
 //! Every state change goes through [`Engine::update`]: it gives the replica its current assignment, and afterwards
 //! applies committed entries and schedules the IO. `persist` writes the WAL, and `net` sends entries to followers.
 //!
-//! `requests` serves the application, `handlers` other nodes, and `hooks` the control plane.
+//! `requests` serves the application, `handlers` other nodes, and `hooks` the control plane. `apply` has the rules
+//! for calling the store. `snapshots` sends snapshots, and `install` takes them in.
 
+mod apply;
 pub(crate) mod budget;
 pub(crate) mod catch_up;
 mod handlers;
 mod hooks;
+mod install;
 pub(crate) mod lag;
 pub(crate) mod orphans;
 pub(crate) mod reconcile;
 mod requests;
+mod snapshots;
 pub(crate) mod tasks;
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
@@ -24,8 +27,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
-use clusterkit_raft::codec;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{
+    Mutex as AsyncMutex, Notify, OwnedSemaphorePermit, RwLock, Semaphore, oneshot, watch,
+};
 
 use crate::ack::Ack;
 use crate::engine::budget::WriteBudget;
@@ -35,10 +39,9 @@ use crate::monitor::metrics::Metrics;
 use crate::net::envelope::{Request, Response};
 use crate::net::outgoing::{Outbox, SnapshotTransfer};
 use crate::net::relay::Routes;
-use crate::persist::record::{Change, Recovered};
+use crate::persist::record::Change;
 use crate::persist::writer::Disk;
-use crate::position::{Position, Write};
-use crate::protocol::log::Entry;
+use crate::position::Position;
 use crate::protocol::{Assignment, ReplicaState};
 use crate::store::{Store, StoreError};
 
@@ -54,11 +57,27 @@ const FETCHES_MAX: usize = 8;
 /// How many requests of peers a node handles at the same time.
 pub(crate) const HANDLERS_MAX: u32 = 32;
 
+/// How many calls of the store run on the pool for blocking work at the same time.
+pub(crate) const STORE_CALLS_MAX: u32 = 64;
+
 /// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Engine<S: Store> {
     pub(crate) store: Watched<S>,
+    /// See [`Store::is_blocking`].
+    pub(crate) is_blocking: bool,
+    /// Why the store cannot apply operations any more.
+    pub(crate) store_failure: OnceLock<String>,
+    pub(crate) store_calls: Arc<Semaphore>,
+    /// The partitions with entries for a blocking store.
+    unapplied: Outbox,
+    /// The sum of [`LocalPartition::backlog`].
+    backlog: watch::Sender<usize>,
+    /// Held while a snapshot for another node is taken, so that each one counts before the next begins.
+    opening: Arc<AsyncMutex<()>>,
+    /// Held while pages in memory are restored: each takes twice its size meanwhile.
+    filling: AsyncMutex<()>,
     pub(crate) execution: Execution,
     /// The WAL and its writer. `None`: the data is only in memory.
     pub(crate) disk: Option<Arc<Disk>>,
@@ -102,6 +121,16 @@ struct Slot<A> {
     changed: Notify,
     /// Queues the writes that wait for write budget, first in, first out.
     queue: Semaphore,
+    locks: Locks,
+}
+
+/// The locks of one replica that are held for long. Take `replacing` first.
+#[derive(Default)]
+pub(crate) struct Locks {
+    /// Held while a snapshot replaces the replica, and while a compaction copies it.
+    pub(crate) replacing: Arc<AsyncMutex<()>>,
+    /// Held exclusively while the store is behind the applied position: see `apply`.
+    pub(crate) data: Arc<RwLock<()>>,
 }
 
 /// An encoded operation.
@@ -130,8 +159,12 @@ pub(crate) struct LocalPartition<A> {
     in_flight: BTreeMap<u64, InFlight<A>>,
     /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
-    /// Whether the data is incomplete, because a snapshot is being restored.
+    /// Whether the data is incomplete, because a snapshot is being restored or the store has failed.
     pub(crate) is_restoring: bool,
+    /// Whether the partition is in [`Engine::unapplied`], or about to be applied.
+    awaits_apply: bool,
+    /// The size of the log while this is a follower that waits for the store. Otherwise 0.
+    backlog: usize,
     /// The size of the last entries from the primary, if the disk had no space for them. Otherwise 0.
     pub(crate) refused_bytes: usize,
     /// Whether the partition is in [`Engine::active`].
@@ -145,6 +178,13 @@ pub(crate) struct LocalPartition<A> {
 impl<S: Store> Engine<S> {
     pub(crate) fn new(store: S, disk: Option<Arc<Disk>>, execution: Execution) -> Self {
         Self {
+            is_blocking: store.is_blocking(),
+            store_failure: OnceLock::new(),
+            store_calls: Arc::new(Semaphore::new(STORE_CALLS_MAX as usize)),
+            unapplied: Outbox::default(),
+            backlog: watch::Sender::new(0),
+            opening: Arc::default(),
+            filling: AsyncMutex::new(()),
             store: Watched {
                 inner: store,
                 calls: Arc::default(),
@@ -172,26 +212,19 @@ impl<S: Store> Engine<S> {
 
     /// Attaches the engine to `node`, which has just started, with the `replicas` from the WAL. Empties all other
     /// partitions of the store.
-    pub(crate) fn begin(
-        &self,
+    pub(crate) async fn begin(
+        self: &Arc<Self>,
         node: ClusterKit,
-        mut replicas: BTreeMap<PartitionId, Recovered>,
+        mut replicas: BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
-        let partitions = node.topology().partitions();
-        for partition in partitions.filter(|it| !replicas.contains_key(it)) {
-            self.store.clear(partition)?;
-        }
+        let mut others: Vec<PartitionId> = node.topology().partitions().collect();
+        others.retain(|it| !replicas.contains_key(it));
+        self.call_store(|engine| others.into_iter().try_for_each(|it| engine.store.clear(it)))
+            .await?;
         let mut recover = |number| match self.disk {
-            Some(_) => {
-                let stored = replicas.remove(&PartitionId(number));
-                let stored = stored.unwrap_or_default();
-                let mut replica = ReplicaState::from_wal(stored.position, stored.entries);
-                replica.advance_time(stored.time);
-                replica.set_applied(stored.applied.unwrap_or(stored.position));
-                replica.set_quorum(stored.quorum);
-                replica.restore_checkpoint(stored.checkpoint);
-                replica
-            }
+            Some(_) => replicas
+                .remove(&PartitionId(number))
+                .unwrap_or_else(|| ReplicaState::from_wal(Position::START, Vec::new())),
             None => ReplicaState::default(),
         };
         let slot = |number| Slot {
@@ -203,6 +236,8 @@ impl<S: Store> Engine<S> {
                 in_flight: BTreeMap::new(),
                 cached_read_index: None,
                 is_restoring: false,
+                awaits_apply: false,
+                backlog: 0,
                 refused_bytes: 0,
                 is_active: false,
                 awaits_checkpoint: false,
@@ -210,6 +245,7 @@ impl<S: Store> Engine<S> {
             }),
             changed: Notify::new(),
             queue: Semaphore::new(1),
+            locks: Locks::default(),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
         node.register_metrics(self.metrics.all());
@@ -237,6 +273,13 @@ impl<S: Store> Engine<S> {
 
     fn slot(&self, partition: PartitionId) -> Option<&Slot<S::Answer>> {
         self.started.get()?.slots.get(partition.index())
+    }
+
+    pub(crate) fn locks(&self, partition: PartitionId) -> Result<&Locks, StoreError> {
+        Ok(&self
+            .slot(partition)
+            .ok_or("there is no such partition")?
+            .locks)
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<S> {
@@ -372,42 +415,6 @@ impl<S: Store> Engine<S> {
                 self.partitions().for_each(|it| _ = self.update(it, |_| ()));
             }
             view = next;
-        }
-    }
-
-    fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition<S::Answer>) {
-        while let Some((position, Entry(_, time, op))) = local.replica.next_to_apply() {
-            let Some(op) = op else { continue };
-            // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
-            let waiting = local.in_flight.get_mut(&position.seq);
-            let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
-            let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
-            let op = match codec::decode("operation", &op) {
-                Ok(op) => op,
-                // Every replica runs this code, so all of them skip it.
-                Err(error) => {
-                    tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
-                    continue;
-                }
-            };
-            let write = Write::new(position, time, op);
-            match catch_unwind(AssertUnwindSafe(|| self.store.apply(partition, write))) {
-                // The writer may have stopped waiting.
-                Ok(answer) => drop(waiting.map(|(writer, _)| writer.send(answer))),
-                Err(_) => tracing::error!(
-                    %partition, %position,
-                    "the application panicked in apply; its partial changes stay on every replica"
-                ),
-            }
-        }
-        while let Some(first) = local.in_flight.first_entry()
-            && *first.key() <= local.replica.completed_seq()
-        {
-            first.remove();
-        }
-        let has_failed = || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
-        if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
-            local.in_flight.clear();
         }
     }
 

@@ -67,7 +67,8 @@ impl<S: Store> Engine<S> {
         let mut last_abandoned = None;
         let newest = self.wait_for(partition, WAIT_TIMEOUT, |local| {
             let replica = &local.replica;
-            let is_ready = replica.is_primary_in(epoch) && replica.is_established() && {
+            let has_data = replica.is_established() && !local.is_restoring;
+            let is_ready = replica.is_primary_in(epoch) && has_data && {
                 let current = local.last_abandoned();
                 replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
             };

@@ -17,7 +17,7 @@ use tracing::instrument::WithSubscriber as _;
 #[derive(Debug)]
 pub(crate) struct Tasks {
     running: Mutex<JoinSet<()>>,
-    /// The runtime of the application. Tasks call its store, which must not block the threads of the node.
+    /// The runtime of the application. Tasks may call a store in memory, which must not block the threads of the node.
     runtime: Handle,
 }
 
@@ -55,6 +55,7 @@ impl Tasks {
 /// and blocks until then.
 pub(crate) async fn run_on_thread<T: Send + 'static>(
     execution: Execution,
+    name: &str,
     work: impl Future<Output = T> + Send + 'static,
 ) -> io::Result<T> {
     if execution == Execution::Inline {
@@ -69,7 +70,7 @@ pub(crate) async fn run_on_thread<T: Send + 'static>(
         }
     };
     let (runtime, working) = (Handle::current(), working.with_current_subscriber());
-    let thread = thread::Builder::new().name("clusterkit-disk".into());
+    let thread = thread::Builder::new().name(name.into());
     let thread = Some(thread.spawn(move || runtime.block_on(working))?);
     let mut worker = Worker { result, thread };
     let panicked = |_| io::Error::other("the thread panicked");

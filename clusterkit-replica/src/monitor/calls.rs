@@ -76,6 +76,33 @@ impl<S: Store> Store for Watched<S> {
         self.inner.apply(partition, write)
     }
 
+    fn apply_batch(
+        &self,
+        partition: PartitionId,
+        writes: Vec<Write<S::Op>>,
+    ) -> Result<Vec<Option<S::Answer>>, StoreError> {
+        let _call = self.calls.begin("Store::apply_batch");
+        self.inner.apply_batch(partition, writes)
+    }
+
+    fn is_blocking(&self) -> bool {
+        self.inner.is_blocking()
+    }
+
+    fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::sync");
+        self.inner.sync(partition)
+    }
+
+    fn keeps_snapshots(&self) -> bool {
+        self.inner.keeps_snapshots()
+    }
+
+    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::keep_snapshot");
+        self.inner.keep_snapshot(partition, position)
+    }
+
     fn is_delete(op: &S::Op) -> bool {
         S::is_delete(op)
     }

@@ -1,15 +1,20 @@
-//! The content of WAL records ([`Change`]), and their replay at startup. `wal` has the framing.
+//! The content of WAL records ([`Change`]), and their encoding. `index` and `restore` replay them.
 
-use std::collections::BTreeMap;
+use std::io;
 
 use bytes::Bytes;
 use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
 use crate::persist::space::Space;
 use crate::position::Position;
 use crate::protocol::log::Entry;
 use crate::protocol::{Checkpoint, Quorum};
+
+/// MessagePack's markers of an array and of a byte string, each followed by a length of 32 bits.
+const ARRAY_32: u8 = 0xdd;
+const BIN_32: u8 = 0xc6;
 
 /// One item of a WAL record. Golden files pin its encoding: see `protocol::formats`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +27,7 @@ pub(crate) enum Change {
     /// it.
     Again(PartitionId, Position, UnixMillis, Vec<Bytes>),
     Owner(Owner),
-    /// As `Again`, but without pages: the application's store has the data durably.
+    /// As `Data` or `Again`, but without pages: the application's store has the data durably, or a `spool` file has.
     Kept(PartitionId, Position, UnixMillis),
     /// The [`Quorum`] from the primary. A snapshot does not reset it.
     Quorum(PartitionId, Option<Quorum>),
@@ -31,21 +36,26 @@ pub(crate) enum Change {
 }
 
 impl Change {
+    fn pages(&self) -> &[Bytes] {
+        match self {
+            Self::Data(.., pages) | Self::Again(.., pages) => pages,
+            _ => &[],
+        }
+    }
+
     /// Returns the size of the entries or pages, in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Log(.., entries) => entries.iter().map(Entry::size).sum(),
-            Self::Data(.., pages) | Self::Again(.., pages) => pages.iter().map(Bytes::len).sum(),
-            Self::Owner(_) | Self::Kept(..) | Self::Quorum(..) | Self::Checkpoint(..) => 0,
+            _ => self.pages().iter().map(Bytes::len).sum(),
         }
     }
 
     pub(super) fn count_in(&self, space: &mut Space) {
         match self {
             Self::Log(partition, ..) => space.appended(*partition, self.size()),
-            Self::Data(partition, ..) => space.replaced(*partition, self.size()),
-            Self::Again(partition, ..) | Self::Kept(partition, ..) => {
-                space.snapshotted(*partition, self.size());
+            Self::Data(partition, ..) | Self::Again(partition, ..) | Self::Kept(partition, ..) => {
+                space.replaced(*partition, self.size());
             }
             Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) => {}
         }
@@ -60,92 +70,44 @@ pub(crate) struct Owner {
     pub(crate) label: Option<String>,
 }
 
-/// One replica as recovered from the WAL.
-#[derive(Debug, Default)]
-pub(crate) struct Recovered {
-    pub(crate) position: Position,
-    pub(crate) time: UnixMillis,
-    /// The pages of the snapshot.
-    pub(crate) pages: Vec<Bytes>,
-    /// Whether the store has the data, and the WAL has no pages.
-    pub(crate) is_in_store: bool,
-    /// Whether the replica was deleted before these entries. A crash may have undone that in the store.
-    pub(crate) was_emptied: bool,
-    pub(crate) entries: Vec<Entry>,
-    /// The last of the entries that a durable store has applied.
-    pub(crate) applied: Option<Position>,
-    pub(crate) quorum: Option<Quorum>,
-    pub(crate) checkpoint: Option<Checkpoint>,
-}
-
-/// The result of replaying the WAL.
-#[derive(Debug, Default)]
-pub(super) struct Replayed {
-    pub(super) owner: Owner,
-    pub(super) replicas: BTreeMap<PartitionId, Recovered>,
-}
-
-impl Replayed {
-    /// Discards the data and the log of a replica, which continues after `position`.
-    fn restart(
-        &mut self,
-        partition: PartitionId,
-        position: Position,
-        time: UnixMillis,
-    ) -> &mut Recovered {
-        let replica = self.replicas.entry(partition).or_default();
-        *replica = Recovered {
-            position,
-            time,
-            quorum: replica.quorum,
-            ..Recovered::default()
-        };
-        replica
+/// Encodes `changes` as the pieces of a record. Pages are not copied: each is a piece of its own.
+pub(super) fn encode(changes: &[Change]) -> io::Result<Vec<Bytes>> {
+    if changes.iter().all(|it| it.pages().is_empty()) {
+        return Ok(vec![encode_whole(changes)?]);
     }
-
-    pub(super) fn replay(&mut self, change: Change) {
-        match change {
-            Change::Log(partition, after, entries) => {
-                let replica = self.replicas.entry(partition).or_default();
-                let kept = after.saturating_sub(replica.position.seq);
-                replica.entries.truncate(usize::try_from(kept).unwrap_or(0));
-                // The snapshot covers these entries already.
-                let known = usize::try_from(replica.position.seq.saturating_sub(after));
-                let new = entries.into_iter().skip(known.unwrap_or(usize::MAX));
-                replica.entries.extend(new);
-            }
-            Change::Data(partition, position, time, pages) => {
-                let replica = self.restart(partition, position, time);
-                (replica.pages, replica.was_emptied) = (pages, position == Position::default());
-            }
-            Change::Again(partition, position, time, pages) => {
-                self.restart(partition, position, time).pages = pages;
-            }
-            Change::Kept(partition, position, time) => {
-                self.restart(partition, position, time).is_in_store = true;
-            }
-            Change::Quorum(partition, quorum) => {
-                // A compacted file has nothing else about a deleted replica.
-                let deleted = || Recovered {
-                    was_emptied: true,
-                    ..Recovered::default()
-                };
-                self.replicas
-                    .entry(partition)
-                    .or_insert_with(deleted)
-                    .quorum = quorum;
-            }
-            Change::Checkpoint(partition, checkpoint) => {
-                if let Some(replica) = self.replicas.get_mut(&partition) {
-                    replica.checkpoint = Some(checkpoint);
-                }
-            }
-            Change::Owner(owner) => {
-                if owner.cluster != self.owner.cluster {
-                    self.replicas.clear();
-                }
-                self.owner = owner;
-            }
+    let header = |marker: u8, length: usize| {
+        let length = u32::try_from(length).map_err(io::Error::other)?;
+        io::Result::Ok(Bytes::from_iter(
+            [marker].into_iter().chain(length.to_be_bytes()),
+        ))
+    };
+    let version = Bytes::from_static(&[codec::RECORD]);
+    let mut pieces = vec![version, header(ARRAY_32, changes.len())?];
+    for change in changes {
+        let mut bare = change.clone();
+        let (Change::Data(.., pages) | Change::Again(.., pages)) = &mut bare else {
+            pieces.push(encode_whole(change)?.slice(1..));
+            continue;
+        };
+        let pages = std::mem::take(pages);
+        // The pages are the last field, so the last byte is their empty array.
+        let bare = encode_whole(&bare)?;
+        pieces.extend([
+            bare.slice(1..bare.len() - 1),
+            header(ARRAY_32, pages.len())?,
+        ]);
+        for page in pages {
+            pieces.extend([header(BIN_32, page.len())?, page]);
         }
     }
+    Ok(pieces)
+}
+
+pub(super) fn encode_whole(value: &(impl Serialize + ?Sized)) -> io::Result<Bytes> {
+    let encoded = codec::encode("partitions", value);
+    encoded.map(Bytes::from).map_err(io::Error::other)
+}
+
+pub(super) fn decode(record: &[u8]) -> Result<Vec<Change>, String> {
+    codec::decode("partitions", record).map_err(|error| error.to_string())
 }

@@ -144,7 +144,7 @@ impl Space {
         self.appended(partition, bytes);
     }
 
-    /// Records that the compaction has submitted its snapshot of `partition`.
+    /// Records that the compaction is about to write its snapshot of `partition`.
     pub(crate) fn snapshotted(&mut self, partition: PartitionId, bytes: usize) {
         self.resize(partition, signed(bytes));
         self.pending += signed(bytes);
@@ -244,7 +244,7 @@ impl Space {
         // Three quarters of the headroom after the last compaction are used. The rest is for writes during this one.
         let is_tight = 2 * (self.wal - self.compacted) >= 3 * self.headroom();
         let is_wanted = is_tight || self.is_full || self.is_requested;
-        let is_due = is_large || (is_wanted && self.may_reclaim());
+        let is_due = self.compaction.is_none() && (is_large || (is_wanted && self.may_reclaim()));
         if is_due {
             (self.is_dirty, self.is_requested, self.failed_with) = (false, false, None);
             self.compaction = Some(Compaction {

@@ -1,5 +1,5 @@
 //! [`Wal`]: the write-ahead log, an append-only file of checksummed records. A record is durable when [`Wal::append`]
-//! returns. `record` defines what the records contain.
+//! returns. `framing` has the layout of a record, and `record` its content.
 //!
 //! For a compaction, the caller writes what is still needed to a second file, which then replaces the first. Until
 //! then, new records go to both.
@@ -13,16 +13,17 @@
 
 use std::fmt::Display;
 use std::io;
-use std::iter;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use clusterkit::disk::{Directory, DiskFile};
+use bytes::Bytes;
+use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit_raft::disk::DirectoryLock;
 use clusterkit_raft::storage::{RedbStorage, lock};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::persist::framing::{FORMAT, Frame, MAGIC, Tail};
 
 /// The name of the file.
 pub(crate) const FILE: &str = "replica.log";
@@ -45,21 +46,6 @@ const SCARCE_BYTES: u64 = 1 << 20;
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
 
-/// The first bytes of the file, before the format version.
-const MAGIC: &[u8; 31] = b"records of clusterkit-replica\n\0";
-
-/// The newest format that this build reads and writes.
-const FORMAT: u8 = 1;
-
-/// The size of a [`Header`]. Records are aligned to it, so a header never spans two sectors.
-const HEADER_BYTES: usize = 32;
-
-/// The size of the smallest piece that a disk writes.
-const SECTOR_BYTES: usize = 512;
-
-/// How much is preallocated at once, in bytes.
-const PREALLOCATE_BYTES: usize = 256 << 10;
-
 #[derive(Debug)]
 pub(crate) struct Wal {
     directory: Arc<dyn Directory>,
@@ -74,163 +60,10 @@ struct Files {
     /// Whether the ballast exists, or could not be written.
     has_ballast: bool,
     is_scarce: bool,
+    /// Whether it is unknown which file has the name [`FILE`]. Nothing can be appended then.
+    is_broken: bool,
     /// Dropping it releases the lock.
     _lock: Box<dyn DirectoryLock>,
-}
-
-/// The end of a file, where the next record goes.
-#[derive(Debug)]
-struct Tail {
-    file: Box<dyn DiskFile>,
-    number: u64,
-    end: u64,
-    /// Where the preallocated zeros end.
-    length: u64,
-}
-
-/// The header of a record.
-#[derive(Clone, Copy, Debug)]
-struct Header {
-    /// The number of the record in its file, from 1 on.
-    number: u64,
-    length: u64,
-    /// The checksum of the payload.
-    checksum: u64,
-}
-
-impl Header {
-    fn of(number: u64, record: &[u8]) -> Self {
-        Self {
-            number,
-            length: record.len() as u64,
-            checksum: xxh3_64_with_seed(record, number),
-        }
-    }
-
-    fn bytes(self) -> [u8; HEADER_BYTES] {
-        let mut bytes = [0; HEADER_BYTES];
-        for (field, value) in
-            bytes
-                .chunks_exact_mut(8)
-                .zip([self.number, self.length, self.checksum])
-        {
-            field.copy_from_slice(&value.to_le_bytes());
-        }
-        let check = xxh3_64_with_seed(&bytes[..24], 0);
-        bytes[24..].copy_from_slice(&check.to_le_bytes());
-        bytes
-    }
-
-    /// Parses the header in `bytes`. Returns `None` if it is not valid.
-    fn read(bytes: &[u8]) -> Option<Self> {
-        let value = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
-        let (number, length, checksum) = (value(0)?, value(8)?, value(16)?);
-        let header = Self {
-            number,
-            length,
-            checksum,
-        };
-        (number > 0 && header.bytes() == bytes.get(..HEADER_BYTES)?).then_some(header)
-    }
-}
-
-impl Tail {
-    /// Creates the file for a compaction.
-    fn create(directory: &dyn Directory) -> io::Result<Self> {
-        let file = directory.create(COMPACTED)?;
-        let mut magic = MAGIC.to_vec();
-        magic.push(FORMAT);
-        file.write(0, &magic)?;
-        let end = magic.len() as u64;
-        Ok(Self {
-            file,
-            number: 1,
-            end,
-            length: end,
-        })
-    }
-
-    /// Atomically replaces the current file by this one.
-    fn publish(&self, directory: &dyn Directory) -> io::Result<()> {
-        self.file.sync()?;
-        directory.rename(COMPACTED, FILE)?;
-        directory.sync()
-    }
-
-    fn append(&mut self, record: &[u8], preallocate: bool) -> io::Result<()> {
-        let mut bytes = Header::of(self.number, record).bytes().to_vec();
-        bytes.extend(record);
-        bytes.resize(bytes.len().next_multiple_of(HEADER_BYTES), 0);
-        let end = self.end + bytes.len() as u64;
-        if end > self.length && preallocate {
-            self.file.write(end, &vec![0; PREALLOCATE_BYTES])?;
-            self.length = end + PREALLOCATE_BYTES as u64;
-        }
-        self.file.write(self.end, &bytes)?;
-        (self.number, self.end) = (self.number + 1, end);
-        self.length = self.length.max(end);
-        Ok(())
-    }
-
-    /// Removes everything after the last whole record, durably.
-    fn truncate(&mut self) -> io::Result<()> {
-        self.file.set_len(self.end)?;
-        self.length = self.end;
-        self.file.sync()
-    }
-
-    /// Returns the next record, or `None` if there is no whole one.
-    fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let mut header = [0; HEADER_BYTES];
-        let Some(left) = self.length.checked_sub(self.end + HEADER_BYTES as u64) else {
-            return Ok(None);
-        };
-        self.file.read(self.end, &mut header)?;
-        let header = Header::read(&header).filter(|header| header.number == self.number);
-        let Some(header) = header.filter(|header| header.length <= left) else {
-            return Ok(None);
-        };
-        let mut record = vec![0; usize::try_from(header.length).map_err(io::Error::other)?];
-        self.file
-            .read(self.end + HEADER_BYTES as u64, &mut record)?;
-        if Header::of(self.number, &record).checksum != header.checksum {
-            return Ok(None);
-        }
-        self.number += 1;
-        self.end += (HEADER_BYTES as u64 + header.length).next_multiple_of(HEADER_BYTES as u64);
-        Ok(Some(record))
-    }
-
-    /// Returns whether the bytes after the last whole record can be a torn write of the next one.
-    fn has_torn_tail(&self) -> io::Result<bool> {
-        let read = |at: u64, max: u64| {
-            let length = max.min(self.length.saturating_sub(at));
-            let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
-            if !bytes.is_empty() {
-                self.file.read(at, &mut bytes)?;
-            }
-            io::Result::Ok(bytes)
-        };
-        for at in (self.end..self.length).step_by(PREALLOCATE_BYTES) {
-            let bytes = read(at, PREALLOCATE_BYTES as u64)?;
-            let mut headers = bytes.chunks_exact(HEADER_BYTES).filter_map(Header::read);
-            if headers.any(|header| header.number > self.number) {
-                return Ok(false);
-            }
-        }
-        let header = Header::read(&read(self.end, HEADER_BYTES as u64)?);
-        let length = header.map_or(0, |header| header.length) + HEADER_BYTES as u64;
-        let record = read(self.end, length)?;
-        let length = usize::try_from(length).map_err(io::Error::other)?;
-        if record.len() < length {
-            return Ok(true);
-        }
-        let first = SECTOR_BYTES
-            - usize::try_from(self.end % SECTOR_BYTES as u64).map_err(io::Error::other)?;
-        let (first, others) = record.split_at(first.min(length));
-        let mut sectors = iter::once(first).chain(others.chunks(SECTOR_BYTES));
-        Ok(sectors.any(|sector| sector.iter().all(|byte| *byte == 0)))
-    }
 }
 
 impl Wal {
@@ -245,13 +78,7 @@ impl Wal {
             path: path.clone(),
             detail,
         };
-        // A directory that has to be migrated must not get new files. The node reports other defects.
-        if let Ok(None) = directory.open(FILE)
-            && let Err(error @ StorageError::OlderFormat { .. }) =
-                RedbStorage::peek(Arc::clone(directory))
-        {
-            return Err(error);
-        }
+        refuse_older_format(directory, FILE)?;
         let lock = lock(&**directory, LOCK)?;
         // An interrupted compaction may have left the disk full.
         directory.remove(COMPACTED).map_err(failed)?;
@@ -270,8 +97,8 @@ impl Wal {
                 ))));
             }
             None => {
-                let new = Tail::create(&**directory).map_err(failed)?;
-                new.publish(&**directory).map_err(failed)?;
+                let new = Tail::create(&**directory, COMPACTED).map_err(failed)?;
+                publish(&new, &**directory).map_err(failed)?;
                 new
             }
             Some(file) => {
@@ -294,12 +121,7 @@ impl Wal {
                         )));
                     }
                 }
-                let mut tail = Tail {
-                    file,
-                    number: 1,
-                    end: magic.len() as u64,
-                    length,
-                };
+                let mut tail = Tail::at_start(file.into(), length);
                 while let Some(record) = tail.read().map_err(failed)? {
                     // The checksum is valid, so this is no corruption: another build wrote the record, and can read it.
                     replay(&record).map_err(|error| failed(io::Error::other(error)))?;
@@ -323,6 +145,7 @@ impl Wal {
             next: None,
             has_ballast,
             is_scarce,
+            is_broken: false,
             _lock: lock,
         };
         Ok(Self {
@@ -335,37 +158,36 @@ impl Wal {
         let mut files = self.files.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.path();
         match files.as_mut() {
-            Some(files) => work(files).map_err(|source| StorageError::of_file(&path, source)),
-            None => Err(StorageError::Closed { path }),
+            Some(files) if !files.is_broken => {
+                work(files).map_err(|source| StorageError::of_file(&path, source))
+            }
+            _ => Err(StorageError::Closed { path }),
         }
     }
 
+    /// Returns a reader of the current file, at its first record.
+    pub(super) fn reader(&self) -> Result<Tail, StorageError> {
+        self.with(|files| Ok(files.current.rewound()))
+    }
+
     /// As [`Self::try_append`], but a full disk is an error.
-    pub(crate) fn append(&self, record: &[u8], for_next: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn append(&self, record: &[u8]) -> Result<(), StorageError> {
         let full = || StorageError::of_file(&self.path(), io::ErrorKind::StorageFull.into());
-        self.try_append(record, for_next)?
+        self.try_append(&[Bytes::copy_from_slice(record)])?
             .then_some(())
             .ok_or_else(full)
     }
 
-    /// Appends `record` to the current file and fsyncs it. During a compaction, also appends `for_next` to the
-    /// compacted file. An empty `record` is not written.
+    /// Appends the pieces of `record` to the current file and fsyncs it. During a compaction, also appends them to the
+    /// compacted file.
     ///
     /// Returns false if the disk is full. Nothing was appended then, and any compaction is cancelled.
-    pub(crate) fn try_append(&self, record: &[u8], for_next: &[u8]) -> Result<bool, StorageError> {
+    pub(crate) fn try_append(&self, record: &[Bytes]) -> Result<bool, StorageError> {
         self.with(|files| {
-            if let Some(next) = &mut files.next {
-                let mut added = next.append(for_next, !files.is_scarce);
-                if for_next.len() > record.len() {
-                    // Spread the fsync work: at the end of the compaction, all writes would wait for it.
-                    added = added.and_then(|()| next.file.sync());
-                }
-                if let Err(error) = added {
-                    self.abort_compaction(files, &error)?;
-                }
-            }
-            if record.is_empty() {
-                return Ok(true);
+            if let Some(next) = &mut files.next
+                && let Err(error) = next.append(record, !files.is_scarce)
+            {
+                self.abort_compaction(files, &error)?;
             }
             for preallocate in [!files.is_scarce, false] {
                 match files.current.append(record, preallocate) {
@@ -417,17 +239,40 @@ impl Wal {
     }
 
     /// Starts a compacted file with `record`.
-    pub(crate) fn begin_compaction(&self, record: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn begin_compaction(&self, record: &[Bytes]) -> Result<(), StorageError> {
         self.with(|files| {
-            let next = Tail::create(&*self.directory);
+            let next = Tail::create(&*self.directory, COMPACTED);
             let begun = next.and_then(|next| files.next.insert(next).append(record, false));
             begun.or_else(|error| self.abort_compaction(files, &error))
         })
     }
 
-    /// Deletes the compacted file, which cannot be completed because of `error`.
+    /// Makes `record` the next one of the compacted file only. The caller writes it while appends continue behind it,
+    /// and must cancel the compaction if it does not. Returns `None` if the compaction was cancelled.
+    pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<Frame>, StorageError> {
+        let place = self.with(|files| {
+            Ok(files.next.as_mut().map(|next| {
+                let place = next.place();
+                next.skip(record);
+                place
+            }))
+        })?;
+        Ok(place.map(|place| Frame::new(place, record)))
+    }
+
+    /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the compaction.
+    pub(crate) fn sync_compacted(&self) -> Result<(), StorageError> {
+        let file = self.with(|files| Ok(files.next.as_ref().map(|it| Arc::clone(&it.file))))?;
+        let synced = file.map_or(Ok(()), |file| file.sync());
+        synced.map_err(|source| StorageError::of_file(&self.path(), source))
+    }
+
+    /// Deletes the compacted file, if there still is one: it cannot be completed because of `error`.
     pub(crate) fn cancel_compaction(&self, error: &dyn Display) -> Result<(), StorageError> {
-        self.with(|files| self.abort_compaction(files, error))
+        self.with(|files| match files.next {
+            Some(_) => self.abort_compaction(files, error),
+            None => Ok(()),
+        })
     }
 
     fn abort_compaction(&self, files: &mut Files, error: &dyn Display) -> io::Result<()> {
@@ -436,15 +281,17 @@ impl Wal {
         self.directory.remove(COMPACTED).map(drop)
     }
 
-    /// Replaces the current file by the compacted one.
-    pub(crate) fn finish_compaction(&self) -> Result<(), StorageError> {
-        self.with(|files| {
-            if let Some(next) = files.next.take() {
-                next.publish(&*self.directory)?;
-                files.current = next;
-            }
-            Ok(())
-        })
+    /// Replaces the current file by the compacted one. Returns false if the compaction was cancelled.
+    pub(crate) fn finish_compaction(&self) -> Result<bool, StorageError> {
+        let replaced = self.with(|files| {
+            let Some(next) = files.next.take() else {
+                return Ok(None);
+            };
+            publish(&next, &*self.directory).inspect_err(|_| files.is_broken = true)?;
+            Ok(Some(std::mem::replace(&mut files.current, next)))
+        })?;
+        // Closing the old file frees its blocks, which takes long. Appends do not wait for that.
+        Ok(replaced.is_some())
     }
 
     /// Returns the size of the records in the current file, in bytes.
@@ -474,6 +321,28 @@ impl Wal {
     }
 }
 
+/// Fails for a directory without the file `name` that has to be migrated: it must not get new files. The node reports
+/// other defects.
+pub(crate) fn refuse_older_format(
+    directory: &Arc<dyn Directory>,
+    name: &str,
+) -> Result<(), StorageError> {
+    if let Ok(None) = directory.open(name)
+        && let Err(error @ StorageError::OlderFormat { .. }) =
+            RedbStorage::peek(Arc::clone(directory))
+    {
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Atomically replaces the current file by the `compacted` one.
+fn publish(compacted: &Tail, directory: &dyn Directory) -> io::Result<()> {
+    compacted.file.sync()?;
+    directory.rename(COMPACTED, FILE)?;
+    directory.sync()
+}
+
 fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
@@ -488,6 +357,7 @@ mod tests {
     use clusterkit::disk::OsDirectory;
 
     use super::*;
+    use crate::persist::framing::{HEADER_BYTES, SECTOR_BYTES};
 
     struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
 
@@ -531,7 +401,7 @@ mod tests {
         let (wal, found) = fixture.open().unwrap();
         assert!(found.is_empty());
         for record in records() {
-            wal.append(&record, &[]).unwrap();
+            wal.append(&record).unwrap();
         }
         fixture
     }
@@ -542,10 +412,10 @@ mod tests {
         let (wal, found) = fixture.open().unwrap();
         assert_eq!(found, records());
         assert!(matches!(fixture.open(), Err(StorageError::Locked { .. })));
-        wal.append(b"one more", &[]).unwrap();
+        wal.append(b"one more").unwrap();
         wal.close();
         assert!(matches!(
-            wal.append(b"late", &[]),
+            wal.append(b"late"),
             Err(StorageError::Closed { .. })
         ));
         let (_journal, found) = fixture.open().unwrap();
@@ -572,7 +442,7 @@ mod tests {
             fixture.put(&left);
             let (wal, found) = fixture.open().unwrap();
             assert_eq!(found, records()[..before]);
-            wal.append(b"after the crash", &[]).unwrap();
+            wal.append(b"after the crash").unwrap();
             drop(wal);
             let (_journal, found) = fixture.open().unwrap();
             assert_eq!(
@@ -629,15 +499,18 @@ mod tests {
             Ok(())
         })?;
         let mut append = |wal: &Wal, number: u8| {
-            wal.append(&[number; 600], &[number; 600])?;
+            wal.append(&[number; 600])?;
             found.push(number);
             Ok::<_, StorageError>(())
         };
         append(&wal, 1)?;
         append(&wal, 2)?;
-        wal.begin_compaction(&[1; 600])?;
-        wal.append(&[], &[2; 900])?;
+        wal.begin_compaction(&[vec![1; 600].into()])?;
+        let reserved = wal.reserve(&[vec![2; 400].into(), vec![2; 500].into()])?;
         append(&wal, 3)?;
+        if let Some(Err(error)) = reserved.map(|mut it| it.write_chunk()) {
+            wal.cancel_compaction(&error)?;
+        }
         wal.finish_compaction()?;
         append(&wal, 4)
     }
@@ -686,13 +559,33 @@ mod tests {
     }
 
     #[test]
+    fn a_crash_between_the_chunks_of_a_large_record_is_a_torn_write() {
+        let large = [vec![7; (1 << 20) - 40].into(), vec![8; 30].into()];
+        for crashes in 0..5 {
+            let disk = SimDisk::new("disk", Rng::new(1));
+            let wal = Wal::open(&disk.directory(), |_| Ok(())).unwrap();
+            disk.crash_after(crashes);
+            let is_acknowledged = wal.try_append(&large).is_ok();
+            disk.crash(Unsynced::Kept);
+            let mut found = Vec::new();
+            let opened = Wal::open(&disk.directory(), |record| {
+                found.push(record == large.concat());
+                Ok(())
+            });
+            opened.unwrap();
+            assert!(found == [true] || (found.is_empty() && !is_acknowledged));
+            assert_eq!(is_acknowledged, crashes == 4);
+        }
+    }
+
+    #[test]
     fn a_record_that_finds_no_space_leaves_no_trace() {
         let disk = SimDisk::new("disk", Rng::new(1));
         let wal = Wal::open(&disk.directory(), |_| Ok(())).unwrap();
-        wal.append(&[1; 600], &[]).unwrap();
+        wal.append(&[1; 600]).unwrap();
         disk.full(Some(disk.used_bytes() + 10_000));
-        assert!(!wal.try_append(&[2; 400_000], &[]).unwrap());
-        wal.append(&[3; 600], &[]).unwrap();
+        assert!(!wal.try_append(&[vec![2; 400_000].into()]).unwrap());
+        wal.append(&[3; 600]).unwrap();
         disk.crash(Unsynced::Torn);
         let mut found = Vec::new();
         let opened = Wal::open(&disk.directory(), |record| {
@@ -708,18 +601,18 @@ mod tests {
         let fixture = written();
         let (wal, _) = fixture.open().unwrap();
         let large = wal.size();
-        wal.begin_compaction(b"first").unwrap();
-        wal.append(b"second", b"second, anew").unwrap();
-        wal.append(&[], b"third").unwrap();
+        wal.begin_compaction(&["first".into()]).unwrap();
+        wal.append(b"second").unwrap();
         wal.close();
         // The compaction was not complete.
         let (wal, found) = fixture.open().unwrap();
         assert_eq!(found[records().len()..], [b"second"]);
-        wal.begin_compaction(b"first").unwrap();
-        wal.append(&[], b"second").unwrap();
-        wal.finish_compaction().unwrap();
+        wal.begin_compaction(&["first".into()]).unwrap();
+        let mut frame = wal.reserve(&["second".into()]).unwrap().unwrap();
+        frame.write_chunk().unwrap();
+        assert!(wal.finish_compaction().unwrap());
         assert!(wal.size() < large);
-        wal.append(b"third", &[]).unwrap();
+        wal.append(b"third").unwrap();
         drop(wal);
         let (_journal, found) = fixture.open().unwrap();
         assert_eq!(found, [&b"first"[..], b"second", b"third"]);

@@ -3,30 +3,26 @@
 //! Each record has the changes of all partitions since the previous record, and takes one fsync. Changes that are
 //! submitted meanwhile go into the next record.
 //!
-//! A compaction writes a snapshot of one partition after the other to a second file, which replaces the first when it
-//! has all of them. `space` decides when a compaction is due.
+//! `space` decides when a compaction is due, and `compaction` runs it on another thread.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit::{Execution, PartitionId, ProgramStore, describe};
-use clusterkit_raft::codec;
 use tokio::sync::{Notify, watch};
 
 use crate::engine::Engine;
 use crate::engine::tasks::run_on_thread;
-use crate::persist::record::{Change, Owner, Recovered, Replayed};
+use crate::persist::index::{CheckOperation, Index, Indexed};
+use crate::persist::record::{Change, Owner, decode, encode, encode_whole};
 use crate::persist::space::Space;
+use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
-use crate::position::Position;
-use crate::protocol::log::Entry;
 use crate::protocol::{Mark, ReplicaState};
-use crate::store::{PAGE_BYTES, Store, StoreError};
+use crate::store::{Store, StoreError};
 
 pub(crate) struct Disk {
     file: Arc<File>,
@@ -39,6 +35,9 @@ pub(crate) struct Disk {
     space: Mutex<Space>,
     /// Notifies of each measurement of the space.
     pub(crate) measured: Notify,
+    /// Notifies that a compaction is to start.
+    pub(super) compaction_due: Notify,
+    pub(crate) spools: Arc<Spools>,
 }
 
 /// The changes that are not in a record yet.
@@ -48,6 +47,10 @@ struct Batch {
     marks: BTreeMap<PartitionId, Mark>,
     /// The number of all changes so far.
     count: u64,
+    /// The bytes of snapshots that the compaction has written since the last batch.
+    copied: usize,
+    /// Whether the compaction that has ended since the last batch is complete.
+    compacted: Option<Result<bool, StoreError>>,
 }
 
 struct File {
@@ -55,27 +58,21 @@ struct File {
     owner: Mutex<Owner>,
 }
 
-fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
-    codec::encode("partitions", changes).map_err(io::Error::other)
-}
-
 impl File {
     /// Opens the WAL, and returns the replicas in it.
     fn open(
         directory: &Arc<dyn Directory>,
-    ) -> Result<(Self, BTreeMap<PartitionId, Recovered>), StorageError> {
-        let mut content = Replayed::default();
+        check: CheckOperation,
+    ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
+        let mut index = Index::default();
         let wal = Wal::open(directory, |record| {
-            let changes: Vec<Change> =
-                codec::decode("partitions", record).map_err(|error| error.to_string())?;
-            for change in changes {
-                content.replay(change);
+            for change in decode(record)? {
+                index.add(change, check);
             }
             Ok(())
         })?;
-        let Replayed { owner, replicas } = content;
-        let owner = Mutex::new(owner);
-        Ok((Self { wal, owner }, replicas))
+        let owner = Mutex::new(index.owner);
+        Ok((Self { wal, owner }, index.replicas))
     }
 
     fn owner(&self) -> MutexGuard<'_, Owner> {
@@ -87,36 +84,11 @@ impl File {
         let mut owner = self.owner();
         let mut next = owner.clone();
         change(&mut next);
-        let record = encode(&[Change::Owner(next.clone())])?;
-        let written = self.wal.append(&record, &record);
+        let record = encode_whole(&[Change::Owner(next.clone())][..])?;
+        let written = self.wal.append(&record);
         written.map_err(io::Error::other)?;
         *owner = next;
         Ok(())
-    }
-
-    /// Writes `changes`, durably. Returns false if the disk is full: nothing was written then.
-    fn write(&self, changes: &[Change]) -> Result<bool, StoreError> {
-        let record = encode(changes)?;
-        let is_compaction_only =
-            |change: &Change| matches!(change, Change::Again(..) | Change::Kept(..));
-        if !changes.iter().any(is_compaction_only) {
-            return Ok(self.wal.try_append(&record, &record)?);
-        }
-        let others: Vec<Change> = changes
-            .iter()
-            .filter(|it| !is_compaction_only(it))
-            .cloned()
-            .collect();
-        let others = match others.is_empty() {
-            true => Vec::new(),
-            false => encode(&others)?,
-        };
-        Ok(self.wal.try_append(&others, &record)?)
-    }
-
-    fn begin_compaction(&self) -> Result<(), StoreError> {
-        let record = encode(&[Change::Owner(self.owner().clone())])?;
-        Ok(self.wal.begin_compaction(&record)?)
     }
 }
 
@@ -140,8 +112,9 @@ impl Disk {
     pub(crate) fn open(
         directory: &Arc<dyn Directory>,
         execution: Execution,
-    ) -> Result<(Self, BTreeMap<PartitionId, Recovered>), StorageError> {
-        let opened = match File::open(directory) {
+        check: CheckOperation,
+    ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
+        let opened = match File::open(directory, check) {
             Err(StorageError::Corrupted { path, detail }) => {
                 let damaged = format!("{FILE}.damaged");
                 tracing::error!(
@@ -150,23 +123,19 @@ impl Disk {
                 );
                 let renamed = directory.rename(FILE, &damaged);
                 renamed.map_err(|source| StorageError::Io { path, source })?;
-                File::open(directory)
+                File::open(directory, check)
             }
             opened => opened,
         };
         let (file, replicas) = opened?;
-        let mut space = Space::new(replicas.iter().map(|(partition, replica)| {
-            let pages = replica.pages.iter().map(Bytes::len).sum();
-            (
-                *partition,
-                pages,
-                replica.entries.iter().map(Entry::size).sum(),
-            )
-        }));
+        let sizes = replicas.iter();
+        let mut space = Space::new(sizes.map(|(id, it)| (*id, it.snapshot_bytes, it.log_bytes)));
         space.measured(file.wal.available_space()?, file.wal.size(), 0);
         let disk = Self {
             space: Mutex::new(space),
             measured: Notify::new(),
+            compaction_due: Notify::new(),
+            spools: Spools::new(Arc::clone(directory)),
             file: Arc::new(file),
             execution,
             batch: Mutex::default(),
@@ -174,6 +143,33 @@ impl Disk {
             written: watch::Sender::new(Ok(0)),
         };
         Ok((disk, replicas))
+    }
+
+    pub(super) fn wal(&self) -> &Wal {
+        &self.file.wal
+    }
+
+    /// Writes `changes`, durably. Returns false if the disk is full: nothing was written then.
+    pub(super) fn write(&self, changes: &[Change]) -> Result<bool, StoreError> {
+        Ok(self.wal().try_append(&encode(changes)?)?)
+    }
+
+    pub(super) fn begin_compaction(&self) -> Result<(), StoreError> {
+        // Stays locked, so that the compacted file misses no change of the owner.
+        let owner = self.file.owner();
+        let record = encode(&[Change::Owner(owner.clone())])?;
+        Ok(self.wal().begin_compaction(&record)?)
+    }
+
+    /// Tells the writer, which alone measures the space, that the compaction has written or given up `bytes`.
+    pub(super) fn record_copied(&self, bytes: usize) {
+        self.batch().copied += bytes;
+    }
+
+    /// Tells the writer whether the compaction is complete. An error stops the node.
+    pub(super) fn end_compaction(&self, result: Result<bool, StoreError>) {
+        self.batch().compacted = Some(result);
+        self.wake();
     }
 
     fn batch(&self) -> MutexGuard<'_, Batch> {
@@ -184,7 +180,7 @@ impl Disk {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the writer measure the space, and start or continue a compaction, even if nothing was submitted.
+    /// Lets the writer measure the space, and start a compaction, even if nothing was submitted.
     pub(crate) fn wake(&self) {
         self.changed.notify_one();
     }
@@ -247,7 +243,7 @@ impl Disk {
     }
 
     /// Waits for as long as a simulated disk needs for its last operations.
-    async fn latency(&self) {
+    pub(super) async fn latency(&self) {
         let late = self.file.wal.pending_latency();
         if !late.is_zero() {
             tokio::time::sleep(late).await;
@@ -282,30 +278,20 @@ impl Disk {
     }
 }
 
-/// The progress of a compaction.
-struct Compaction {
-    /// The partitions without a snapshot in the compacted file.
-    remaining: BTreeSet<PartitionId>,
-    /// The snapshots with uncommitted entries. Until these are committed, followers may need the log in the current
-    /// file.
-    uncommitted: Vec<(PartitionId, u64)>,
-}
-
 impl<S: Store> Engine<S> {
     /// The writer loop. Stops the node when the disk fails.
     pub(crate) async fn write_changes(self: Arc<Self>, disk: Arc<Disk>) {
-        let mut compaction = None;
         let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
         let writing = async move {
             loop {
-                if let Err(error) = engine.write_next(&shared, &mut compaction).await {
+                if let Err(error) = engine.write_next(&shared).await {
                     break describe(&*error);
                 }
                 // A cancellation point, even if changes never stop coming.
                 tokio::task::yield_now().await;
             }
         };
-        let ended = run_on_thread(disk.execution, writing).await;
+        let ended = run_on_thread(disk.execution, "clusterkit-disk", writing).await;
         let error = ended.unwrap_or_else(|error| describe(&error));
         tracing::error!(error, "cannot write the WAL; stopping this node");
         drop(disk.written.send_replace(Err(error.into())));
@@ -320,28 +306,27 @@ impl<S: Store> Engine<S> {
     async fn on_file<T>(
         &self,
         disk: &Disk,
-        work: impl FnOnce(&File) -> Result<T, StoreError>,
+        work: impl FnOnce(&Disk) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
         let _call = self.store.calls.begin("a write or fsync of the WAL");
-        let done = work(&disk.file)?;
+        let done = work(disk)?;
         disk.latency().await;
         Ok(done)
     }
 
-    /// Waits for changes, and writes them as one record. Then takes the next step of a compaction.
-    async fn write_next(
-        self: &Arc<Self>,
-        disk: &Disk,
-        compaction: &mut Option<Compaction>,
-    ) -> Result<(), StoreError> {
+    /// Waits for changes, and writes them as one record. Then starts a compaction if one is due.
+    async fn write_next(self: &Arc<Self>, disk: &Disk) -> Result<(), StoreError> {
         let Batch {
             changes,
             marks,
             count,
+            copied,
+            compacted,
         } = disk.take().await;
+        let compacted = compacted.transpose()?;
         if !changes.is_empty() {
             let mut begun = self.now();
-            while !self.on_file(disk, |file| file.write(&changes)).await? {
+            while !self.on_file(disk, |disk| disk.write(&changes)).await? {
                 disk.space().blocked();
                 disk.changed.notified().await;
                 begun = self.now();
@@ -349,25 +334,17 @@ impl<S: Store> Engine<S> {
             self.metrics.record_fsync(begun, self.now());
             drop(disk.written.send_replace(Ok(count)));
         }
-        let written = changes.into_iter().map(|it| it.size()).sum();
+        let written: usize = changes.into_iter().map(|it| it.size()).sum();
         for (partition, mark) in marks {
             self.update(partition, |local| local.replica.handle_persisted(mark));
         }
         let (available, wal) = self.measure(disk).await?;
-        disk.space().measured(available, wal, written);
-        if compaction.is_none() && disk.space().start_compaction() {
-            self.on_file(disk, File::begin_compaction).await?;
-            *compaction = Some(Compaction {
-                remaining: self.partitions().collect(),
-                uncommitted: Vec::new(),
-            });
-        }
-        if let Some(running) = compaction
-            && let Some(is_complete) = self.compact(disk, running).await?
-        {
-            let (available, wal) = self.measure(disk).await?;
+        disk.space().measured(available, wal, written + copied);
+        if let Some(is_complete) = compacted {
             disk.space().end_compaction(is_complete, available, wal);
-            *compaction = None;
+        }
+        if disk.space().start_compaction() {
+            disk.compaction_due.notify_one();
         }
         disk.measured.notify_waiters();
         Ok(())
@@ -375,238 +352,9 @@ impl<S: Store> Engine<S> {
 
     /// Returns the available space and the size of the file.
     async fn measure(&self, disk: &Disk) -> Result<(Option<u64>, u64), StoreError> {
-        let measure = |file: &File| Ok((file.wal.available_space()?, file.wal.size()));
+        let measure = |disk: &Disk| Ok((disk.wal().available_space()?, disk.wal().size()));
         let (available, wal) = self.on_file(disk, measure).await?;
         self.metrics.set_wal(wal);
         Ok((available, wal))
-    }
-
-    /// Takes one step of a compaction. When it has ended, returns whether it is complete.
-    async fn compact(
-        self: &Arc<Self>,
-        disk: &Disk,
-        compaction: &mut Compaction,
-    ) -> Result<Option<bool>, StoreError> {
-        if !disk.file.wal.is_compacting() {
-            return Ok(Some(false));
-        }
-        compaction.uncommitted.retain(|&(partition, seq)| {
-            let is_applied_uncommitted =
-                self.peek(partition, |local| local.replica.is_applied_uncommitted(seq));
-            is_applied_uncommitted == Some(true)
-        });
-        // The snapshots of the last step were written before this one.
-        if compaction.remaining.is_empty() && compaction.uncommitted.is_empty() {
-            let finish = |file: &File| Ok(file.wal.finish_compaction()?);
-            return self.on_file(disk, finish).await.map(|()| Some(true));
-        }
-        let (mut added, mut later) = (0, Vec::new());
-        while added < PAGE_BYTES
-            && let Some(partition) = compaction.remaining.pop_first()
-        {
-            // A panic of the application must not end this task.
-            let snapshotted =
-                catch_unwind(AssertUnwindSafe(|| self.submit_snapshot(disk, partition)));
-            match snapshotted.unwrap_or_else(|_| Err("the application panicked".into())) {
-                Ok(Some((bytes, seq))) => {
-                    added += bytes;
-                    compaction.uncommitted.push((partition, seq));
-                    disk.wake();
-                }
-                Ok(None) => later.push(partition),
-                Err(error) => {
-                    let error = format!("no snapshot of partition {partition}: {error}");
-                    let cancel = move |file: &File| Ok(file.wal.cancel_compaction(&error)?);
-                    return self.on_file(disk, cancel).await.map(|()| Some(false));
-                }
-            }
-        }
-        compaction.remaining.extend(later);
-        Ok(None)
-    }
-
-    /// Submits a snapshot of `partition` for the compacted file. Writes to the partition wait meanwhile. Returns its
-    /// size and its last entry, or `None` while the replica is installing a snapshot.
-    fn submit_snapshot(
-        self: &Arc<Self>,
-        disk: &Disk,
-        partition: PartitionId,
-    ) -> Result<Option<(usize, u64)>, StoreError> {
-        let added = self.update(partition, |local| {
-            if local.replica.quorum().is_some() {
-                let quorum = Change::Quorum(partition, local.replica.quorum());
-                disk.submit(partition, &mut local.replica, Some(quorum));
-            }
-            if local.replica.last() == Position::default() {
-                return Ok(Some((0, 0)));
-            }
-            if local.is_restoring {
-                return Ok(None);
-            }
-            let kept = self.store.kept(partition);
-            if let Some(kept) =
-                kept.filter(|it| local.replica.log_contains(*it) && *it <= local.replica.applied())
-            {
-                local.replica.persist_again_after(kept.seq);
-                let change = Change::Kept(partition, kept, local.replica.time());
-                disk.submit(partition, &mut local.replica, Some(change));
-                return Ok(Some((0, kept.seq)));
-            }
-            let (mut pages, applied) = (Vec::new(), local.replica.applied());
-            if applied != Position::default() {
-                let mut snapshot = self.store.snapshot(partition);
-                while let Some(page) = snapshot.next_page(PAGE_BYTES)? {
-                    pages.push(page);
-                }
-            }
-            let size = pages.iter().map(Bytes::len).sum();
-            if !disk.space().can_compact(partition, size) {
-                return Err(format!("the disk has no space for its {size} bytes").into());
-            }
-            let snapshotted = Change::Again(partition, applied, local.replica.time(), pages);
-            local.replica.persist_again_after(applied.seq);
-            disk.submit(partition, &mut local.replica, Some(snapshotted));
-            Ok(Some((size, applied.seq)))
-        });
-        added.unwrap_or(Ok(None))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use clusterkit::disk::OsDirectory;
-    use clusterkit::{Epoch, UnixMillis};
-
-    use super::*;
-
-    const P: PartitionId = PartitionId(3);
-    const Q: PartitionId = PartitionId(4);
-
-    struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
-
-    impl Fixture {
-        fn new() -> Self {
-            let temporary = tempfile::tempdir().unwrap();
-            let directory = Arc::new(OsDirectory::new(temporary.path()));
-            Self(temporary, directory)
-        }
-
-        fn open(&self) -> (Disk, BTreeMap<PartitionId, Recovered>) {
-            Disk::open(&self.1, Execution::Threads).unwrap()
-        }
-    }
-
-    fn entries(ops: &[&'static str]) -> Vec<Entry> {
-        let entry = |op: &&'static str| Entry(Epoch(1), UnixMillis(1), Some((*op).into()));
-        ops.iter().map(entry).collect()
-    }
-
-    fn log(partition: PartitionId, after: u64, ops: &[&'static str]) -> Change {
-        Change::Log(partition, after, entries(ops))
-    }
-
-    fn at(seq: u64) -> Position {
-        let epoch = Epoch(u64::from(seq > 0));
-        Position { epoch, seq }
-    }
-
-    #[test]
-    fn a_restart_finds_what_was_written_last() {
-        let fixture = Fixture::new();
-        let (disk, replicas) = fixture.open();
-        assert!(replicas.is_empty());
-        for change in [
-            log(P, 0, &["a", "b", "c"]),
-            log(Q, 0, &["x"]),
-            log(P, 1, &["d"]),
-        ] {
-            disk.file.write(&[change]).unwrap();
-        }
-        disk.close();
-        let (disk, replicas) = fixture.open();
-        assert_eq!(replicas[&P].entries, entries(&["a", "d"]));
-        assert_eq!(replicas[&Q].entries, entries(&["x"]));
-        let page = Bytes::from_static(b"all of it");
-        let data = Change::Data(P, at(2), UnixMillis(1), vec![page.clone()]);
-        let gone = Change::Data(Q, at(0), UnixMillis(0), Vec::new());
-        disk.file.write(&[data, log(P, 2, &["e"]), gone]).unwrap();
-        disk.close();
-        let replicas = fixture.open().1;
-        let replica = &replicas[&P];
-        assert_eq!((replica.position, &replica.pages), (at(2), &vec![page]));
-        assert_eq!(replica.entries, entries(&["e"]));
-        assert!(replicas[&Q].entries.is_empty());
-    }
-
-    #[test]
-    fn entries_in_a_snapshot_are_not_replayed() {
-        let mut content = Replayed::default();
-        content.replay(Change::Again(P, at(2), UnixMillis(1), Vec::new()));
-        content.replay(log(P, 2, &["c"]));
-        content.replay(log(P, 1, &["b", "c", "d"]));
-        assert_eq!(content.replicas[&P].entries, entries(&["c", "d"]));
-    }
-
-    #[test]
-    fn a_compaction_preserves_the_replicas() {
-        let fixture = Fixture::new();
-        let (disk, _) = fixture.open();
-        let label = disk.label();
-        label.write_label("mine").unwrap();
-        disk.file.write(&[log(P, 0, &["a", "b"])]).unwrap();
-        disk.file.write(&[log(Q, 0, &["x"])]).unwrap();
-        disk.file.begin_compaction().unwrap();
-        disk.file.write(&[log(P, 2, &["c"])]).unwrap();
-        let page = Bytes::from_static(b"a and b");
-        let snapshotted = Change::Again(P, at(2), UnixMillis(1), vec![page.clone()]);
-        disk.file
-            .write(&[snapshotted, log(P, 2, &["c", "d"])])
-            .unwrap();
-        disk.file
-            .write(&[
-                Change::Again(Q, at(0), UnixMillis(0), Vec::new()),
-                log(Q, 0, &["x"]),
-            ])
-            .unwrap();
-        let backup = disk.file.wal.path().with_extension("copy");
-        std::fs::copy(disk.file.wal.path(), &backup).unwrap();
-        disk.file.wal.finish_compaction().unwrap();
-        disk.close();
-        let (disk, replicas) = fixture.open();
-        assert_eq!(disk.label().read_label().unwrap().as_deref(), Some("mine"));
-        assert_eq!(
-            (replicas[&P].position, &replicas[&P].pages),
-            (at(2), &vec![page])
-        );
-        assert_eq!(replicas[&P].entries, entries(&["c", "d"]));
-        assert_eq!(replicas[&Q].entries, entries(&["x"]));
-        disk.close();
-        // The first file has everything, too.
-        std::fs::rename(backup, disk.file.wal.path()).unwrap();
-        let replicas = fixture.open().1;
-        assert_eq!(replicas[&P].entries, entries(&["a", "b", "c", "d"]));
-        assert_eq!(replicas[&Q].entries, entries(&["x"]));
-    }
-
-    #[tokio::test]
-    async fn replicas_of_another_cluster_are_deleted() {
-        let fixture = Fixture::new();
-        let (disk, _) = fixture.open();
-        assert!(!disk.claim("one").await.unwrap());
-        disk.file.write(&[log(P, 0, &["a"])]).unwrap();
-        disk.close();
-        let (disk, replicas) = fixture.open();
-        assert!(disk.claim("one").await.unwrap() && replicas.contains_key(&P));
-        assert!(!disk.claim("two").await.unwrap());
-        disk.close();
-        assert!(fixture.open().1.is_empty());
-    }
-
-    #[test]
-    fn a_damaged_file_is_set_aside() {
-        let fixture = Fixture::new();
-        std::fs::write(fixture.0.path().join(FILE), vec![7; 9_000]).unwrap();
-        assert!(fixture.open().1.is_empty());
-        assert!(fixture.0.path().join("replica.log.damaged").exists());
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct Log {
     submitted: u64,
     /// The lower bound for the timestamps of later entries.
     time: UnixMillis,
+    /// [`Self::trim`] drops no entry after this one.
+    pub(super) retained_after: Option<u64>,
 }
 
 impl Log {
@@ -72,6 +74,10 @@ impl Log {
     /// Makes [`Self::take_unpersisted`] return the entries after `seq` again.
     pub(crate) fn persist_again_after(&mut self, seq: u64) {
         self.submitted = self.submitted.min(seq);
+    }
+
+    pub(crate) const fn base(&self) -> Position {
+        self.base
     }
 
     pub(crate) fn last(&self) -> Position {
@@ -152,6 +158,7 @@ impl Log {
     /// Drops the entries up to `seq`, except for a tail. The node has `replicas` such logs.
     pub(crate) fn trim(&mut self, seq: u64, replicas: usize) {
         let tail = TAIL_BYTES.min(TAILS_BYTES / replicas.max(1));
+        let seq = self.retained_after.map_or(seq, |it| it.min(seq));
         while self.bytes > tail && self.base.seq < seq {
             let Some(entry) = self.entries.pop_front() else {
                 return;

@@ -72,7 +72,7 @@ pub(crate) struct Quorum {
 /// The commit index of a replica, persisted for its next start: see `minimum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
-    pub(super) committed: Position,
+    pub(crate) committed: Position,
     /// As long as the log ends here, nothing after `committed` has been acknowledged.
-    pub(super) held_back: Option<Position>,
+    pub(crate) held_back: Option<Position>,
 }

@@ -166,6 +166,28 @@ impl ReplicaState {
         self.log.size() <= max_bytes || self.log.size_after(self.completed_seq()) <= max_bytes
     }
 
+    /// Returns the size of the entries in memory.
+    pub(crate) const fn log_bytes(&self) -> usize {
+        self.log.size()
+    }
+
+    /// Returns the size of the applied entries after `seq`, which is in the log and applied.
+    pub(crate) fn applied_bytes_after(&self, seq: u64) -> usize {
+        self.log.size_after(seq) - self.log.size_after(self.applied.seq)
+    }
+
+    /// Keeps the entries after `seq` in memory, for a compaction. `None` ends that.
+    pub(crate) const fn retain_log_after(&mut self, seq: Option<u64>) {
+        self.log.retained_after = seq;
+    }
+
+    /// Drops the completed entries except for a tail, unless this is the primary: see [`Self::trim`].
+    pub(crate) fn trim_as_follower(&mut self) {
+        if self.primary.is_none() {
+            self.log.trim(self.completed_seq(), self.replicas_on_node);
+        }
+    }
+
     pub(crate) fn log_contains(&self, position: Position) -> bool {
         self.log.position(position.seq) == Some(position)
     }
@@ -186,12 +208,18 @@ impl ReplicaState {
         self.log.advance_time(time);
     }
 
-    /// Returns the next entry that may be applied, and counts it as applied. A store is never ahead of the WAL.
-    pub(crate) fn next_to_apply(&mut self) -> Option<(Position, Entry)> {
+    /// Returns whether the entry after the applied one may be applied. A store is never ahead of the WAL.
+    pub(crate) fn can_apply(&self) -> bool {
         let seq = self.applied.seq + 1;
-        if seq > self.durable_seq() || (seq > self.commit && !self.has_quorum(seq)) {
+        seq <= self.durable_seq() && (seq <= self.commit || self.has_quorum(seq))
+    }
+
+    /// Returns the next entry that may be applied, and counts it as applied.
+    pub(crate) fn next_to_apply(&mut self) -> Option<(Position, Entry)> {
+        if !self.can_apply() {
             return None;
         }
+        let seq = self.applied.seq + 1;
         if let Some(primary) = &mut self.primary
             && let Some(quorum_writes) = &mut primary.quorum_writes
         {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use clusterkit_replica::Error;
+use clusterkit_replica::{Error, PartitionId};
 use tokio::runtime::Builder;
 
 use crate::faulty::{
@@ -106,10 +106,43 @@ async fn writes_continue_without_one_full_replica_which_catches_up_after_deletes
     shutdown(nodes).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_do_not_wait_for_a_compaction() {
+    let machines = [Machine::large()];
+    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    machines[0].compaction_fsync.set_closed(true);
+    // The compaction starts at 8 MiB, and hangs in the middle of its snapshot.
+    for key in 0..12 {
+        nodes[0]
+            .write(PartitionId(0), (key % 6, value(1_000_000)))
+            .await
+            .unwrap();
+    }
+    let compacted = machines[0].directory.path().join("replica.log.new");
+    let has_begun = async || compacted.metadata().is_ok_and(|it| it.len() > 4 << 20);
+    until("the snapshot is being written", has_begun).await;
+    for key in 5..10 {
+        nodes[0]
+            .write(PartitionId(0), (key, value(1)))
+            .await
+            .unwrap();
+    }
+    machines[0].compaction_fsync.set_closed(false);
+    until("the compaction has ended", async || !compacted.exists()).await;
+    shutdown(nodes).await;
+
+    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    for key in 0..10 {
+        let expected = if key < 5 { 1_000_000 } else { 1 };
+        assert_eq!(read(&nodes, key).await, Some(expected), "{key}");
+    }
+    shutdown(nodes).await;
+}
+
 /// Lets the call behind `gate` hang on the third of three nodes, which must name it as `call`.
 async fn hang(gate: impl Fn(&Machine) -> &Gate, call: &str) {
     let mut nodes = cluster(&[Machine::large(), Machine::large()], |it| it).await;
-    // A store that hangs blocks the runtime of its application.
+    // With one worker, a call that hung on the runtime would stop all tasks of the node.
     let mut runtime = Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
     let machine = Machine::large();

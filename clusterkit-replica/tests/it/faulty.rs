@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 use std::{fs, io};
@@ -63,7 +63,13 @@ pub(crate) struct Machine {
     pub(crate) directory: TempDir,
     capacity: AtomicU64,
     pub(crate) wal_fsync: Gate,
+    /// Holds up the fsyncs of a compacted file, until it replaces the WAL.
+    pub(crate) compaction_fsync: Gate,
     pub(crate) apply: Gate,
+    /// The bytes that were written to the WAL and to compacted files.
+    pub(crate) wal_written: AtomicU64,
+    /// Whether the file of an `OnDisk` store rejects changes.
+    pub(crate) is_store_broken: AtomicBool,
     pub(crate) data: InMemory<Values>,
 }
 
@@ -75,13 +81,25 @@ impl Machine {
             directory: tempfile::tempdir().unwrap(),
             capacity: AtomicU64::new(mebibytes << 20),
             wal_fsync: Gate::default(),
+            compaction_fsync: Gate::default(),
             apply: Gate::default(),
+            wal_written: AtomicU64::new(0),
+            is_store_broken: AtomicBool::new(false),
             data: InMemory::default(),
         })
     }
 
     pub(crate) fn large() -> Arc<Self> {
         Self::with_disk(10_000)
+    }
+
+    pub(crate) fn disk(self: &Arc<Self>) -> Arc<dyn Directory> {
+        Arc::new(Faulty(Arc::clone(self)))
+    }
+
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        let file = self.directory.path().join("replica.log");
+        fs::metadata(file).unwrap().len()
     }
 
     fn used(&self) -> u64 {
@@ -100,7 +118,7 @@ impl Machine {
     }
 
     pub(crate) async fn start(self: Arc<Self>, options: Options) -> Node {
-        let options = options.directory(Arc::new(Faulty(Arc::clone(&self))));
+        let options = options.directory(self.disk());
         let node = Replica::start(options, Faulty(self)).await.unwrap();
         node.cluster().wait_ready(LIMIT).await.unwrap();
         node
@@ -120,6 +138,9 @@ impl Faulty {
         Box::new(FaultyFile {
             file,
             is_wal: name.starts_with("replica.log"),
+            is_store: name.starts_with("replica.store"),
+            // The first WAL is created under that name too.
+            is_compacted: name == "replica.log.new" && self.path().join("replica.log").exists(),
             machine: Arc::clone(&self.0),
         })
     }
@@ -171,7 +192,18 @@ impl Directory for Faulty {
 struct FaultyFile {
     file: Box<dyn DiskFile>,
     is_wal: bool,
+    is_store: bool,
+    is_compacted: bool,
     machine: Arc<Machine>,
+}
+
+impl FaultyFile {
+    fn check_writable(&self) -> io::Result<()> {
+        match self.is_store && self.machine.is_store_broken.load(Ordering::SeqCst) {
+            true => Err(io::Error::other("the test has broken the disk")),
+            false => Ok(()),
+        }
+    }
 }
 
 impl DiskFile for FaultyFile {
@@ -180,6 +212,7 @@ impl DiskFile for FaultyFile {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
+        self.check_writable()?;
         self.file.set_len(length)
     }
 
@@ -188,6 +221,12 @@ impl DiskFile for FaultyFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.check_writable()?;
+        if self.is_wal {
+            self.machine
+                .wal_written
+                .fetch_add(data.len() as u64, Ordering::SeqCst);
+        }
         let growth = (offset + data.len() as u64).saturating_sub(self.file.len()?);
         if growth > 0 && growth > self.machine.available() {
             return Err(io::ErrorKind::StorageFull.into());
@@ -198,6 +237,9 @@ impl DiskFile for FaultyFile {
     fn sync(&self) -> io::Result<()> {
         if self.is_wal {
             self.machine.wal_fsync.pass();
+        }
+        if self.is_compacted {
+            self.machine.compaction_fsync.pass();
         }
         self.file.sync()
     }

@@ -16,6 +16,8 @@ use clusterkit_replica::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::faulty::until;
+
 const P: PartitionId = PartitionId(0);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -88,6 +90,17 @@ impl<T: State> Store for Files<T> {
         self.positions().get(&partition).copied()
     }
 
+    /// So that the simulator meets both ways in which a snapshot arrives.
+    fn keeps_snapshots(&self) -> bool {
+        self.every > 0 && self.every.is_multiple_of(2)
+    }
+
+    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
+        self.save(partition, position)?;
+        self.positions().insert(partition, position);
+        Ok(())
+    }
+
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
         self.data.snapshot(partition)
     }
@@ -146,6 +159,12 @@ async fn write(node: &Node, count: u32, bytes: usize) {
     }
 }
 
+/// Waits until the WAL has fewer than `bytes`.
+pub(crate) async fn until_compacted(directory: &Path, bytes: u64) {
+    let size = || fs::metadata(directory.join("replica.log")).unwrap().len();
+    until("the WAL is compacted", async || size() < bytes).await;
+}
+
 /// Stops `node`, and returns the number of all operations, and of those that its process has applied.
 async fn count(node: Node) -> (u32, u32) {
     let fresh = Fresh::Within(Duration::ZERO);
@@ -162,9 +181,8 @@ async fn after_a_restart_a_store_gets_only_what_it_has_not_kept() {
         let directory = tempfile::tempdir().unwrap();
         let node = start(directory.path(), every).await.unwrap();
         write(&node, writes, bytes).await;
+        until_compacted(directory.path(), 2 << 20).await;
         node.shutdown().await;
-        let file = fs::metadata(directory.path().join("replica.log")).unwrap();
-        assert!(file.len() < 2 << 20, "{} bytes", file.len());
         let node = start(directory.path(), every).await.unwrap();
         assert_eq!(count(node).await, (writes, again), "{every}");
     }
@@ -176,6 +194,7 @@ async fn a_store_and_a_wal_that_do_not_match_are_refused_and_left_unchanged() {
     let (own, other) = (own.path(), other.path());
     let node = start(own, 1).await.unwrap();
     write(&node, 100, 100_000).await;
+    until_compacted(own, 8 << 20).await;
     node.shutdown().await;
     for (data, files, expected) in [
         (

@@ -157,7 +157,7 @@ async fn too_much_at_once_waits_and_a_panic_costs_one_operation() {
     node.shutdown().await;
 }
 
-/// Sends `each` writes of 800,000 bytes to each of `partitions` while nothing reaches the disk. Returns how many of
+/// Sends `each` writes of 800,000 bytes to each of `partitions` while the store hangs. Returns how many of
 /// them get no write budget.
 fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Texts>)) -> usize {
     let runtime = || Builder::new_current_thread().enable_all().build().unwrap();
@@ -170,7 +170,7 @@ fn refused(partitions: u32, each: u32, afterwards: impl AsyncFnOnce(&Replica<Tex
     for partition in (0..=partitions).map(PartitionId) {
         own.block_on(node.write(partition, String::new())).unwrap();
     }
-    // A lone node applies operations on the thread that writes its WAL.
+    // One thread applies the operations of all partitions.
     let blocking = node.write(PartitionId(partitions), String::from("block"));
     let blocking = async { assert!(matches!(blocking.await, Err(Error::Unknown { .. }))) };
     let writes = (0..partitions * each).map(|at| node.write(PartitionId(at % partitions), text(0)));

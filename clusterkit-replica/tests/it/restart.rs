@@ -6,6 +6,8 @@ use std::path::Path;
 use clusterkit_replica::{Error, Fresh, InMemory, Options, Replica, State, Write};
 use serde::{Deserialize, Serialize};
 
+use crate::kept::until_compacted;
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Names(BTreeMap<u32, String>);
 
@@ -57,9 +59,8 @@ async fn the_wal_does_not_grow_when_records_are_replaced() {
             node.write(partition, (key, name)).await.unwrap();
         }
     }
+    until_compacted(directory.path(), 16 << 20).await;
     node.shutdown().await;
-    let file = std::fs::metadata(directory.path().join("replica.log")).unwrap();
-    assert!(file.len() < 16 << 20, "{} bytes", file.len());
     let node = start(directory.path()).await;
     for (key, name) in names(9) {
         let partition = node.partition(&key.to_be_bytes());

@@ -1,0 +1,190 @@
+//! Replaces a replica by a snapshot, or deletes it: [`Engine::add_page`] collects the pages, and
+//! [`Engine::install_snapshot`] switches to them atomically.
+//!
+//! The WAL changes before the store. After a crash, the store gets the pages again: from the WAL, or from a spool file if
+//! it keeps snapshots (`persist::spool`).
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit::{PartitionId, UnixMillis};
+use tokio::sync::oneshot;
+
+use crate::engine::{Engine, LocalPartition};
+use crate::persist::record::Change;
+use crate::persist::spool::Spool;
+use crate::position::Position;
+use crate::protocol::ReplicaState;
+use crate::protocol::log::Entry;
+use crate::store::{Store, StoreError};
+
+/// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the disk.
+const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
+
+pub(super) const NOT_NEEDED: &str = "the replica is no longer needed";
+
+/// A snapshot of a partition at `position`, from another node. The default is an empty partition.
+#[derive(Default)]
+pub(crate) struct FetchedSnapshot {
+    pub(crate) position: Position,
+    pub(crate) time: UnixMillis,
+    /// The pages, unless they are in `spool`.
+    pages: Vec<Bytes>,
+    spool: Option<Spool>,
+    /// The log after it.
+    pub(crate) entries: Vec<Entry>,
+}
+
+impl<S: Store> Engine<S> {
+    /// Adds the next page to `data`, which has its position. After an error, `data` is of no use.
+    pub(crate) async fn add_page(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        data: &mut FetchedSnapshot,
+        page: Bytes,
+    ) -> Result<(), StoreError> {
+        let Some(disk) = self.disk.as_ref().filter(|_| self.store.keeps_snapshots()) else {
+            data.pages.push(page);
+            return Ok(());
+        };
+        let (spools, spool, position) =
+            (Arc::clone(&disk.spools), data.spool.take(), data.position);
+        let adding = self.call_store(move |_| {
+            let mut spool = spool.map_or_else(|| spools.create(partition, position), Ok)?;
+            spool.add_page(page)?;
+            Ok(spool)
+        });
+        data.spool = Some(adding.await?);
+        Ok(())
+    }
+
+    /// Completes `data` after its last page.
+    pub(crate) async fn finish_pages(
+        self: &Arc<Self>,
+        mut data: FetchedSnapshot,
+    ) -> Result<FetchedSnapshot, StoreError> {
+        if let Some(mut spool) = data.spool.take() {
+            let finishing = self.call_store(move |_| Ok(spool.finish().map(|()| spool)?));
+            data.spool = Some(finishing.await?);
+        }
+        Ok(data)
+    }
+
+    /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Once that has begun, dropping the future
+    /// does not stop it.
+    pub(crate) async fn install_snapshot(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        mut data: FetchedSnapshot,
+        is_due: impl FnOnce(&ReplicaState) -> bool,
+    ) -> Result<(), StoreError> {
+        let locks = self.locks(partition)?;
+        let replacing = Arc::clone(&locks.replacing).lock_owned().await;
+        let exclusive = Arc::clone(&locks.data).write_owned().await;
+        let begun = self.update(partition, |local| {
+            is_due(&local.replica).then(|| self.reset_to_snapshot(partition, local, &mut data))
+        });
+        begun.flatten().ok_or(NOT_NEEDED)?;
+        let (engine, (done, result)) = (Arc::clone(self), oneshot::channel());
+        self.tasks.spawn(async move {
+            let restored = engine.restore_snapshot(partition, data).await;
+            drop((exclusive, replacing));
+            drop(done.send(restored));
+        });
+        let restored = result.await?;
+        if let Err(error) = &restored {
+            tracing::warn!(%partition, %error, "could not restore a snapshot; retrying in {RESTORE_BACKOFF:?}");
+            tokio::time::sleep(RESTORE_BACKOFF).await;
+        }
+        restored
+    }
+
+    /// Resets the log to `data`, and submits it to the WAL. The store does not have it yet.
+    fn reset_to_snapshot(
+        &self,
+        partition: PartitionId,
+        local: &mut LocalPartition<S::Answer>,
+        data: &mut FetchedSnapshot,
+    ) {
+        local.is_restoring = true;
+        local.replica.reset_to(data.position);
+        local.replica.advance_time(data.time);
+        local
+            .replica
+            .merge_entries(data.position, std::mem::take(&mut data.entries));
+        let Some(disk) = &self.disk else { return };
+        let change = match &mut data.spool {
+            Some(spool) => {
+                spool.retain();
+                Change::Kept(partition, data.position, data.time)
+            }
+            None => Change::Data(partition, data.position, data.time, data.pages.clone()),
+        };
+        disk.submit(partition, &mut local.replica, Some(change));
+    }
+
+    /// Gives the store `data`, once the WAL has switched to it.
+    async fn restore_snapshot(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        data: FetchedSnapshot,
+    ) -> Result<(), StoreError> {
+        self.flushed().await?;
+        let spool = data.spool.map(|it| Arc::new(Mutex::new(it)));
+        let restored = self
+            .fill(partition, data.position, data.pages, spool.as_ref())
+            .await;
+        self.update(partition, |local| match restored {
+            Ok(()) => local.is_restoring = false,
+            // Pages that the application cannot read would prevent its next start.
+            Err(_) => self.reset_to_snapshot(partition, local, &mut FetchedSnapshot::default()),
+        });
+        if restored.is_err() {
+            self.flushed().await?;
+        }
+        if let Some(Ok(spool)) = spool.and_then(Arc::into_inner).map(Mutex::into_inner) {
+            let deleting = self.call_store(|_| {
+                spool.delete();
+                Ok(())
+            });
+            deleting.await?;
+        }
+        restored
+    }
+
+    /// Replaces the data of `partition` in the store by `pages`, or by those in `spool`.
+    async fn fill(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        position: Position,
+        pages: Vec<Bytes>,
+        spool: Option<&Arc<Mutex<Spool>>>,
+    ) -> Result<(), StoreError> {
+        self.call_store(move |engine| engine.store.clear(partition))
+            .await?;
+        for page in pages {
+            let _filling = self.filling.lock().await;
+            self.call_store(move |engine| engine.store.restore(partition, page))
+                .await?;
+        }
+        let Some(spool) = spool else { return Ok(()) };
+        // One call for each page, so that a shutdown need not wait for all of them.
+        loop {
+            let spool = Arc::clone(spool);
+            let is_done = self.call_store(move |engine| {
+                let page = spool.lock().map_err(|_| "a read panicked")?.next_page()?;
+                match page {
+                    Some(page) => engine.store.restore(partition, page).map(|()| false),
+                    None => engine
+                        .store
+                        .keep_snapshot(partition, position)
+                        .map(|()| true),
+                }
+            });
+            if is_done.await? {
+                return Ok(());
+            }
+        }
+    }
+}

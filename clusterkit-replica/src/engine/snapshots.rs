@@ -1,0 +1,209 @@
+//! Sends snapshots: takes one of a partition, and reads it from the store as the receiver asks for chunks. `catch_up`
+//! fetches them, and `install` takes them in.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
+
+use crate::engine::{Engine, LocalPartition};
+use crate::net::envelope::Response;
+use crate::net::outgoing::{Chunks, SnapshotTransfer};
+use crate::position::Position;
+use crate::protocol::{NotFollowed, ReplicaState};
+use crate::store::{Store, StoreError};
+
+/// How long a node may take to request the next chunk of a snapshot.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many snapshots this node sends at the same time, for all partitions together.
+const TRANSFERS_MAX: usize = 32;
+
+/// No further transfer starts while the pages of the active ones take more bytes. A page of a `State` is all of it.
+const BUFFERED_MAX_BYTES: usize = 32 << 20;
+
+/// A transfer is active for this long after a request. One that was given up must not hold up the others.
+const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
+
+/// A partition, and the node that fetches it.
+type Key = (PartitionId, RaftId);
+
+/// A snapshot of a partition that has not been read yet.
+pub(crate) struct OpenSnapshot {
+    pub(crate) position: Position,
+    /// The lower bound for the timestamps of later entries.
+    pub(crate) time: UnixMillis,
+    pub(crate) chunks: Chunks,
+}
+
+impl<S: Store> Engine<S> {
+    /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at that moment. Holds
+    /// `guard` until the first page is read, even if the future is dropped.
+    pub(crate) async fn open_snapshot(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        guard: impl Send + 'static,
+        check: impl FnOnce(&mut ReplicaState) -> Result<(), NotFollowed> + Send + 'static,
+    ) -> Result<OpenSnapshot, StoreError> {
+        let data = Arc::clone(&self.locks(partition)?.data).read_owned().await;
+        self.call_store(move |engine| {
+            let _guard = guard;
+            let prepare = |local: &mut LocalPartition<_>| {
+                if local.is_restoring {
+                    return Err(NotFollowed::NeedsData);
+                }
+                check(&mut local.replica)?;
+                Ok((local.replica.applied(), local.replica.time()))
+            };
+            let taken = engine.between_operations(partition, prepare, |prepared| {
+                prepared.map(|it| (it, engine.store.snapshot(partition)))
+            });
+            drop(data);
+            let ((position, time), snapshot) = taken.ok_or(NotFollowed::NotPrimary)??;
+            let chunks = Chunks::new(snapshot)?;
+            Ok(OpenSnapshot {
+                position,
+                time,
+                chunks,
+            })
+        })
+        .await
+    }
+
+    /// Returns the chunk `part` of a snapshot. The request for chunk 0 takes the snapshot.
+    pub(super) async fn snapshot_chunk(
+        self: &Arc<Self>,
+        key: Key,
+        stage: Option<StageId>,
+        part: u32,
+    ) -> Response {
+        let sending = async {
+            if part == 0 && !self.begin_transfer(key, stage).await? {
+                return Ok(Response::Busy);
+            }
+            self.call_store(move |engine| engine.next_chunk(key, stage, part))
+                .await
+        };
+        sending.await.unwrap_or_else(|error| match error.downcast_ref() {
+            Some(reason) => Response::NotFollowed(*reason),
+            None => {
+                tracing::warn!(partition = %key.0, %error, "could not read a snapshot from the store");
+                Response::Busy
+            }
+        })
+    }
+
+    fn transfers(&self) -> MutexGuard<'_, BTreeMap<Key, SnapshotTransfer>> {
+        self.transfers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the snapshot for a transfer. Returns false if too many are in progress.
+    async fn begin_transfer(
+        self: &Arc<Self>,
+        key: Key,
+        stage: Option<StageId>,
+    ) -> Result<bool, StoreError> {
+        let (partition, to) = key;
+        if self.peek(partition, |local| local.is_restoring) == Some(true) {
+            return Err(NotFollowed::NeedsData.into());
+        }
+        let opening = Arc::new(Arc::clone(&self.opening).lock_owned().await);
+        self.drop_transfers(|other, _| *other == key).await;
+        let now = self.now();
+        let has_room = {
+            let transfers = self.transfers();
+            let is_active =
+                |it: &&SnapshotTransfer| now.saturating_since(it.requested_at) < ACTIVE_PERIOD;
+            let buffered: usize = transfers
+                .values()
+                .filter(is_active)
+                .map(|it| it.page_bytes)
+                .sum();
+            transfers.len() < TRANSFERS_MAX && buffered <= BUFFERED_MAX_BYTES
+        };
+        if !has_room {
+            return Ok(false);
+        }
+        let pin = move |replica: &mut ReplicaState| match stage {
+            Some(stage) => replica.pin_log(to, stage, now).map(drop),
+            None => Ok(()),
+        };
+        let snapshot = self
+            .open_snapshot(partition, Arc::clone(&opening), pin)
+            .await?;
+        let transfer = SnapshotTransfer {
+            stage,
+            position: snapshot.position,
+            time: snapshot.time,
+            requested_at: self.now(),
+            page_bytes: snapshot.chunks.buffered(),
+            chunks: Arc::new(Mutex::new(snapshot.chunks)),
+            next: 0,
+        };
+        self.transfers().insert(key, transfer);
+        Ok(true)
+    }
+
+    fn next_chunk(
+        &self,
+        key: Key,
+        stage: Option<StageId>,
+        part: u32,
+    ) -> Result<Response, StoreError> {
+        let now = self.now();
+        if stage.is_some() {
+            self.peek(key.0, |local| local.replica.extend_pin(key.1, now));
+        }
+        let mut transfers = self.transfers();
+        let known = transfers.get_mut(&key);
+        let Some(transfer) = known.filter(|it| (it.stage, it.next) == (stage, part)) else {
+            return Ok(Response::Busy);
+        };
+        transfer.next += 1;
+        transfer.requested_at = now;
+        let (position, time) = (transfer.position, transfer.time);
+        let chunks = Arc::clone(&transfer.chunks);
+        drop(transfers);
+        let chunk = chunks
+            .lock()
+            .map_err(|_| "the store panicked")?
+            .next_chunk();
+        if chunk.as_ref().map_or(true, |it| it.is_last) {
+            // The node may have started over meanwhile.
+            let is_this = |it: &SnapshotTransfer| Arc::ptr_eq(&it.chunks, &chunks);
+            self.transfers().retain(|_, it| !is_this(it));
+        }
+        let chunk = chunk?;
+        Ok(Response::Part {
+            position,
+            time,
+            bytes: chunk.bytes,
+            ends_page: chunk.ends_page,
+            is_last: chunk.is_last,
+        })
+    }
+
+    /// Ends the transfers whose receiver has given up. An open snapshot keeps a database from reusing its space.
+    pub(super) async fn drop_idle_transfers(self: &Arc<Self>) {
+        let now = self.now();
+        self.drop_transfers(|_, it| now.saturating_since(it.requested_at) >= IDLE_TIMEOUT)
+            .await;
+    }
+
+    async fn drop_transfers(self: &Arc<Self>, is_over: impl Fn(&Key, &SnapshotTransfer) -> bool) {
+        let ended: Vec<_> = self
+            .transfers()
+            .extract_if(.., |key, it| is_over(key, it))
+            .collect();
+        if !ended.is_empty() {
+            let closing = self.call_store(|_| {
+                drop(ended);
+                Ok(())
+            });
+            drop(closing.await);
+        }
+    }
+}

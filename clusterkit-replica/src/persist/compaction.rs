@@ -1,0 +1,213 @@
+//! Compacts the WAL on a thread of its own, so that writes do not wait for it.
+//!
+//! The compacted file gets a snapshot of one partition after the other, and meanwhile every new record too. A snapshot
+//! discards what the file has of its partition, so the entries after it are then submitted again. The file replaces the
+//! WAL when it has all partitions.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use clusterkit::{PartitionId, describe};
+
+use crate::engine::tasks::run_on_thread;
+use crate::engine::{Engine, LocalPartition};
+use crate::persist::framing::SYNC_BYTES;
+use crate::persist::record::{Change, encode};
+use crate::persist::writer::Disk;
+use crate::position::Position;
+use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
+
+/// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
+const UNSYNCED_MAX_BYTES: usize = 64 << 10;
+
+const CANCELLED: &str = "the compaction was cancelled";
+
+/// Where the log of a partition starts in the compacted file, and the data before that unless the store has kept it.
+struct Start {
+    change: Change,
+    position: Position,
+    snapshot: Option<Box<dyn Snapshot>>,
+}
+
+impl<S: Store> Engine<S> {
+    /// Runs each compaction that the writer asks for.
+    pub(crate) async fn compact_when_due(self: Arc<Self>, disk: Arc<Disk>) {
+        let (execution, shared) = (self.execution, Arc::clone(&disk));
+        let compacting = async move {
+            loop {
+                shared.compaction_due.notified().await;
+                shared.end_compaction(self.compact(&shared).await);
+            }
+        };
+        let ended = run_on_thread::<()>(execution, "clusterkit-compaction", compacting).await;
+        disk.end_compaction(ended.map(|()| false).map_err(StoreError::from));
+    }
+
+    /// Runs one compaction. Returns whether it is complete.
+    async fn compact(self: &Arc<Self>, disk: &Disk) -> Result<bool, StoreError> {
+        disk.begin_compaction()?;
+        if let Err(error) = self.fill_compacted(disk).await {
+            disk.wal().cancel_compaction(&describe(&*error))?;
+        }
+        let is_complete = disk.wal().finish_compaction()?;
+        disk.latency().await;
+        Ok(is_complete)
+    }
+
+    async fn fill_compacted(self: &Arc<Self>, disk: &Disk) -> Result<(), StoreError> {
+        let (mut starts, mut unsynced) = (Vec::new(), 0);
+        for partition in self.partitions() {
+            let copied = self.copy_partition(disk, partition, &mut unsynced).await;
+            let seq = copied.map_err(|it| format!("no snapshot of partition {partition}: {it}"))?;
+            starts.push((partition, seq));
+        }
+        // Until the entries in a snapshot are committed, followers may need them from the current file.
+        loop {
+            let measured = disk.measured.notified();
+            starts.retain(|&(partition, seq)| {
+                self.peek(partition, |local| local.replica.is_applied_uncommitted(seq))
+                    == Some(true)
+            });
+            if starts.is_empty() || !disk.wal().is_compacting() {
+                break;
+            }
+            measured.await;
+        }
+        self.write_checkpoints();
+        self.flushed().await?;
+        Ok(disk.wal().sync_compacted()?)
+    }
+
+    /// Gives the compacted file all that it needs of `partition`. Returns the last entry in the snapshot.
+    async fn copy_partition(
+        self: &Arc<Self>,
+        disk: &Disk,
+        partition: PartitionId,
+        unsynced: &mut usize,
+    ) -> Result<u64, StoreError> {
+        let locks = self.locks(partition)?;
+        let _replacing = locks.replacing.lock().await;
+        let data = locks.data.read().await;
+        let start = unless_panic(|| self.choose_start(disk, partition));
+        drop(data);
+        let written = match start {
+            Ok(Some(start)) => write_start(disk, partition, start, unsynced).await,
+            Ok(None) => return Ok(0),
+            Err(error) => Err(error),
+        };
+        self.update(partition, |local| {
+            if let Ok(seq) = written {
+                local.replica.persist_again_after(seq);
+                disk.submit(partition, &mut local.replica, None);
+            }
+            local.replica.retain_log_after(None);
+        });
+        written
+    }
+
+    /// Chooses the start of `partition`, and retains its log from there on. Returns `None` for an empty replica.
+    fn choose_start(
+        self: &Arc<Self>,
+        disk: &Disk,
+        partition: PartitionId,
+    ) -> Result<Option<Start>, StoreError> {
+        let state = self.update(partition, |local| {
+            if local.replica.quorum().is_some() {
+                let quorum = Change::Quorum(partition, local.replica.quorum());
+                disk.submit(partition, &mut local.replica, Some(quorum));
+            }
+            (local.replica.last() != Position::START).then_some(local.is_restoring)
+        });
+        match state.flatten() {
+            None => return Ok(None),
+            Some(true) => return Err("the store has failed".into()),
+            Some(false) => {}
+        }
+        if let Some(start) = self.start_at_kept(partition, UNSYNCED_MAX_BYTES) {
+            return Ok(Some(start));
+        }
+        self.store.sync(partition)?;
+        if let Some(start) = self.start_at_kept(partition, usize::MAX) {
+            return Ok(Some(start));
+        }
+        let retain = |local: &mut LocalPartition<_>| {
+            let applied = local.replica.applied();
+            local.replica.retain_log_after(Some(applied.seq));
+            (applied, local.replica.time())
+        };
+        Ok(
+            self.between_operations(partition, retain, |(position, time)| Start {
+                change: Change::Again(partition, position, time, Vec::new()),
+                position,
+                snapshot: (position != Position::START).then(|| self.store.snapshot(partition)),
+            }),
+        )
+    }
+
+    /// Starts at the position that the store has kept, if the log has the entries after it, of at most `max_bytes`.
+    fn start_at_kept(self: &Arc<Self>, partition: PartitionId, max_bytes: usize) -> Option<Start> {
+        let kept =
+            self.between_operations(partition, |_| (), |()| self.store.kept(partition))??;
+        self.peek(partition, |local| {
+            let replica = &mut local.replica;
+            let is_usable = replica.log_contains(kept) && kept <= replica.applied();
+            (is_usable && replica.applied_bytes_after(kept.seq) <= max_bytes).then(|| {
+                replica.retain_log_after(Some(kept.seq));
+                Start {
+                    change: Change::Kept(partition, kept, replica.time()),
+                    position: kept,
+                    snapshot: None,
+                }
+            })
+        })?
+    }
+}
+
+/// Reads the snapshot of `start`, and writes it to the compacted file. Returns its last entry.
+async fn write_start(
+    disk: &Disk,
+    partition: PartitionId,
+    mut start: Start,
+    unsynced: &mut usize,
+) -> Result<u64, StoreError> {
+    if let (Change::Again(.., pages), Some(mut snapshot)) = (&mut start.change, start.snapshot) {
+        while let Some(page) = unless_panic(|| snapshot.next_page(PAGE_BYTES))? {
+            pages.push(page);
+        }
+    }
+    let mut left = start.change.size();
+    if !disk.space().can_compact(partition, left) {
+        return Err(format!("the disk has no space for its {left} bytes").into());
+    }
+    disk.space().snapshotted(partition, left);
+    let writing = async {
+        let mut frame = disk
+            .wal()
+            .reserve(&encode(&[start.change])?)?
+            .ok_or(CANCELLED)?;
+        while let written @ 1.. = frame.write_chunk()? {
+            disk.record_copied(written.min(left));
+            left = left.saturating_sub(written);
+            *unsynced += written;
+            if *unsynced >= SYNC_BYTES {
+                *unsynced = 0;
+                disk.wal().sync_compacted()?;
+            }
+            disk.latency().await;
+            // A cancellation point.
+            tokio::task::yield_now().await;
+            if !disk.wal().is_compacting() {
+                return Err(StoreError::from(CANCELLED));
+            }
+        }
+        Ok(start.position.seq)
+    };
+    let written = writing.await;
+    disk.record_copied(left);
+    written
+}
+
+/// A panic of the application must not end the thread.
+fn unless_panic<T>(call: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| Err("the application panicked".into()))
+}

@@ -1,0 +1,151 @@
+//! [`Index`]: the first pass over the WAL at startup. It finds out which changes are still valid, and keeps none of
+//! their data. `restore` is the second pass, which streams them into the store.
+
+use std::collections::BTreeMap;
+
+use clusterkit::{Epoch, PartitionId, UnixMillis};
+
+use crate::persist::record::{Change, Owner};
+use crate::position::Position;
+use crate::protocol::log::Entry;
+use crate::protocol::{Checkpoint, Quorum};
+
+/// Checks that the application can decode an operation.
+pub(crate) type CheckOperation = fn(&[u8]) -> Result<(), String>;
+
+/// What the WAL has.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    pub(super) owner: Owner,
+    pub(super) replicas: BTreeMap<PartitionId, Indexed>,
+    /// The number of changes so far. They are numbered from 1 on.
+    changes: u64,
+}
+
+/// What the WAL has of one replica: a snapshot at `position`, and `count` entries.
+#[derive(Debug, Default)]
+pub(crate) struct Indexed {
+    /// The number of its first change that is still valid: the snapshot, if there is one.
+    pub(super) since: u64,
+    pub(super) position: Position,
+    pub(super) time: UnixMillis,
+    /// Whether the store has the data, and the WAL has no pages.
+    pub(super) is_in_store: bool,
+    /// Whether the replica was deleted before these entries. A crash may have undone that in the store.
+    pub(super) was_emptied: bool,
+    pub(super) count: u64,
+    /// Each epoch of the entries, after the number of entries before its first one.
+    epochs: Vec<(u64, Epoch)>,
+    /// The changes that truncated the log, each with the number of entries that it left. Both numbers ascend.
+    truncations: Vec<(u64, u64)>,
+    /// The first operation that the application cannot decode: the number of entries before it, and the error.
+    pub(super) unreadable: Option<(u64, String)>,
+    pub(super) snapshot_bytes: usize,
+    /// The size of the entries, including truncated ones.
+    pub(super) log_bytes: usize,
+    pub(super) quorum: Option<Quorum>,
+    pub(super) checkpoint: Option<Checkpoint>,
+}
+
+impl Index {
+    pub(super) fn add(&mut self, change: Change, check: CheckOperation) {
+        self.changes += 1;
+        let (number, size) = (self.changes, change.size());
+        let empty = |was_emptied| Indexed {
+            since: number,
+            was_emptied,
+            ..Indexed::default()
+        };
+        match change {
+            Change::Log(partition, after, entries) => {
+                let replica = self.replicas.entry(partition);
+                let replica = replica.or_insert_with(|| empty(false));
+                replica.truncate(number, after.saturating_sub(replica.position.seq));
+                for entry in entries.iter().skip(replica.covered(after)) {
+                    replica.push(entry, check);
+                }
+            }
+            Change::Data(partition, position, time, _)
+            | Change::Again(partition, position, time, _)
+            | Change::Kept(partition, position, time) => {
+                let replica = self.replicas.entry(partition).or_default();
+                *replica = Indexed {
+                    position,
+                    time,
+                    is_in_store: matches!(change, Change::Kept(..)),
+                    snapshot_bytes: size,
+                    quorum: replica.quorum,
+                    ..empty(matches!(change, Change::Data(..)) && position == Position::START)
+                };
+            }
+            Change::Quorum(partition, quorum) => {
+                // A compacted file has nothing else about a deleted replica.
+                let replica = self.replicas.entry(partition);
+                replica.or_insert_with(|| empty(true)).quorum = quorum;
+            }
+            Change::Checkpoint(partition, checkpoint) => {
+                if let Some(replica) = self.replicas.get_mut(&partition) {
+                    replica.checkpoint = Some(checkpoint);
+                }
+            }
+            Change::Owner(owner) => {
+                if owner.cluster != self.owner.cluster {
+                    self.replicas.clear();
+                }
+                self.owner = owner;
+            }
+        }
+    }
+}
+
+impl Indexed {
+    fn push(&mut self, entry: &Entry, check: CheckOperation) {
+        if self.epochs.last().is_none_or(|it| it.1 != entry.epoch()) {
+            self.epochs.push((self.count, entry.epoch()));
+        }
+        if self.unreadable.is_none()
+            && let Some(Err(error)) = entry.op().map(check)
+        {
+            self.unreadable = Some((self.count, error));
+        }
+        self.count += 1;
+        self.log_bytes += entry.size();
+    }
+
+    /// Records that the change `number` leaves at most `count` entries.
+    fn truncate(&mut self, number: u64, count: u64) {
+        if count >= self.count {
+            return;
+        }
+        self.count = count;
+        self.epochs.retain(|(before, _)| *before < count);
+        self.unreadable.take_if(|(before, _)| *before >= count);
+        self.truncations.retain(|(_, left)| *left < count);
+        self.truncations.push((number, count));
+    }
+
+    /// Returns how many of the entries that follow the sequence number `after` are in the snapshot.
+    pub(super) fn covered(&self, after: u64) -> usize {
+        usize::try_from(self.position.seq.saturating_sub(after)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns how many entries of the log survive all changes after the change `number`.
+    pub(super) fn surviving(&self, number: u64) -> u64 {
+        let mut later = self.truncations.iter().filter(|(it, _)| *it > number);
+        later.next().map_or(self.count, |(_, left)| *left)
+    }
+
+    pub(super) fn last(&self) -> Position {
+        Position {
+            epoch: self.epochs.last().map_or(self.position.epoch, |it| it.1),
+            seq: self.position.seq + self.count,
+        }
+    }
+
+    /// Returns whether one of the entries has `position`.
+    pub(super) fn has_entry(&self, position: Position) -> bool {
+        let count = position.seq.saturating_sub(self.position.seq);
+        let epoch = self.epochs.iter().rfind(|(before, _)| *before < count);
+        count <= self.count && epoch.is_some_and(|it| it.1 == position.epoch)
+    }
+}

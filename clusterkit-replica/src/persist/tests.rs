@@ -1,0 +1,251 @@
+//! Tests of the WAL's content: what a start restores from it, and with how much memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clusterkit::disk::{Directory, OsDirectory};
+use clusterkit::{Epoch, Execution, PartitionId, ProgramStore as _, UnixMillis};
+use clusterkit_raft::codec;
+use serde::{Deserialize, Serialize};
+
+use super::record::{Change, decode, encode};
+use super::restore::restore;
+use super::wal::FILE;
+use super::writer::Disk;
+use crate::protocol::log::Entry;
+use crate::protocol::{Checkpoint, ReplicaState};
+use crate::{InMemory, Position, State, Store, Write};
+
+const P: PartitionId = PartitionId(3);
+const Q: PartitionId = PartitionId(4);
+const TIME: UnixMillis = UnixMillis(1);
+
+/// The first letter of each operation, and the whole last one.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Letters(String, String);
+
+impl State for Letters {
+    type Op = String;
+    type Answer = ();
+
+    fn apply(&mut self, write: Write<String>) {
+        self.0.push_str(&write.op[..1]);
+        self.1 = write.op;
+    }
+}
+
+struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
+
+impl Fixture {
+    fn new() -> Self {
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = Arc::new(OsDirectory::new(temporary.path()));
+        Self(temporary, directory)
+    }
+
+    fn open(&self) -> Disk {
+        open(&self.1, &InMemory::<Letters>::default()).0
+    }
+
+    /// Returns the letters of each replica: those in the store, `+`, and those that are only in the log.
+    fn content(&self) -> Vec<(PartitionId, String)> {
+        let store = InMemory::<Letters>::default();
+        let letters = |(partition, replica): (_, ReplicaState)| {
+            let mut letters = store.view(partition, |it| format!("{}+", it.0));
+            for entry in replica
+                .entries_after(replica.applied(), usize::MAX)
+                .unwrap()
+            {
+                letters += &codec::decode::<String>("operation", entry.op().unwrap()).unwrap();
+            }
+            (partition, letters)
+        };
+        open(&self.1, &store).1.into_iter().map(letters).collect()
+    }
+
+    fn assert_content(&self, expected: &[(PartitionId, &str)]) {
+        let found = self.content();
+        let found: Vec<_> = found.iter().map(|(id, it)| (*id, it.as_str())).collect();
+        assert_eq!(found, expected);
+    }
+}
+
+fn open(
+    directory: &Arc<dyn Directory>,
+    store: &impl Store,
+) -> (Disk, BTreeMap<PartitionId, ReplicaState>) {
+    let (disk, indexed) = Disk::open(directory, Execution::Inline, |_| Ok(())).unwrap();
+    let replicas = restore(store, &disk, indexed).unwrap();
+    (disk, replicas)
+}
+
+fn entry(epoch: u64, op: &str) -> Entry {
+    Entry(
+        Epoch(epoch),
+        TIME,
+        Some(codec::encode("operation", op).unwrap().into()),
+    )
+}
+
+fn log(partition: PartitionId, after: u64, letters: &str) -> Change {
+    let entries = letters.chars().map(|it| entry(1, &it.to_string()));
+    Change::Log(partition, after, entries.collect())
+}
+
+fn pages(letters: &str) -> Vec<Bytes> {
+    let state = Letters(letters.into(), String::new());
+    vec![codec::encode("state", &state).unwrap().into()]
+}
+
+fn at(seq: u64) -> Position {
+    let epoch = Epoch(u64::from(seq > 0));
+    Position { epoch, seq }
+}
+
+fn checkpoint(partition: PartitionId, committed: Position) -> Change {
+    let held_back = None;
+    Change::Checkpoint(
+        partition,
+        Checkpoint {
+            committed,
+            held_back,
+        },
+    )
+}
+
+fn write_compacted(disk: &Disk, change: Change) {
+    let frame = disk.wal().reserve(&encode(&[change]).unwrap());
+    let mut frame = frame.unwrap().unwrap();
+    while frame.write_chunk().unwrap() > 0 {}
+}
+
+#[test]
+fn a_restart_finds_what_was_written_last() {
+    let fixture = Fixture::new();
+    fixture.assert_content(&[]);
+    for change in [log(P, 0, "abc"), log(Q, 0, "x"), log(P, 1, "d")] {
+        fixture.open().write(&[change]).unwrap();
+    }
+    fixture.assert_content(&[(P, "+ad"), (Q, "+x")]);
+    let data = Change::Data(P, at(2), TIME, pages("ad"));
+    let gone = Change::Data(Q, at(0), TIME, Vec::new());
+    fixture.open().write(&[data, log(P, 2, "e"), gone]).unwrap();
+    fixture.assert_content(&[(P, "ad+e"), (Q, "+")]);
+}
+
+#[test]
+fn entries_in_a_snapshot_are_not_replayed() {
+    let fixture = Fixture::new();
+    let snapshot = Change::Again(P, at(2), TIME, pages("ab"));
+    let changes = [snapshot, log(P, 2, "c"), log(P, 1, "bcd")];
+    fixture.open().write(&changes).unwrap();
+    fixture.assert_content(&[(P, "ab+cd")]);
+}
+
+/// The reference keeps the whole log in memory.
+#[test]
+fn exactly_the_committed_entries_that_survive_all_truncations_are_applied() {
+    for seed in 0..60 {
+        let (mut rng, fixture) = (fastrand::Rng::with_seed(seed), Fixture::new());
+        let (mut changes, mut reference) = (Vec::new(), Vec::<(u64, char)>::new());
+        for epoch in 1..10 {
+            reference.truncate(reference.len().saturating_sub(rng.usize(..4)));
+            let new: Vec<_> = (0..rng.usize(1..5))
+                .map(|_| (epoch, rng.lowercase()))
+                .collect();
+            let entries = new.iter().map(|(_, it)| entry(epoch, &it.to_string()));
+            changes.push(Change::Log(P, reference.len() as u64, entries.collect()));
+            reference.extend(new);
+        }
+        let count = rng.usize(1..=reference.len());
+        let (epoch, seq) = (Epoch(reference[count - 1].0), count as u64);
+        changes.push(checkpoint(P, Position { epoch, seq }));
+        fixture.open().write(&changes).unwrap();
+        let mut expected: String = reference.iter().map(|(_, it)| it).collect();
+        expected.insert(count, '+');
+        fixture.assert_content(&[(P, &expected)]);
+    }
+}
+
+#[test]
+fn a_restart_holds_neither_the_log_nor_all_snapshots_in_memory() {
+    const MIB: u64 = 1 << 20;
+    let (fixture, value) = (Fixture::new(), "v".repeat(256 << 10));
+    let disk = fixture.open();
+    for partition in (0..16).map(PartitionId) {
+        let snapshot = Change::Again(partition, at(1), TIME, pages(&value));
+        disk.write(&[snapshot]).unwrap();
+    }
+    for seq in 1..33 {
+        let log = Change::Log(P, seq, vec![entry(1, &value)]);
+        disk.write(&[log, checkpoint(P, at(seq + 1))]).unwrap();
+    }
+    drop(disk);
+    let store = InMemory::<Letters>::default();
+    let memory = allocation_counter::measure(|| drop(open(&fixture.1, &store)));
+    assert_eq!(store.view(P, |it| it.0.len()), value.len() + 32);
+    // The store has 4.5 MiB, and the WAL 12 MiB.
+    assert!(memory.bytes_max < 6 * MIB, "{memory:?}");
+}
+
+#[test]
+fn pages_are_written_without_a_copy_and_read_as_any_other_record() {
+    let large = Bytes::from(vec![7; 8 << 20]);
+    let changes = [
+        log(P, 0, "a"),
+        Change::Data(P, at(2), TIME, vec![large, Bytes::new(), "small".into()]),
+        Change::Again(Q, at(2), TIME, Vec::new()),
+        log(P, 2, "b"),
+    ];
+    assert!(decode(&encode(&changes).unwrap().concat()).unwrap() == changes);
+    let fixture = Fixture::new();
+    let disk = fixture.open();
+    disk.begin_compaction().unwrap();
+    let memory = allocation_counter::measure(|| assert!(disk.write(&changes).unwrap()));
+    assert!(memory.bytes_max < 2 << 20, "{memory:?}");
+}
+
+#[test]
+fn a_compaction_preserves_the_replicas() {
+    let fixture = Fixture::new();
+    let disk = fixture.open();
+    disk.label().write_label("mine").unwrap();
+    disk.write(&[log(P, 0, "ab"), log(Q, 0, "x")]).unwrap();
+    disk.begin_compaction().unwrap();
+    disk.write(&[log(P, 2, "c")]).unwrap();
+    write_compacted(&disk, Change::Again(P, at(2), TIME, pages("ab")));
+    disk.write(&[log(P, 3, "d")]).unwrap();
+    disk.write(&[log(P, 2, "cd")]).unwrap();
+    write_compacted(&disk, Change::Again(Q, at(0), TIME, Vec::new()));
+    disk.write(&[log(Q, 0, "x")]).unwrap();
+    let (path, backup) = (disk.wal().path(), fixture.0.path().join("copy"));
+    std::fs::copy(&path, &backup).unwrap();
+    assert!(disk.wal().finish_compaction().unwrap());
+    drop(disk);
+    let label = fixture.open().label().read_label().unwrap();
+    assert_eq!(label.as_deref(), Some("mine"));
+    fixture.assert_content(&[(P, "ab+cd"), (Q, "+x")]);
+    // The first file has everything, too.
+    std::fs::rename(backup, path).unwrap();
+    fixture.assert_content(&[(P, "+abcd"), (Q, "+x")]);
+}
+
+#[tokio::test]
+async fn replicas_of_another_cluster_are_deleted() {
+    let fixture = Fixture::new();
+    assert!(!fixture.open().claim("one").await.unwrap());
+    fixture.open().write(&[log(P, 0, "a")]).unwrap();
+    assert!(fixture.open().claim("one").await.unwrap());
+    fixture.assert_content(&[(P, "+a")]);
+    assert!(!fixture.open().claim("two").await.unwrap());
+    fixture.assert_content(&[]);
+}
+
+#[test]
+fn a_damaged_file_is_set_aside() {
+    let fixture = Fixture::new();
+    std::fs::write(fixture.0.path().join(FILE), vec![7; 9_000]).unwrap();
+    fixture.assert_content(&[]);
+    assert!(fixture.0.path().join("replica.log.damaged").exists());
+}
