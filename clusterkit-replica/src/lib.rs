@@ -21,6 +21,7 @@
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 
 mod ack;
+mod check;
 mod engine;
 mod error;
 #[doc(hidden)]
@@ -34,6 +35,7 @@ mod replica;
 mod store;
 
 pub use ack::Ack;
+pub use check::{StoreDefect, check_store};
 pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartError, UnixMillis};
 #[cfg(feature = "axum")]
 pub use clusterkit::{OwnedKey, OwnerLayer};
