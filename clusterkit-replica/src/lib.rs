@@ -28,6 +28,8 @@ mod error;
 pub mod fuzzing;
 mod monitor;
 mod net;
+#[cfg(feature = "redb")]
+mod on_disk;
 mod persist;
 mod position;
 mod protocol;
@@ -40,6 +42,8 @@ pub use clusterkit::{ClusterKit, Epoch, NoToken, Options, PartitionId, StartErro
 #[cfg(feature = "axum")]
 pub use clusterkit::{OwnedKey, OwnerLayer};
 pub use error::Error;
+#[cfg(feature = "redb")]
+pub use on_disk::{DiskState, DiskView, OnDisk, Transaction};
 pub use position::{Position, Write, Written};
 pub use replica::{Fresh, OwnedPartition, Replica};
 pub use store::{InMemory, Snapshot, State, Store, StoreError};

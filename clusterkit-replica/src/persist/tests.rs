@@ -7,6 +7,8 @@ use bytes::Bytes;
 use clusterkit::disk::{Directory, OsDirectory};
 use clusterkit::{Epoch, Execution, PartitionId, ProgramStore as _, UnixMillis};
 use clusterkit_raft::codec;
+use clusterkit_sim::disk::SimDisk;
+use clusterkit_sim::{Rng, Unsynced};
 use serde::{Deserialize, Serialize};
 
 use super::record::{Change, decode, encode};
@@ -15,7 +17,8 @@ use super::wal::FILE;
 use super::writer::Disk;
 use crate::protocol::log::Entry;
 use crate::protocol::{Checkpoint, ReplicaState};
-use crate::{InMemory, Position, State, Store, Write};
+use crate::store::StoreError;
+use crate::{DiskState, InMemory, OnDisk, Position, State, Store, Transaction, Write};
 
 const P: PartitionId = PartitionId(3);
 const Q: PartitionId = PartitionId(4);
@@ -32,6 +35,15 @@ impl State for Letters {
     fn apply(&mut self, write: Write<String>) {
         self.0.push_str(&write.op[..1]);
         self.1 = write.op;
+    }
+}
+
+impl DiskState for Letters {
+    type Op = String;
+    type Answer = ();
+
+    fn apply(data: &mut Transaction<'_>, write: Write<String>) {
+        data.put(write.op, "");
     }
 }
 
@@ -248,4 +260,70 @@ fn a_damaged_file_is_set_aside() {
     std::fs::write(fixture.0.path().join(FILE), vec![7; 9_000]).unwrap();
     fixture.assert_content(&[]);
     assert!(fixture.0.path().join("replica.log.damaged").exists());
+}
+
+/// Takes the steps of `engine::install` for a snapshot at position 5. Sets `has_switched` once the WAL has.
+fn install(
+    disk: &Disk,
+    store: &impl Store,
+    pages: &[Bytes],
+    has_switched: &mut bool,
+) -> Result<(), StoreError> {
+    let mut spool = disk.spools.create(P, at(5))?;
+    pages.iter().try_for_each(|it| spool.add_page(it.clone()))?;
+    spool.finish()?;
+    spool.retain();
+    *has_switched = disk.write(&[Change::Kept(P, at(5), TIME)])?;
+    store.clear(P)?;
+    while let Some(page) = spool.next_page()? {
+        store.restore(P, page)?;
+    }
+    store.keep_snapshot(P, at(5))?;
+    spool.delete();
+    Ok(())
+}
+
+#[test]
+fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_new_one() {
+    let filled = |directory: &Arc<dyn Directory>, letters: &str| {
+        let store = OnDisk::<Letters>::open_in(directory).unwrap();
+        for (letter, seq) in letters.chars().zip(1..) {
+            store.apply(P, Write::new(at(seq), TIME, letter.into()));
+        }
+        store.sync(P).unwrap();
+        store
+    };
+    let source = filled(&SimDisk::new("source", Rng::new(0)).directory(), "vwxyz");
+    let mut snapshot = source.snapshot(P);
+    let pages: Vec<_> = std::iter::from_fn(|| snapshot.next_page(20).unwrap()).collect();
+    assert_eq!(pages.len(), 3);
+    // Nodes of different builds exchange these bytes.
+    assert_eq!(pages[2], &b"\x81\0\0\0\x01z\0\0\0\0"[..]);
+    for crashes in 0.. {
+        let machine = SimDisk::new("disk", Rng::new(crashes));
+        let store = filled(&machine.directory(), "ab");
+        let (disk, _) = Disk::open(&machine.directory(), Execution::Inline, |_| Ok(())).unwrap();
+        disk.write(&[Change::Kept(P, at(2), TIME)]).unwrap();
+        machine.crash_after(crashes);
+        let mut has_switched = false;
+        let installed = install(&disk, &store, &pages, &mut has_switched);
+        machine.crash(
+            [Unsynced::Torn, Unsynced::Lost, Unsynced::Kept][usize::try_from(crashes % 3).unwrap()],
+        );
+        drop((disk, store));
+
+        let directory = machine.directory();
+        let store = OnDisk::<Letters>::open_in(&directory).unwrap();
+        let applied = open(&directory, &store).1[&P].applied();
+        let keys: Vec<u8> = store.view(P, |it| it.scan("").flat_map(|it| it.unwrap().0).collect());
+        let found = (applied, store.kept(P), &*keys);
+        let is_new = found == (at(5), Some(at(5)), &b"vwxyz"[..]);
+        let is_old = found == (at(2), Some(at(2)), &b"ab"[..]);
+        assert!(is_new || (is_old && !has_switched), "{crashes}: {found:?}");
+        assert!(directory.open("replica.snapshot.0").unwrap().is_none());
+        if installed.is_ok() {
+            assert!(crashes > 15, "{crashes}");
+            break;
+        }
+    }
 }

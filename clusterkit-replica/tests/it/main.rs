@@ -9,6 +9,7 @@ mod disks;
 mod faulty;
 mod kept;
 mod metrics;
+mod on_disk;
 mod pages;
 mod peers;
 mod policies;

@@ -1,0 +1,247 @@
+//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, and `view` what the application
+//! sees of it.
+
+mod database;
+mod view;
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use clusterkit::disk::Directory;
+use clusterkit::{Options, PartitionId, StartError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::database::{Commit, Database};
+pub use self::view::{DiskView, Transaction};
+use crate::error::Error;
+use crate::position::{Position, Write};
+use crate::store::{Snapshot, Store, StoreError, catch_apply};
+
+/// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
+const PAGE_FORMAT: u8 = 0x81;
+
+/// A replicated state machine whose data is an ordered map of byte strings for each partition, in an [`OnDisk`] store.
+///
+/// [`Self::apply`] must be deterministic, and a panic has the same effect, as for a [`State`](crate::State).
+pub trait DiskState: 'static {
+    /// An operation that changes the data. Use `bytes::Bytes` for binary data: see [`Error::TooLarge`].
+    type Op: Serialize + DeserializeOwned + Send + 'static;
+    /// The result of an operation, which is returned to the writer.
+    type Answer: Send + 'static;
+
+    /// Applies the next operation to the `data` of its partition. A crash keeps all of its changes or none.
+    fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
+    fn is_delete(_op: &Self::Op) -> bool {
+        false
+    }
+}
+
+/// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file, `replica.store`.
+///
+/// Its memory does not grow with the data. Read it with [`Replica::read_blocking`](crate::Replica::read_blocking). All
+/// nodes of a cluster must use the same kind of store.
+///
+/// # Examples
+/// ```
+/// use clusterkit_replica::{DiskState, Fresh, OnDisk, Options, Replica, Transaction, Write};
+///
+/// struct Notes;
+///
+/// impl DiskState for Notes {
+///     type Op = (String, String);
+///     type Answer = ();
+///
+///     fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) {
+///         let (name, text) = write.op;
+///         data.put(name, text);
+///     }
+/// }
+///
+/// #[tokio::main(flavor = "current_thread")]
+/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// #   let dir = tempfile::tempdir()?;
+///     let options = Options::new("node-1", "127.0.0.1:0");
+/// #   let options = options.data_dir(dir.path());
+///     let store = OnDisk::<Notes>::open(&options).await?;
+///     let notes = Replica::start(options, store).await?;
+///     let at = notes.partition(b"today");
+///     notes.write(at, ("today".into(), "buy milk".into())).await?;
+///     let text = notes.read_blocking(at, Fresh::Latest, |data| data.get("today")).await??;
+///     assert_eq!(text.as_deref(), Some(&b"buy milk"[..]));
+///     notes.shutdown().await;
+///     Ok(())
+/// }
+/// ```
+#[doc(alias = "redb")]
+pub struct OnDisk<T> {
+    database: Database,
+    state: PhantomData<fn() -> T>,
+}
+
+impl<T> fmt::Debug for OnDisk<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OnDisk").finish_non_exhaustive()
+    }
+}
+
+impl<T: DiskState> OnDisk<T> {
+    /// Opens the store in the data directory of `options`, and creates both if they are missing.
+    ///
+    /// # Errors
+    /// [`Error::Start`] when `options` are invalid, or the file is in use, damaged or cannot be written.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the file may stay in use for a moment.
+    pub async fn open(options: &Options) -> Result<Self, Error> {
+        let settings = options.validate().map_err(StartError::Config)?;
+        let directory = settings.directory();
+        let path = directory.path();
+        let opened = settings.execution().run(move || Self::open_in(&directory));
+        let opened = opened.await.unwrap_or_else(|panic| Err(panic.into()));
+        opened.map_err(|source| StartError::Storage { path, source }.into())
+    }
+
+    /// Opens the store in `directory`, and blocks meanwhile.
+    ///
+    /// # Errors
+    /// The file is in use, damaged or cannot be written.
+    pub fn open_in(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
+        Ok(Self {
+            database: Database::open(directory)?,
+            state: PhantomData,
+        })
+    }
+}
+
+impl<T: DiskState> Store for OnDisk<T> {
+    type Op = T::Op;
+    type Answer = T::Answer;
+    type View = DiskView;
+
+    /// A node calls [`Self::apply_batch`] instead.
+    ///
+    /// # Panics
+    /// If the database fails, or [`DiskState::apply`] panics.
+    fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
+        match self
+            .apply_batch(partition, vec![write])
+            .map(|mut it| it.pop())
+        {
+            Ok(Some(Some(answer))) => answer,
+            Ok(_) => panic!("the application panicked in apply"),
+            Err(error) => panic!("the database has failed: {error}"),
+        }
+    }
+
+    fn apply_batch(
+        &self,
+        partition: PartitionId,
+        writes: Vec<Write<T::Op>>,
+    ) -> Result<Vec<Option<T::Answer>>, StoreError> {
+        let Some(last) = writes.last().map(|it| it.position) else {
+            return Ok(Vec::new());
+        };
+        self.database
+            .write(partition, Commit::Applied(last), |data| {
+                let apply = |write: Write<_>| {
+                    catch_apply(partition, write.position, || T::apply(data, write))
+                };
+                writes.into_iter().map(apply).collect()
+            })
+    }
+
+    fn is_delete(op: &T::Op) -> bool {
+        T::is_delete(op)
+    }
+
+    fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&DiskView) -> R) -> R {
+        read(&self.database.view(partition))
+    }
+
+    fn kept(&self, partition: PartitionId) -> Option<Position> {
+        self.database.kept(partition)
+    }
+
+    fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
+        self.database.sync(partition)
+    }
+
+    fn keeps_snapshots(&self) -> bool {
+        true
+    }
+
+    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
+        self.database
+            .write(partition, Commit::Restored(position), |_| ())
+    }
+
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
+        Box::new(Pages {
+            view: self.database.view(partition),
+            next_key: Vec::new(),
+        })
+    }
+
+    fn restore(&self, partition: PartitionId, mut page: Bytes) -> Result<(), StoreError> {
+        if page.try_get_u8() != Ok(PAGE_FORMAT) {
+            return Err(
+                "the snapshot is not from an OnDisk store: all nodes must use the same store"
+                    .into(),
+            );
+        }
+        let mut records = Vec::new();
+        while !page.is_empty() {
+            records.push((take_field(&mut page)?, take_field(&mut page)?));
+        }
+        self.database.write(partition, Commit::Page, |data| {
+            for (key, value) in records {
+                data.put(key, value);
+            }
+        })
+    }
+
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
+        self.database.clear(partition)
+    }
+}
+
+/// The snapshot of a partition: an open read transaction.
+struct Pages {
+    view: DiskView,
+    next_key: Vec<u8>,
+}
+
+impl Snapshot for Pages {
+    fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
+        let (mut page, mut last_key) = (vec![PAGE_FORMAT], None);
+        for record in self.view.scan_from(&self.next_key) {
+            let (key, value) = record?;
+            if last_key.is_some() && page.len() + 8 + key.len() + value.len() > max_bytes {
+                break;
+            }
+            for field in [&key, &value] {
+                page.put_u32(u32::try_from(field.len())?);
+                page.extend_from_slice(field);
+            }
+            last_key = Some(key);
+        }
+        Ok(last_key.map(|mut key| {
+            key.push(0);
+            self.next_key = key;
+            page.into()
+        }))
+    }
+}
+
+fn take_field(page: &mut Bytes) -> Result<Bytes, StoreError> {
+    let length = usize::try_from(page.try_get_u32()?)?;
+    match length <= page.len() {
+        true => Ok(page.split_to(length)),
+        false => Err("the page of the snapshot is truncated".into()),
+    }
+}

@@ -1,0 +1,180 @@
+//! The store on disk: conformance, threads, failures, and what passes through the WAL.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use clusterkit::disk::{Directory, OsDirectory};
+use clusterkit_replica::{
+    DiskState, DiskView, Error, Fresh, OnDisk, PartitionId, Replica, Transaction, Write,
+    check_store,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::faulty::{LIMIT, Machine, options, until};
+
+const P: PartitionId = PartitionId(0);
+
+struct Blobs;
+
+#[derive(Serialize, Deserialize)]
+enum Op {
+    Put(String, Bytes),
+    DeleteAll(String),
+    PutAndPanic(String),
+    /// Not deterministic: for a single node.
+    NameThread,
+}
+
+impl DiskState for Blobs {
+    type Op = Op;
+    type Answer = String;
+
+    fn apply(data: &mut Transaction<'_>, write: Write<Op>) -> String {
+        match write.op {
+            Op::Put(key, value) => {
+                let before = data.get(&key).map(|it| it.len());
+                data.put(key, value);
+                format!("{before:?}")
+            }
+            Op::DeleteAll(prefix) => {
+                let keys: Vec<_> = data.scan(prefix).map(|(key, _)| key).collect();
+                keys.iter()
+                    .filter(|key| data.delete(key))
+                    .count()
+                    .to_string()
+            }
+            Op::PutAndPanic(key) => {
+                data.put(key, "");
+                panic!("the test asks for it");
+            }
+            Op::NameThread => std::thread::current().name().unwrap().to_owned(),
+        }
+    }
+}
+
+type Node = Replica<OnDisk<Blobs>>;
+
+fn put(key: &str, bytes: usize) -> Op {
+    Op::Put(key.into(), vec![200; bytes].into())
+}
+
+/// Returns the keys with `prefix`, and the lengths of their values.
+fn lengths(data: &DiskView, prefix: &str) -> Vec<(String, usize)> {
+    let records = data.scan(prefix).map(Result::unwrap);
+    records
+        .map(|(key, value)| (String::from_utf8(key).unwrap(), value.len()))
+        .collect()
+}
+
+async fn start(machine: &Arc<Machine>, number: usize, seed: Option<&Node>) -> Node {
+    let mut options = options(number, None)
+        .partitions(1)
+        .directory(machine.disk());
+    if let Some(seed) = seed {
+        options = options.join(seed.cluster().address());
+    }
+    let store = OnDisk::open(&options).await.unwrap();
+    let node = Replica::start(options, store).await.unwrap();
+    node.cluster().wait_ready(LIMIT).await.unwrap();
+    node
+}
+
+async fn read(node: &Node, fresh: Fresh, prefix: &'static str) -> Vec<(String, usize)> {
+    let found = node.read_blocking(P, fresh, move |data| lengths(data, prefix));
+    found.await.unwrap()
+}
+
+#[test]
+fn the_store_on_disk_conforms() {
+    let root = tempfile::tempdir().unwrap();
+    let open = |name: &str| {
+        let directory: Arc<dyn Directory> = Arc::new(OsDirectory::new(root.path().join(name)));
+        OnDisk::<Blobs>::open_in(&directory)
+    };
+    let operations = [
+        put("", 1),
+        put("a", 0),
+        put("a\0", 5_000),
+        put("b/1", 2),
+        put("a", 3),
+        Op::DeleteAll("b/".into()),
+        put("c", 4),
+    ];
+    check_store(open, &operations, |data| lengths(data, "")).unwrap();
+}
+
+#[tokio::test]
+async fn the_store_is_called_on_other_threads_and_survives_a_panic() {
+    let machine = Machine::large();
+    let node = start(&machine, 1, None).await;
+    let thread = node.write(P, Op::NameThread).await.unwrap().answer;
+    assert_eq!(thread, "clusterkit-store");
+    let reader = node.read_blocking(P, Fresh::Latest, |_| std::thread::current().id());
+    assert_ne!(reader.await.unwrap(), std::thread::current().id());
+
+    for key in ["a", "b/1", "b/2", "c"] {
+        node.write(P, put(key, 1)).await.unwrap();
+    }
+    let unknown = node.write(P, Op::PutAndPanic("b/3".into())).await;
+    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    assert_eq!(read(&node, Fresh::Latest, "b/").await.len(), 3);
+    let deleted = node.write(P, Op::DeleteAll("b/".into())).await.unwrap();
+    assert_eq!(deleted.answer, "3");
+    let found = node.read(P, Fresh::After(deleted.position), |data| lengths(data, ""));
+    assert_eq!(found.await.unwrap(), [("a".into(), 1), ("c".into(), 1)]);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_writes_nor_a_snapshot_leave_a_second_copy_in_the_wal() {
+    let machines = [Machine::large(), Machine::large()];
+    let one = start(&machines[0], 1, None).await;
+    for key in 0..18 {
+        one.write(P, put(&format!("{key:02}"), 500_000))
+            .await
+            .unwrap();
+    }
+    until("the WAL is compacted", async || {
+        machines[0].wal_bytes() < 2 << 20
+    })
+    .await;
+    let expected = read(&one, Fresh::Latest, "").await;
+    assert_eq!(expected.len(), 18);
+
+    let two = start(&machines[1], 2, Some(&one)).await;
+    two.cluster().wait_settled(LIMIT).await.unwrap();
+    let written = machines[1].wal_written.load(Ordering::SeqCst);
+    assert!(written < 1 << 20, "{written} bytes went through the WAL");
+    let files = fs::read_dir(machines[1].directory.path()).unwrap();
+    let mut names = files.map(|it| it.unwrap().file_name().into_string().unwrap());
+    assert_eq!(names.find(|it| it.contains("snapshot")), None);
+    two.shutdown().await;
+    drop(two);
+
+    let two = start(&machines[1], 2, Some(&one)).await;
+    assert_eq!(read(&two, Fresh::Within(LIMIT), "").await, expected);
+    assert!(machines[1].wal_written.load(Ordering::SeqCst) < 2 << 20);
+    tokio::join!(one.shutdown(), two.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_when_its_store_fails_and_loses_nothing() {
+    let machine = Machine::large();
+    let node = start(&machine, 1, None).await;
+    node.write(P, put("before", 1)).await.unwrap();
+    machine.is_store_broken.store(true, Ordering::SeqCst);
+    // The file has to grow for this value.
+    let unknown = node.write(P, put("during", 2_000_000)).await;
+    assert!(matches!(unknown, Err(Error::Unknown { .. })), "{unknown:?}");
+    let error = node.run_until_signal().await.unwrap_err().to_string();
+    assert!(error.starts_with("the store has failed"), "{error}");
+    drop(node);
+
+    machine.is_store_broken.store(false, Ordering::SeqCst);
+    let node = start(&machine, 1, None).await;
+    let expected = [("before".into(), 1), ("during".into(), 2_000_000)];
+    assert_eq!(read(&node, Fresh::Latest, "").await, expected);
+    node.shutdown().await;
+}
