@@ -1,7 +1,8 @@
 //! A replicated key-value service, with the routes of the Go library's example servers.
 //!
-//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates. [`KvNode`] starts a node
-//! and serves the API on the port that it announces as `kv`, or on the cluster port if the cluster is secured.
+//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in memory, or in a
+//! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
+//! port if the cluster is secured.
 //!
 //! A request passes three layers before its handler:
 //! 1. `normalize_request` validates it, and moves the key into the query string.
@@ -30,7 +31,8 @@ use clusterkit_http::query::{Query, escape, escape_bytes};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::TowerHandler;
 use clusterkit_replica::{
-    Error, Fresh, InMemory, OwnedKey, OwnerLayer, Position, Replica, State, Write,
+    DiskState, DiskView, Error, Fresh, InMemory, OnDisk, OwnedKey, OwnerLayer, Position, Replica,
+    State, Store, Transaction, Write,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -71,7 +73,7 @@ pub enum Op {
     Delete(String),
 }
 
-// This state machine is all that replication needs. The rest of the file is HTTP and startup.
+// This state machine is all that replication needs.
 impl State for Records {
     type Op = Op;
     type Answer = ();
@@ -93,10 +95,60 @@ impl State for Records {
     }
 }
 
-/// A node that replicates [`Records`].
-type KvReplica = Replica<InMemory<Records>>;
+// The same for data that is larger than memory.
+impl DiskState for Records {
+    type Op = Op;
+    type Answer = ();
 
-fn router(replica: KvReplica, limits: KvLimits) -> Router {
+    fn apply(data: &mut Transaction<'_>, write: Write<Op>) {
+        match write.op {
+            Op::Set(key, value) => data.put(key, value),
+            Op::Delete(key) => {
+                data.delete(key);
+            }
+        }
+    }
+
+    fn is_delete(op: &Op) -> bool {
+        matches!(op, Op::Delete(_))
+    }
+}
+
+/// How the handlers read either store. The rest of the file is HTTP and startup.
+trait KvStore: Store<Op = Op, Answer = ()> {
+    fn get(view: &Self::View, key: &str) -> Result<Option<Bytes>, Error>;
+
+    fn for_each(view: &Self::View, visit: impl FnMut(&str, &[u8])) -> Result<(), Error>;
+}
+
+impl KvStore for InMemory<Records> {
+    fn get(records: &Records, key: &str) -> Result<Option<Bytes>, Error> {
+        Ok(records.0.get(key).cloned())
+    }
+
+    fn for_each(records: &Records, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
+        for (key, value) in &records.0 {
+            visit(key, value);
+        }
+        Ok(())
+    }
+}
+
+impl KvStore for OnDisk<Records> {
+    fn get(data: &DiskView, key: &str) -> Result<Option<Bytes>, Error> {
+        Ok(data.get(key)?.map(Bytes::from))
+    }
+
+    fn for_each(data: &DiskView, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
+        for record in data.scan("") {
+            let (key, value) = record?;
+            visit(&String::from_utf8_lossy(&key), &value);
+        }
+        Ok(())
+    }
+}
+
+fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Router {
     Router::new()
         .route("/kv/set", post(set_value).put(set_value))
         .route("/kv/get", get(get_value))
@@ -111,7 +163,7 @@ fn router(replica: KvReplica, limits: KvLimits) -> Router {
             // `normalize_request` limits the body.
             DefaultBodyLimit::disable(),
             map_request_with_state(limits, normalize_request),
-            from_fn_with_state(replica.clone(), encode_response),
+            from_fn_with_state(replica.cluster().clone(), encode_response),
             OwnerLayer::by(replica.cluster(), routing_key),
         ))
         .with_state(replica)
@@ -152,8 +204,8 @@ struct SetResponse<'a> {
 }
 
 /// `OwnerLayer` adds the [`OwnedKey`], which shows that this node is the primary of the key's partition.
-async fn set_value(
-    replica: extract::State<KvReplica>,
+async fn set_value<S: KvStore>(
+    replica: extract::State<Replica<S>>,
     Extension(owned): Extension<OwnedKey>,
     uri: Uri,
     value: Bytes,
@@ -176,8 +228,8 @@ async fn set_value(
     Ok(Json(response).into_response())
 }
 
-async fn delete_key(
-    replica: extract::State<KvReplica>,
+async fn delete_key<S: KvStore>(
+    replica: extract::State<Replica<S>>,
     Extension(owned): Extension<OwnedKey>,
     uri: Uri,
 ) -> Result<Json<Value>, Error> {
@@ -188,27 +240,29 @@ async fn delete_key(
 }
 
 /// Returns the raw value. [`encode_response`] turns it into JSON.
-async fn get_value(
-    replica: extract::State<KvReplica>,
+async fn get_value<S: KvStore>(
+    replica: extract::State<Replica<S>>,
     owned: Option<Extension<OwnedKey>>,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let key = query_parameter(&uri, "key");
+    let key = query_parameter(&uri, "key").into_owned();
     let partition = replica.partition(key.as_bytes());
     // A local read is not routed to the primary, so it has no `OwnedKey`, and may be stale.
     let fresh = match owned {
         Some(_) => Fresh::Latest,
         None => ANY_STALENESS,
     };
-    let find = |records: &Records| records.0.get(&*key).cloned();
-    Ok(match replica.read(partition, fresh, find).await? {
-        Some(value) => value.into_response(),
-        None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
-    })
+    let find = move |view: &S::View| S::get(view, &key);
+    Ok(
+        match replica.read_blocking(partition, fresh, find).await?? {
+            Some(value) => value.into_response(),
+            None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
+        },
+    )
 }
 
 /// Counts the data in the replicas on this node.
-async fn stats(replica: extract::State<KvReplica>) -> Result<Json<Value>, Error> {
+async fn stats<S: KvStore>(replica: extract::State<Replica<S>>) -> Result<Json<Value>, Error> {
     let topology = replica.cluster().topology();
     let mut keys = 0;
     let mut bytes = 0;
@@ -223,16 +277,19 @@ async fn stats(replica: extract::State<KvReplica>) -> Result<Json<Value>, Error>
         } else {
             continue;
         }
-        let count = |Records(records): &Records| {
-            for (key, value) in records {
+        let count = |view: &S::View| {
+            let (mut keys, mut bytes) = (0, 0);
+            S::for_each(view, |key, value| {
                 keys += 1;
                 bytes += key.len() + value.len();
-            }
-            if !records.is_empty() {
-                non_empty += 1;
-            }
+            })?;
+            Ok::<_, Error>((keys, bytes))
         };
-        replica.read(partition, ANY_STALENESS, count).await?;
+        let counted = replica.read_blocking(partition, ANY_STALENESS, count);
+        let (its_keys, its_bytes) = counted.await??;
+        keys += its_keys;
+        bytes += its_bytes;
+        non_empty += usize::from(its_keys > 0);
     }
     Ok(Json(json!({
         "node_id": replica.cluster().node_id(),
@@ -247,7 +304,10 @@ async fn stats(replica: extract::State<KvReplica>) -> Result<Json<Value>, Error>
 }
 
 /// Returns all records that this node has of one partition.
-async fn export_partition(replica: extract::State<KvReplica>, uri: Uri) -> Result<Response, Error> {
+async fn export_partition<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    uri: Uri,
+) -> Result<Response, Error> {
     let last = replica.cluster().topology().partition_count() - 1;
     let name = query_parameter(&uri, "partition");
     let name = input::clean(&name);
@@ -258,16 +318,21 @@ async fn export_partition(replica: extract::State<KvReplica>, uri: Uri) -> Resul
             return Ok(bad_request(message).into_response());
         }
     };
-    let records = match replica.read(partition, ANY_STALENESS, Records::clone).await {
-        Ok(records) => records,
-        Err(Error::NoCopy { .. }) => Records::default(),
+    let collect = |view: &S::View| {
+        let mut keys = BTreeMap::new();
+        S::for_each(view, |key, value| {
+            keys.insert(key.to_owned(), String::from_utf8_lossy(value).into_owned());
+        })?;
+        Ok::<_, Error>(keys)
+    };
+    let keys = match replica
+        .read_blocking(partition, ANY_STALENESS, collect)
+        .await
+    {
+        Ok(keys) => keys?,
+        Err(Error::NoCopy { .. }) => BTreeMap::new(),
         Err(error) => return Err(error),
     };
-    let keys: BTreeMap<String, String> = records
-        .0
-        .into_iter()
-        .map(|(key, value)| (key, String::from_utf8_lossy(&value).into_owned()))
-        .collect();
     let id = format!("partition-{partition}");
     Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
 }
@@ -343,7 +408,7 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
 ///
 /// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
 async fn encode_response(
-    replica: extract::State<KvReplica>,
+    cluster: extract::State<ClusterKit>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -365,12 +430,12 @@ async fn encode_response(
     let mut response = next.run(request).await;
     if wants_json && response.status() == StatusCode::OK {
         response = match to_bytes(response.into_body(), usize::MAX).await {
-            Ok(value) => value_as_json(replica.cluster(), &uri, &value),
+            Ok(value) => value_as_json(&cluster, &uri, &value),
             Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
         };
     }
     // The epoch shows a client whether its topology is out of date.
-    let epoch = replica.cluster().topology().epoch().value();
+    let epoch = cluster.topology().epoch().value();
     response
         .headers_mut()
         .entry(EPOCH)
@@ -407,9 +472,11 @@ fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
 pub enum Medium {
     /// In memory, on several nodes.
     Memory,
-    /// On the disks of several nodes.
+    /// In memory, and in the WAL on the disks of several nodes.
     #[value(alias = "redb")]
     Disk,
+    /// In a database on the disks of several nodes: for data that is larger than memory.
+    Database,
 }
 
 /// The limits of a [`KvNode`].
@@ -427,6 +494,41 @@ impl Default for KvLimits {
         Self {
             value_max_bytes: VALUE_MAX_BYTES,
             connections_max: ServerLimits::default().connections,
+        }
+    }
+}
+
+/// A node that replicates [`Records`] in one of the stores.
+#[derive(Debug)]
+enum KvReplica {
+    InMemory(Replica<InMemory<Records>>),
+    OnDisk(Replica<OnDisk<Records>>),
+}
+
+impl KvReplica {
+    async fn start(options: Options, medium: Medium) -> Result<Self, Error> {
+        let in_memory = InMemory::default();
+        Ok(match medium {
+            Medium::Memory => Self::InMemory(Replica::start_in_memory(options, in_memory).await?),
+            Medium::Disk => Self::InMemory(Replica::start(options, in_memory).await?),
+            Medium::Database => {
+                let on_disk = OnDisk::open(&options).await?;
+                Self::OnDisk(Replica::start(options, on_disk).await?)
+            }
+        })
+    }
+
+    fn cluster(&self) -> &ClusterKit {
+        match self {
+            Self::InMemory(replica) => replica.cluster(),
+            Self::OnDisk(replica) => replica.cluster(),
+        }
+    }
+
+    fn router(&self, limits: KvLimits) -> Router {
+        match self {
+            Self::InMemory(replica) => router(replica.clone(), limits),
+            Self::OnDisk(replica) => router(replica.clone(), limits),
         }
     }
 }
@@ -481,17 +583,11 @@ impl KvNode {
             listener = Some((bound, address));
         }
 
-        let replica = match store {
-            Medium::Memory => Replica::start_in_memory(options, InMemory::default()).await?,
-            Medium::Disk => Replica::start(options, InMemory::default()).await?,
-        };
+        let replica = KvReplica::start(options, store).await?;
 
         // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
-        replica.cluster().serve(router(replica.clone(), limits));
-        let handler = Arc::new(TowerHandler::new(
-            router(replica.clone(), limits),
-            BODY_MAX_BYTES,
-        ));
+        replica.cluster().serve(replica.router(limits));
+        let handler = Arc::new(TowerHandler::new(replica.router(limits), BODY_MAX_BYTES));
         let mut server_limits = ServerLimits::default();
         server_limits.connections = limits.connections_max;
         let server =
@@ -519,14 +615,20 @@ impl KvNode {
     /// # Errors
     /// As [`Replica::run_until_signal`].
     pub async fn run_until_signal(self) -> std::io::Result<()> {
-        let result = self.replica.run_until_signal().await;
+        let result = match &self.replica {
+            KvReplica::InMemory(replica) => replica.run_until_signal().await,
+            KvReplica::OnDisk(replica) => replica.run_until_signal().await,
+        };
         self.close().await;
         result
     }
 
     /// Shuts the node down gracefully. The cluster expects it back.
     pub async fn shutdown(self) {
-        self.replica.shutdown().await;
+        match &self.replica {
+            KvReplica::InMemory(replica) => replica.shutdown().await,
+            KvReplica::OnDisk(replica) => replica.shutdown().await,
+        }
         self.close().await;
     }
 

@@ -48,7 +48,7 @@ struct Args {
     /// Address for keys that clients and other nodes use, if it differs from the one that keys are served on.
     #[arg(long, env = "KV_ADVERTISE_ADDR")]
     kv_advertise_addr: Option<String>,
-    /// Where values are kept: `memory` or `disk`.
+    /// Where values are kept: `memory`; `disk`, which adds a WAL; or `database`, for data larger than memory.
     #[arg(long, env = "STORE", value_parser = parse_medium, default_value = "disk")]
     store: Medium,
     /// Whether the node stays a member when it stops. With `false`, it leaves the cluster first. Default: true.
@@ -83,7 +83,7 @@ fn parse_positive(text: &str) -> Result<usize, &'static str> {
 }
 
 fn parse_medium(text: &str) -> Result<Medium, &'static str> {
-    Medium::from_str(input::clean(text), true).map_err(|_| "must be memory or disk")
+    Medium::from_str(input::clean(text), true).map_err(|_| "must be memory, disk or database")
 }
 
 #[tokio::main]
