@@ -1,0 +1,252 @@
+//! `cargo xtask bench memory`: measures memory, the size of the WAL and the latency of small writes while a cluster with
+//! much data is filled, overwritten, restarted and extended.
+//!
+//! Each of the three nodes has all data. The memory is `RssAnon`, sampled every 10 ms: the page cache does not count.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use futures_util::future::try_join_all;
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::failover::{Subject, check_health, load};
+use super::figures::{millis, percentile, rounded};
+use super::measured::Measured;
+use crate::clock::Stopwatch;
+use crate::harness::Cluster;
+use crate::kv::Records;
+use crate::{runtime, ui};
+
+const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const JOINING: &str = "node-4";
+const MEGABYTE: u64 = 1_000_000;
+const VALUE_BYTES: usize = 100_000;
+const WRITERS: u32 = 3;
+const SAMPLE_EVERY: Duration = Duration::from_millis(10);
+/// Pause between two small writes.
+const PROBE_PAUSE: Duration = Duration::from_millis(20);
+/// Timeout for a request, and for the cluster to become healthy.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Options of `cargo xtask bench memory`.
+#[derive(Args)]
+pub(crate) struct MemoryArgs {
+    /// Size of the data in megabytes, in values of 100,000 bytes.
+    #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    megabytes: u32,
+    /// How often all values are overwritten.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=20))]
+    overwrites: u8,
+    #[command(flatten)]
+    measured: Measured,
+}
+
+/// What was measured in one phase. The sizes are the highest of any node, in bytes.
+#[derive(Default)]
+struct Phase {
+    name: &'static str,
+    took: Duration,
+    memory: u64,
+    /// The WAL, with the second file of a compaction.
+    wal: u64,
+    wal_at_end: u64,
+    /// The latencies of the small writes.
+    probes: Vec<Duration>,
+}
+
+/// Runs the phases, and observes the nodes meanwhile.
+struct Bench<'a> {
+    records: &'a Records,
+    directory: &'a Path,
+    /// The process of each node.
+    pids: RefCell<BTreeMap<&'static str, u32>>,
+    phases: RefCell<Vec<Phase>>,
+}
+
+/// Runs the bench.
+pub(crate) fn run(args: &MemoryArgs) -> anyhow::Result<()> {
+    let binary = args.measured.prepare()?;
+    let (size, nodes) = (args.megabytes, args.measured.node_args.shown());
+    ui::headline(&format!("bench memory: {size} MB{nodes}, load {}", load()));
+    let phases = runtime::run(Box::pin(measure(&binary, args)))?;
+    let header = [
+        "phase",
+        "time",
+        "memory MB",
+        "x data",
+        "WAL MB",
+        "at end",
+        "small write p50",
+        "max",
+    ];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    for phase in &phases {
+        let percent = phase.memory * 100 / (u64::from(size) * MEGABYTE);
+        let latency = |at| percentile(&phase.probes, at).map_or_else(String::new, millis);
+        rows.push(vec![
+            phase.name.to_owned(),
+            format!("{:.1} s", phase.took.as_secs_f64()),
+            (phase.memory / MEGABYTE).to_string(),
+            format!("{}.{:02}", percent / 100, percent % 100),
+            (phase.wal / MEGABYTE).to_string(),
+            (phase.wal_at_end / MEGABYTE).to_string(),
+            latency(50),
+            latency(100),
+        ]);
+    }
+    print!("{}", ui::table(&rows));
+    println!("\n  load {} at the end", load());
+    if args.measured.json {
+        let phases = phases.iter().map(|phase| {
+            json!({
+                "phase": phase.name,
+                "took_ms": rounded(Some(phase.took)),
+                "memory_bytes": phase.memory,
+                "wal_bytes": phase.wal,
+                "wal_at_end_bytes": phase.wal_at_end,
+                "small_write_max_ms": rounded(percentile(&phase.probes, 100)),
+            })
+        });
+        println!(
+            "{}",
+            json!({"megabytes": size, "phases": phases.collect::<Vec<_>>()})
+        );
+    }
+    Ok(())
+}
+
+async fn measure(binary: &Path, args: &MemoryArgs) -> anyhow::Result<Vec<Phase>> {
+    let mut subject = Subject::form(binary, args.measured.node_args, NODES.len(), false).await?;
+    // The bench does not read the lines of the nodes.
+    subject.lines.close();
+    let (cluster, records) = (&mut subject.cluster, &subject.records);
+    let directory = cluster.directory().to_owned();
+    let bench = Bench {
+        records,
+        directory: &directory,
+        pids: RefCell::default(),
+        phases: RefCell::default(),
+    };
+    bench.start(cluster, &NODES).await?;
+    let keys = args.megabytes * 10;
+    let value = |round: u8| vec![b'a' + round; VALUE_BYTES];
+    for round in 0..=args.overwrites {
+        let name = if round == 0 { "fill" } else { "overwrite" };
+        bench
+            .phase(name, fill(records, keys, &value(round)))
+            .await?;
+    }
+    for (name, nodes) in [
+        ("kill and start one", &NODES[2..]),
+        ("kill and start all", &NODES[..]),
+    ] {
+        nodes.iter().try_for_each(|id| cluster.kill(id))?;
+        bench.phase(name, bench.start(cluster, nodes)).await?;
+    }
+    let seeds = cluster.seeds();
+    cluster.add(JOINING)?;
+    cluster.set_seeds(JOINING, &seeds)?;
+    bench
+        .phase("a fourth node joins", bench.start(cluster, &[JOINING]))
+        .await?;
+    let expected = Some(value(args.overwrites));
+    for number in (0..keys).step_by(10) {
+        let found = records.get(&format!("k{number}"), TIMEOUT).await?;
+        ensure!(found == expected, "k{number} does not have its last value");
+    }
+    Ok(bench.phases.take())
+}
+
+async fn fill(records: &Records, keys: u32, value: &[u8]) -> anyhow::Result<()> {
+    let writers = (0..WRITERS).map(|writer| async move {
+        for number in (writer..keys).step_by(WRITERS as usize) {
+            records.put(&format!("k{number}"), value, TIMEOUT).await?;
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(writers).await.map(drop)
+}
+
+impl Bench<'_> {
+    /// Starts those of `nodes` that do not run, and waits until the cluster is healthy.
+    async fn start(&self, cluster: &mut Cluster, nodes: &[&'static str]) -> anyhow::Result<()> {
+        for &id in nodes {
+            if !cluster.member(id)?.is_up() {
+                cluster.restart(id)?;
+            }
+            let pid = cluster.member(id)?.pid().context("the node does not run")?;
+            self.pids.borrow_mut().insert(id, pid);
+        }
+        let healthy = cluster.wait_until("a healthy cluster", TIMEOUT, check_health);
+        Box::pin(healthy).await.map(drop)
+    }
+
+    /// Runs `work`, while it samples the nodes and sends small writes.
+    async fn phase(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let (watch, spinner) = (Stopwatch::start(), ui::spinner(name.to_owned()));
+        let (mut phase, mut probes) = (Phase::default(), Vec::new());
+        let is_done = Cell::new(false);
+        let working = async {
+            work.await?;
+            is_done.set(true);
+            anyhow::Ok(watch.elapsed())
+        };
+        let sampling = async {
+            while !is_done.get() {
+                sleep(SAMPLE_EVERY).await;
+                self.sample(&mut phase);
+            }
+            Ok(())
+        };
+        let probing = async {
+            while !is_done.get() {
+                let (key, watch) = (format!("p{}", probes.len() % 500), Stopwatch::start());
+                self.records.put(&key, b"x", TIMEOUT).await?;
+                probes.push(watch.elapsed());
+                sleep(PROBE_PAUSE).await;
+            }
+            Ok(())
+        };
+        let ended = tokio::try_join!(Box::pin(working), sampling, Box::pin(probing));
+        spinner.finish_and_clear();
+        let (took, (), ()) = ended.with_context(|| format!("in the phase `{name}`"))?;
+        self.phases.borrow_mut().push(Phase {
+            name,
+            took,
+            probes,
+            ..phase
+        });
+        Ok(())
+    }
+
+    fn sample(&self, phase: &mut Phase) {
+        phase.wal_at_end = 0;
+        for (id, pid) in self.pids.borrow().iter() {
+            let data = self.directory.join(id).join("data");
+            let size = |name| data.join(name).metadata().map_or(0, |it| it.len());
+            let wal = size("replica.log") + size("replica.log.new");
+            phase.wal_at_end = phase.wal_at_end.max(wal);
+            phase.wal = phase.wal.max(wal);
+            // A process that was killed has none.
+            phase.memory = phase.memory.max(anonymous_memory(*pid).unwrap_or(0));
+        }
+    }
+}
+
+/// Returns the anonymous memory of the process `pid`, in bytes.
+pub(super) fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
+    let line = line.context("the kernel does not say how much memory a process uses")?;
+    let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
+    Ok(kibibytes << 10)
+}
