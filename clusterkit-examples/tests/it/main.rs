@@ -139,14 +139,19 @@ async fn settled(node: &KvNode, count: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_node_keeps_its_records_over_a_restart() {
+    restart_alone(Medium::Disk).await;
+    restart_alone(Medium::Database).await;
+}
+
+async fn restart_alone(store: Medium) {
     let dir = tempfile::tempdir().unwrap();
-    let node = start(1, None, dir.path(), Medium::Disk).await;
+    let node = start(1, None, dir.path(), store).await;
     load(&[&node], "k", 20).await;
     assert_eq!(get(&node, "none").await, None);
     let deleted = send(&node, HttpRequest::get("/kv/delete?key=k0")).await;
     assert_eq!(deleted.status(), 200);
     node.shutdown().await;
-    let node = start(1, None, dir.path(), Medium::Disk).await;
+    let node = start(1, None, dir.path(), store).await;
     assert_eq!(get(&node, "k0").await, None);
     load(&[&node], "k", 1).await;
     verify(&[&node], "k", 20).await;

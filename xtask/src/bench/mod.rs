@@ -7,6 +7,7 @@ mod control_plane;
 mod failover;
 mod figures;
 mod measured;
+mod memory;
 mod settle;
 mod steady;
 mod writes;
@@ -29,6 +30,8 @@ enum What {
     ControlPlane(control_plane::ControlPlaneArgs),
     /// Kill a primary and measure the time until its successor serves.
     Failover(failover::FailoverArgs),
+    /// Fill, restart and extend a cluster with much data, and measure its memory and its WAL.
+    Memory(memory::MemoryArgs),
     /// Start empty nodes and measure the time until every partition is fully replicated.
     Settle(settle::SettleArgs),
     /// Load every core and check that no running node is marked down.
@@ -42,6 +45,7 @@ pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
     match &args.what {
         What::ControlPlane(args) => control_plane::run(args),
         What::Failover(args) => failover::run(args),
+        What::Memory(args) => memory::run(args),
         What::Settle(args) => settle::run(args),
         What::Steady(args) => steady::run(args),
         What::Writes(args) => writes::run(args),

@@ -19,6 +19,7 @@ use super::bare::{self, Exchange};
 use super::failover::{Subject, load};
 use super::figures::median;
 use super::measured::Measured;
+use super::memory::anonymous_memory;
 use crate::clock::Stopwatch;
 use crate::harness::Cluster;
 use crate::kv::Records;
@@ -311,13 +312,6 @@ fn bare_rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<f
 
 /// Returns the memory that each node uses, in bytes.
 fn memory(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
-    let of_process = |pid: u32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
-        let line = line.context("the kernel does not say how much memory a process uses")?;
-        let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
-        anyhow::Ok(kibibytes << 10)
-    };
     let running = cluster.members().filter_map(|member| member.pid());
-    running.map(of_process).collect()
+    running.map(anonymous_memory).collect()
 }

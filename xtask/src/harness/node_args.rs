@@ -13,6 +13,8 @@ pub(crate) enum Store {
     Memory,
     /// In a file in the data directory.
     Disk,
+    /// In a database on disk, and not in memory.
+    Database,
 }
 
 /// How fast nodes detect failures.
@@ -123,6 +125,7 @@ impl Store {
         match self {
             Self::Memory => "memory",
             Self::Disk => "disk",
+            Self::Database => "database",
         }
     }
 }
