@@ -20,6 +20,9 @@ use crate::clock;
 /// A larger command becomes a blob, which bounds the size of a page of entries.
 const INLINE_MAX_BYTES: usize = 32 << 10;
 
+/// For how many leases a leader waits before it marks most members down.
+const COMPLAINT_LEASES: u32 = 2;
+
 /// Makes an append depend on the `leader` record. If a comparison fails, the error is `NotLeading`.
 #[derive(Default)]
 pub(super) struct Fence {
@@ -95,6 +98,7 @@ pub(super) async fn append_as_leader(
     (term, round): (u64, u64),
     command: &Command,
 ) -> Result<Applied, ProposeError> {
+    await_complaints(shared, term, command).await;
     let known = shared.known();
     let record = known.leadership().filter(|it| it.value.term == term);
     let mut fence = Fence::new(shared, record.ok_or(ProposeError::NotLeading { term })?);
@@ -108,6 +112,22 @@ pub(super) async fn append_as_leader(
         ProposeError::NoLeader { .. } => ProposeError::NotLeading { term },
         error => error,
     })
+}
+
+/// Delays a `command` that marks most members down, unless `term` ends first.
+///
+/// This leader may be the one that is cut off. If the others' complaints arrived after the command, all in-sync replicas
+/// would be on a node that nobody reaches.
+async fn await_complaints(shared: &Shared, term: u64, command: &Command) {
+    let Command::MarkDown { nodes, .. } = command else {
+        return;
+    };
+    let known = shared.known();
+    let live = known.state.nodes().filter(|node| node.status.is_live());
+    if nodes.len() * 2 > live.count() {
+        let deposed = shared.until(|it| it.leadership().is_none_or(|it| it.value.term != term));
+        let _ = tokio::time::timeout(shared.context.leases.lease * COMPLAINT_LEASES, deposed).await;
+    }
 }
 
 /// Writes the entry `id`, in as many segments as it takes.

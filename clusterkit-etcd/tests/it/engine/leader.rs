@@ -66,12 +66,22 @@ async fn an_abandoned_proposal_of_the_leader_does_not_commit_after_a_later_one()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_most_standbys_do_not_hear_gives_way() {
+async fn a_leader_that_most_standbys_do_not_hear_gives_way_instead_of_marking_them_down() {
     let (_server, etcd) = start_etcd();
-    let leader = Process::found(&etcd).await;
-    let _second = Setup::new(2).open(&etcd).await.join().await;
-    let _third = Setup::new(3).open(&etcd).await.join().await;
-    until("a transfer", || leader.log.view().leadership.term > 1).await;
+    let mut setup = Setup::new(1);
+    setup.context.leases.lease = Duration::from_secs(600);
+    let leader = setup.open(&etcd).await.form().await;
+    let second = Setup::new(2).open(&etcd).await.join().await;
+    let third = Setup::new(3).open(&etcd).await.join().await;
+    leader.log.read_barrier().await.unwrap();
+    let mark_down = Command::MarkDown {
+        nodes: vec![second.id(), third.id()],
+        promotions: Vec::new(),
+        at: UnixMillis(0),
+    };
+    let marked = within("a transfer", leader.log.propose_as_leader(1, mark_down)).await;
+    assert_eq!(marked, Err(ProposeError::NotLeading { term: 1 }));
+    assert!(leader.log.view().leadership.term > 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
