@@ -62,6 +62,10 @@ impl PeerHandler for Peers {
                 if self.0.health.borrow().raft_stalled {
                     return Err(unavailable("the disk of this node is stalled"));
                 }
+                // The same holds without the external log.
+                if let Some(trouble) = self.0.raft.try_control().and_then(Control::trouble) {
+                    return Err(unavailable(&trouble));
+                }
                 let probe = PeerRequest::Probe(decode(kind, &body)?);
                 match self.0.member.request(probe).await {
                     Some(PeerReply::Probe(reply)) => Ok(encode(kind, &reply)),
