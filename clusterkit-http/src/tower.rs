@@ -1,8 +1,14 @@
-//! Connects `tower` services with the server, the endpoints and the client: [`TowerHandler`], [`Endpoints`] and
-//! [`forward`].
+//! Connects `tower` services with the server, the endpoints and the client: [`TowerHandler`],
+//! [`StreamingHandler`], [`Endpoints`] and [`forward`].
 //!
 //! The rest of this crate has its own request and response types. Only here do the types of the crate `http` appear in
 //! public signatures, because all `tower` services use them.
+
+mod ending;
+mod fields;
+#[doc(hidden)]
+pub mod proxy;
+mod upload;
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -37,13 +43,14 @@ use tracing::Span;
 use crate::Method;
 use crate::api::{Problem, ProblemCode};
 use crate::client::{HttpClient, HttpError, HttpRequest};
-use crate::headers::{EPOCH, FORWARDED, TRAILER_PREFIX, UNSEEN};
+use crate::headers::{EPOCH, FORWARDED, UNSEEN};
 use crate::net::{Caller, Proof};
 use crate::routes::ClusterApi;
+use crate::server::tunnel::{Tunnel, is_upgrade};
 use crate::server::{Closing, Content, Handler, Request, Response, finish};
 use crate::{clock, trace};
 
-/// Hop-by-hop headers, which are not forwarded.
+/// The headers that [`forward`] does not copy.
 const HOP_BY_HOP: &[HeaderName] = &[
     CONNECTION,
     CONTENT_LENGTH,
@@ -54,8 +61,8 @@ const HOP_BY_HOP: &[HeaderName] = &[
     UPGRADE,
 ];
 
-/// The largest body of a request without a service.
-const UNSERVED_BYTES: usize = 16 << 20;
+/// The largest body that is buffered where the application has set no limit.
+const BUFFERED_BYTES: usize = 16 << 20;
 
 /// How long a forwarded request still waits for its response after it was rerouted.
 const REROUTED_GRACE: Duration = Duration::from_secs(1);
@@ -69,7 +76,16 @@ pub type BodyError = Box<dyn std::error::Error + Send + Sync>;
 /// An in-memory body: that of another node's response, or of an error response.
 pub type WholeBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// A [`Handler`] that passes requests to a service.
+/// A body that is read while it arrives.
+pub type StreamedBody = UnsyncBoxBody<Bytes, io::Error>;
+
+/// The target of a request as the server received it, before a router has removed a prefix. An extension of requests.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+#[allow(clippy::exhaustive_structs, reason = "it only names its content")]
+pub struct ReceivedUri(pub Uri);
+
+/// A [`Handler`] that passes requests to a service, with their whole body. The service may upgrade the connection.
 #[derive(Clone, Debug)]
 pub struct TowerHandler<S> {
     service: S,
@@ -101,48 +117,112 @@ where
     }
 
     async fn handle(&self, request: Request) -> Response {
-        let Some(target) = request.target.into_parts().path_and_query else {
-            return self.refuse(400, "the path is not valid");
-        };
-        if request.method == Method::Other {
-            return self.refuse(501, "the method is not supported");
+        let body = Full::new(request.body.clone());
+        call(self, self.service.clone(), request, body, self.body_bytes).await
+    }
+}
+
+/// Like [`TowerHandler`], but the service gets each request at once, and reads its body while it arrives. The service
+/// must limit the size of the body.
+#[derive(Clone, Debug)]
+pub struct StreamingHandler<S> {
+    service: S,
+}
+
+impl<S> StreamingHandler<S> {
+    /// Returns a handler for `service`.
+    pub const fn new(service: S) -> Self {
+        Self { service }
+    }
+}
+
+#[async_trait]
+impl<S, B> Handler for StreamingHandler<S>
+where
+    S: Service<HyperRequest<StreamedBody>, Response = HyperResponse<B>>,
+    S: Clone + Send + Sync + 'static,
+    S::Future: Send,
+    S::Error: Display + Send,
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BodyError>,
+{
+    fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
+        Ok(usize::MAX)
+    }
+
+    fn streams_body(&self, _head: &Request) -> bool {
+        true
+    }
+
+    async fn handle(&self, request: Request) -> Response {
+        let body = request.take_body();
+        call(self, self.service.clone(), request, body, BUFFERED_BYTES).await
+    }
+}
+
+/// Passes `request` with `body` to `service`. `limit` applies to a response that must be buffered.
+async fn call<S, Q, B>(
+    handler: &dyn Handler,
+    mut service: S,
+    request: Request,
+    body: Q,
+    limit: usize,
+) -> Response
+where
+    S: Service<HyperRequest<Q>, Response = HyperResponse<B>>,
+    S::Error: Display,
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BodyError>,
+{
+    let Some(target) = request.target.into_parts().path_and_query else {
+        return handler.refuse(400, "the path is not valid");
+    };
+    let is_forwarded_call = is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
+    let accepts_trailers = is_forwarded_call && fields::accepts_trailers(&request.headers);
+    let upgrade = request.upgrade.filter(|_| is_upgrade(&request.headers));
+    let (mut head, ()) = HyperRequest::new(()).into_parts();
+    head.method = request.exact_method;
+    head.uri = Uri::from(target);
+    head.headers = request.headers;
+    head.extensions.insert(request.caller);
+    head.extensions.insert(ReceivedUri(head.uri.clone()));
+    let mut tunnel = None;
+    if let Some(upgrade) = upgrade
+        && let Ok((to_pipe, pipe)) = Box::pin(Tunnel::to_pipe(upgrade)).await
+    {
+        tunnel = Some(to_pipe);
+        head.extensions.insert(pipe);
+    }
+    let result = match poll_fn(|context| service.poll_ready(context)).await {
+        Ok(()) => service.call(HyperRequest::from_parts(head, body)).await,
+        Err(error) => Err(error),
+    };
+    let (mut head, body) = match result {
+        Ok(response) => response.into_parts(),
+        Err(error) => {
+            tracing::warn!(%error, "the application's service failed");
+            return handler.refuse(500, "the service failed");
         }
-        let is_forwarded_call =
-            is_grpc(&request.headers) && request.headers.contains_key(FORWARDED);
-        let mut converted = HyperRequest::new(Full::new(request.body));
-        *converted.method_mut() = request.method.to_hyper();
-        *converted.uri_mut() = Uri::from(target);
-        *converted.headers_mut() = request.headers;
-        converted.extensions_mut().insert(request.caller);
-        let mut service = self.service.clone();
-        let result = match poll_fn(|context| service.poll_ready(context)).await {
-            Ok(()) => service.call(converted).await,
-            Err(error) => Err(error),
-        };
-        let (mut head, body) = match result {
-            Ok(response) => response.into_parts(),
+    };
+    let body = body
+        .map_err(|error| io::Error::other(error.into()))
+        .boxed_unsync();
+    let content = match tunnel {
+        Some(tunnel) if head.status == StatusCode::SWITCHING_PROTOCOLS => Content::Tunnel(tunnel),
+        _ if !is_forwarded_call => Content::Body(body),
+        _ if accepts_trailers => Content::Body(fields::pack_trailers(body, &mut head.headers)),
+        _ => match with_trailers_as_headers(body, &mut head.headers, limit).await {
+            Ok(body) => Content::Whole(body),
             Err(error) => {
-                tracing::warn!(%error, "the application's service failed");
-                return self.refuse(500, "the service failed");
+                tracing::warn!(%error, "an application response ended early");
+                return handler.refuse(500, "the service's response ended early");
             }
-        };
-        let content = if is_forwarded_call {
-            match with_trailers_as_headers(body, &mut head.headers, self.body_bytes).await {
-                Ok(body) => Content::Whole(body),
-                Err(error) => {
-                    tracing::warn!(%error, "an application response ended early");
-                    return self.refuse(500, "the service's response ended early");
-                }
-            }
-        } else {
-            let body = body.map_err(|error| io::Error::other(error.into()));
-            Content::Body(body.boxed_unsync())
-        };
-        Response {
-            status: head.status.as_u16(),
-            headers: head.headers,
-            content,
-        }
+        },
+    };
+    Response {
+        status: head.status.as_u16(),
+        headers: head.headers,
+        content,
     }
 }
 
@@ -159,8 +239,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Collects `body`, and adds its trailers to `headers`. The connections between nodes are HTTP/1.1, which keeps only
-/// trailers that were announced. [`forward`] turns the headers into trailers again.
+/// Collects `body`, and adds its trailers to `headers`. [`forward`] turns the headers into trailers again.
 async fn with_trailers_as_headers<B>(
     body: B,
     headers: &mut HeaderMap,
@@ -171,26 +250,10 @@ where
     B::Error: Into<BodyError>,
 {
     let collected = Limited::new(body, limit).collect().await?;
-    for (name, value) in collected.trailers().into_iter().flatten() {
-        let name = HeaderName::try_from(format!("{TRAILER_PREFIX}{name}"))?;
-        headers.append(name, value.clone());
+    if let Some(trailers) = collected.trailers() {
+        fields::trailers_into_headers(trailers, headers);
     }
     Ok(collected.to_bytes())
-}
-
-/// Takes the trailers from headers that [`with_trailers_as_headers`] has written.
-fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
-    let mut trailers = HeaderMap::new();
-    for (name, value) in &*headers {
-        let name = name.as_str().strip_prefix(TRAILER_PREFIX);
-        if let Some(Ok(name)) = name.map(HeaderName::try_from) {
-            trailers.append(name, value.clone());
-        }
-    }
-    for name in trailers.keys() {
-        headers.remove(format!("{TRAILER_PREFIX}{name}"));
-    }
-    Some(trailers).filter(|trailers| !trailers.is_empty())
 }
 
 /// Responds with 503 while the application has set no service. With 404, a client would conclude that its data is lost.
@@ -201,7 +264,7 @@ pub struct Unserved;
 #[async_trait]
 impl Handler for Unserved {
     fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
-        Ok(UNSERVED_BYTES)
+        Ok(BUFFERED_BYTES)
     }
 
     fn streams_body(&self, head: &Request) -> bool {
@@ -293,7 +356,7 @@ where
     }
 }
 
-/// Forwards a request that this node has received to `address`, and returns the response.
+/// Forwards a request that this node has received to `address`, and returns the whole response.
 ///
 /// # Errors
 /// The errors of [`HttpClient::send`].
@@ -357,7 +420,7 @@ pub async fn forward_until(
         .map_err(|error| HttpError::protocol(address, error))?;
     let body = Full::new(response.body().clone());
     let mut headers = without_hop_by_hop(response.headers);
-    let mut converted = HyperResponse::new(match take_trailers(&mut headers) {
+    let mut converted = HyperResponse::new(match fields::take_trailers(&mut headers) {
         Some(trailers) => body.with_trailers(ready(Some(Ok(trailers)))).boxed_unsync(),
         None => body.boxed_unsync(),
     });
@@ -386,20 +449,24 @@ pub fn refusal(is_grpc: bool, problem: &Problem) -> HyperResponse<WholeBody> {
 
 fn grpc_refusal(problem: &Problem) -> HyperResponse<WholeBody> {
     let status = match problem.code {
-        ProblemCode::BodyTooLarge => "8", // RESOURCE_EXHAUSTED
+        ProblemCode::BodyTooLarge | ProblemCode::TooMany => "8", // RESOURCE_EXHAUSTED
         ProblemCode::StaleRoute | ProblemCode::NotReady => "14", // UNAVAILABLE: nothing was done.
-        _ => "2",                         // UNKNOWN
+        _ => "2",                                                // UNKNOWN
     };
     let mut response = HyperResponse::new(Full::default().boxed_unsync());
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    headers.insert("grpc-status", HeaderValue::from_static(status));
     headers.insert(EPOCH, HeaderValue::from(problem.epoch.value()));
-    let message = utf8_percent_encode(&problem.message, NOT_IN_STATUS).to_string();
-    if let Ok(message) = HeaderValue::try_from(message) {
-        headers.insert("grpc-message", message);
-    }
+    set_grpc_status(headers, status, &problem.message);
     response
+}
+
+fn set_grpc_status(fields: &mut HeaderMap, status: &'static str, message: &str) {
+    fields.insert("grpc-status", HeaderValue::from_static(status));
+    let message = utf8_percent_encode(message, NOT_IN_STATUS).to_string();
+    if let Ok(message) = HeaderValue::try_from(message) {
+        fields.insert("grpc-message", message);
+    }
 }
 
 fn without_hop_by_hop(mut headers: HeaderMap) -> HeaderMap {

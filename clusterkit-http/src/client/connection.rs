@@ -5,25 +5,27 @@
 //! dropping a request closes its connection.
 
 use std::future::{Future, poll_fn};
+use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
 use super::{HttpError, HttpResponse};
-use crate::net::{Destination, Expect, Network};
+use crate::net::{BoxStream, Destination, Expect, Network};
 
-pub(super) type Message = hyper::Request<Full<Bytes>>;
+pub(crate) type Message = hyper::Request<UnsyncBoxBody<Bytes, io::Error>>;
 
 /// Maximum memory reserved for a body before it arrives.
 const RESERVE_MAX_BYTES: usize = 1 << 20;
 
 pub(super) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
+    sender: SendRequest<UnsyncBoxBody<Bytes, io::Error>>,
     driver: Driver,
 }
 
@@ -46,7 +48,7 @@ impl Driver {
     }
 
     /// Runs `future` while driving the connection.
-    async fn with<F: Future>(&mut self, future: F) -> F::Output {
+    pub(super) async fn with<F: Future>(&mut self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|cx| {
             self.step(cx);
@@ -68,6 +70,7 @@ impl Connection {
         network: &dyn Network,
         address: &str,
         expect: Expect,
+        wrap: fn(BoxStream) -> BoxStream,
     ) -> Result<Self, HttpError> {
         let (host, port) = split_address(address)?;
         let to = Destination { host, port, expect };
@@ -77,7 +80,7 @@ impl Connection {
             .await
             .map_err(|error| HttpError::unreachable(address, error))?;
         let (sender, driver) = http1::Builder::new()
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(wrap(stream)))
             .await
             .map_err(|error| HttpError::unreachable(address, error))?;
         Ok(Self {
@@ -190,6 +193,11 @@ impl Connection {
     ) -> Option<hyper::upgrade::Upgraded> {
         let response = self.begin(address, message).await.ok()?;
         self.driver.with(hyper::upgrade::on(response)).await.ok()
+    }
+
+    #[cfg(feature = "tower")]
+    pub(super) fn step(&mut self, cx: &mut Context<'_>) {
+        self.driver.step(cx);
     }
 
     pub(super) fn into_driver(self) -> Driver {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use serde::Serialize;
@@ -155,7 +155,8 @@ impl HttpRequest {
                 HeaderValue::from_static("application/octet-stream"),
             );
         }
-        let mut message = hyper::Request::new(Full::new(self.body));
+        let body = Full::new(self.body).map_err(|never| match never {});
+        let mut message = hyper::Request::new(body.boxed_unsync());
         *message.method_mut() = self.method.to_hyper();
         *message.uri_mut() = uri;
         *message.headers_mut() = headers;

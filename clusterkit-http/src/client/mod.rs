@@ -10,6 +10,8 @@ mod connection;
 mod error;
 mod events;
 mod message;
+#[cfg(feature = "tower")]
+mod streaming;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,17 +20,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
-use crate::net::{DnsCache, Expect, Network, TcpNetwork};
+use crate::net::{BoxStream, DnsCache, Expect, Network, TcpNetwork};
 #[cfg(feature = "grpc")]
 pub(crate) use connection::split_address;
 use connection::{Connection, SendFailure};
 pub use error::HttpError;
 pub use events::{ServerEvent, ServerEvents};
 pub use message::{HttpRequest, HttpResponse};
+#[cfg(feature = "tower")]
+pub(crate) use streaming::Download;
 
 /// The limits of an [`HttpClient`].
 #[derive(Clone, Debug)]
@@ -89,7 +93,7 @@ struct Inner {
 
 /// The connections to one address that were opened with the same expectation.
 struct Pool {
-    in_use: Semaphore,
+    in_use: Arc<Semaphore>,
     idle: Mutex<Vec<Idle>>,
 }
 
@@ -308,8 +312,19 @@ impl HttpClient {
         expect: Expect,
         deadline: Instant,
     ) -> Result<Connection, HttpError> {
+        self.connect_with(address, expect, deadline, |stream| stream)
+            .await
+    }
+
+    async fn connect_with(
+        &self,
+        address: &str,
+        expect: Expect,
+        deadline: Instant,
+        wrap: fn(BoxStream) -> BoxStream,
+    ) -> Result<Connection, HttpError> {
         let until = deadline.min(clock::deadline(self.inner.limits.connect_timeout));
-        let opening = Connection::open(&*self.inner.network, address, expect);
+        let opening = Connection::open(&*self.inner.network, address, expect, wrap);
         match timeout_at(until, opening).await {
             Ok(opened) => opened,
             Err(_) => Err(HttpError::unreachable(
@@ -354,7 +369,9 @@ impl HttpClient {
             !idle.is_empty() || Arc::strong_count(pool) > 1
         });
         let pool = Arc::new(Pool {
-            in_use: Semaphore::new(self.inner.limits.connections_per_address.max(1)),
+            in_use: Arc::new(Semaphore::new(
+                self.inner.limits.connections_per_address.max(1),
+            )),
             idle: Mutex::default(),
         });
         pools.insert(key, Arc::clone(&pool));
@@ -427,12 +444,12 @@ impl Drop for PoolFlushGuard<'_> {
     }
 }
 
-async fn acquire<'a>(
-    pool: &'a Pool,
+async fn acquire(
+    pool: &Pool,
     address: &str,
     deadline: Instant,
-) -> Result<SemaphorePermit<'a>, HttpError> {
-    match timeout_at(deadline, pool.in_use.acquire()).await {
+) -> Result<OwnedSemaphorePermit, HttpError> {
+    match timeout_at(deadline, Arc::clone(&pool.in_use).acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
         Ok(Err(_)) | Err(_) => Err(HttpError::unreachable(
             address,

@@ -8,11 +8,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::budget::Share;
@@ -166,21 +166,85 @@ pub(super) async fn read(
     Ok(first.unwrap_or_else(|| all.freeze()))
 }
 
-/// Returns the body of a request as a stream, which fails after `limit` bytes. It needs no share of the budget: flow
-/// control bounds what has arrived and was not polled.
-pub(super) fn stream(body: Incoming, limit: usize) -> BoxStream<'static, io::Result<Bytes>> {
-    let chunks = body.into_data_stream();
-    let limited = stream::try_unfold((chunks, limit), move |(mut chunks, left)| async move {
-        let Some(chunk) = chunks.try_next().await.map_err(io::Error::other)? else {
-            return Ok(None);
+/// The body of a request as a stream. It needs no share of the budget: flow control bounds what has arrived and was not
+/// polled.
+pub(super) struct Streamed {
+    /// `None` after an error.
+    body: Option<Incoming>,
+    limit: usize,
+    received: usize,
+    idle_timeout: Option<Duration>,
+    /// Set while the handler waits for data.
+    idle_timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Streamed {
+    /// Returns a stream that fails after `limit` bytes, or after `idle_timeout` without data.
+    pub(super) const fn new(body: Incoming, limit: usize, idle_timeout: Option<Duration>) -> Self {
+        Self {
+            body: Some(body),
+            limit,
+            received: 0,
+            idle_timeout,
+            idle_timer: None,
+        }
+    }
+
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Frame<Bytes>>>> {
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(Ok(None));
         };
-        let Some(left) = left.checked_sub(chunk.len()) else {
-            let message = format!("the body is larger than {limit} bytes");
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        let Poll::Ready(frame) = Pin::new(body).poll_frame(cx) else {
+            let Some(limit) = self.idle_timeout else {
+                return Poll::Pending;
+            };
+            let idle_timer = self
+                .idle_timer
+                .get_or_insert_with(|| Box::pin(sleep(limit)));
+            ready!(idle_timer.poll_unpin(cx));
+            let message = format!("no data of the body arrived for {limit:?}");
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         };
-        Ok(Some((chunk, (chunks, left))))
-    });
-    limited.fuse().boxed()
+        self.idle_timer = None;
+        let frame = frame.transpose().map_err(io::Error::other)?;
+        let length = frame
+            .as_ref()
+            .and_then(Frame::data_ref)
+            .map_or(0, Bytes::len);
+        self.received = self.received.saturating_add(length);
+        if self.received > self.limit {
+            let message = format!("the body is larger than {} bytes", self.limit);
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::FileTooLarge, message)));
+        }
+        Poll::Ready(Ok(frame))
+    }
+}
+
+impl Body for Streamed {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let frame = ready!(self.poll_next(cx));
+        if frame.is_err() {
+            self.body = None;
+        }
+        Poll::Ready(frame.transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_some_and(Incoming::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body
+            .as_ref()
+            .map(Incoming::size_hint)
+            .unwrap_or_default()
+    }
 }
 
 /// Reads and drops the rest of `body`, within limits.

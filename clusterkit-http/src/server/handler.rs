@@ -104,8 +104,8 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Returns whether [`Self::handle`] gets the accepted request `head` at once, and reads its body from
     /// [`Request::body_stream`] while it arrives. So it can respond before the request has ended. The limit of
-    /// [`Self::accept`] applies to the whole stream. The server buffers nothing and sets no timeout: the handler must
-    /// bound both. Default: false.
+    /// [`Self::accept`] applies to the whole stream. The server buffers nothing. Over HTTP/1.1, which has no pings, the
+    /// stream fails after 60 s without data, except that of a gRPC call. Default: false.
     fn streams_body(&self, head: &Request) -> bool {
         let _ = head;
         false

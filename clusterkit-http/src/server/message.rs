@@ -8,8 +8,10 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Uri};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +24,11 @@ use crate::query::Query;
 #[derive(Clone)]
 pub struct Request {
     pub(crate) method: Method,
+    /// The method, also if it is [`Method::Other`].
+    #[cfg(feature = "tower")]
+    pub(crate) exact_method: hyper::Method,
+    /// Set if the connection can be upgraded.
+    pub(crate) upgrade: Option<OnUpgrade>,
     pub(crate) target: Uri,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -31,7 +38,7 @@ pub struct Request {
     pub(crate) closing: Closing,
 }
 
-type BodyStream = BoxStream<'static, io::Result<Bytes>>;
+type BodyStream = UnsyncBoxBody<Bytes, io::Error>;
 
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,6 +63,9 @@ impl Request {
         }
         Self {
             method,
+            #[cfg(feature = "tower")]
+            exact_method: head.method,
+            upgrade: head.extensions.remove(),
             target: head.uri,
             headers: head.headers,
             body: Bytes::new(),
@@ -101,12 +111,18 @@ impl Request {
     /// The stream ends with an error if the body exceeds its limit ([`io::ErrorKind::FileTooLarge`]), if the connection
     /// breaks, or if a streamed body was taken before.
     pub fn body_stream(&self) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin + use<> {
+        self.take_body().into_data_stream()
+    }
+
+    /// Like [`Self::body_stream`], with the length and the trailers.
+    pub(crate) fn take_body(&self) -> BodyStream {
         let Some(streamed) = &self.streamed else {
-            return stream::iter([Ok(self.body.clone())]).boxed();
+            let whole = Full::new(self.body.clone());
+            return whole.map_err(|never| match never {}).boxed_unsync();
         };
         let mut streamed = streamed.lock().unwrap_or_else(PoisonError::into_inner);
         let taken = || io::Error::other("the body of the request was taken before");
-        let failing = || stream::iter([Err(taken())]).boxed();
+        let failing = || StreamBody::new(stream::iter([Err(taken())])).boxed_unsync();
         streamed.take().unwrap_or_else(failing)
     }
 
@@ -154,6 +170,9 @@ pub(crate) enum Content {
         allow(dead_code, reason = "only application services have such responses")
     )]
     Body(UnsyncBoxBody<Bytes, io::Error>),
+    /// What follows a response with status 101.
+    #[cfg(feature = "tower")]
+    Tunnel(super::tunnel::Tunnel),
 }
 
 /// A response.

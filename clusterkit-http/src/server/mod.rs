@@ -15,6 +15,8 @@ mod message;
 mod service;
 mod slots;
 mod stall;
+#[cfg(feature = "tower")]
+pub(crate) mod tunnel;
 mod usage;
 
 #[cfg(feature = "tower")]

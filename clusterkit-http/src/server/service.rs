@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
+use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::upgrade::OnUpgrade;
 use hyper::{StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::timeout;
@@ -30,6 +30,8 @@ use super::handler::{HEAD_BYTES, Handler, ServerLimits};
 use super::http2;
 use super::message::{Closing, Content, Request, Response};
 use super::stall::StallGuard;
+#[cfg(feature = "tower")]
+use super::tunnel::Tunnel;
 use super::usage::{InFlight, TrackedBody, Usage};
 use crate::Method;
 use crate::headers::UNSEEN;
@@ -44,7 +46,7 @@ const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: clos
 /// further bodies get 429.
 const BODY_BUDGET_BYTES: usize = 512 << 20;
 
-/// Timeout for receiving a request body.
+/// Timeout for receiving a request body, or the next data of a streamed one.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a rejected request may continue to send its body.
@@ -69,12 +71,20 @@ struct Shared {
 /// What the requests of one connection share.
 struct ConnectionState {
     caller: Caller,
-    link: Mutex<Option<PendingLink>>,
+    /// Set by a response with status 101.
+    upgrade: Mutex<Option<Upgrade>>,
+}
+
+/// What a connection carries after its upgrade.
+enum Upgrade {
+    Link(Box<PendingLink>),
+    #[cfg(feature = "tower")]
+    Tunnel(Tunnel),
 }
 
 impl ConnectionState {
-    fn link(&self) -> MutexGuard<'_, Option<PendingLink>> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
+    fn upgrade(&self) -> MutexGuard<'_, Option<Upgrade>> {
+        self.upgrade.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -152,7 +162,7 @@ impl Service {
         };
         let state = Arc::new(ConnectionState {
             caller: Caller { address, proof },
-            link: Mutex::default(),
+            upgrade: Mutex::default(),
         });
         #[cfg_attr(
             not(feature = "tower"),
@@ -206,11 +216,25 @@ impl Service {
             tracing::trace!(%address, %error, "connection ended early");
             return;
         }
-        let pending = state.link().take();
-        if let Some(pending) = pending
-            && let Err(error) = Box::pin(self.shared.serve_link(pending, &usage)).await
-        {
-            tracing::trace!(%address, %error, "a link ended");
+        let upgrade = state.upgrade().take();
+        match upgrade {
+            Some(Upgrade::Link(pending)) => {
+                if let Err(error) = Box::pin(self.shared.serve_link(*pending, &usage)).await {
+                    tracing::trace!(%address, %error, "a link ended");
+                }
+            }
+            #[cfg(feature = "tower")]
+            Some(Upgrade::Tunnel(tunnel)) => {
+                // The connection keeps its slot, and is never evicted as idle.
+                let mut in_flight = usage.request(&self.shared.clock);
+                in_flight.begin();
+                let goodbye = |()| tokio::time::sleep(body::SHUTDOWN_IDLE_TIMEOUT);
+                tokio::select! {
+                    () = Box::pin(tunnel.run()) => {}
+                    () = ending.cancelled().then(goodbye) => {}
+                }
+            }
+            None => {}
         }
     }
 }
@@ -243,6 +267,18 @@ impl Shared {
             .catch_unwind()
             .await;
         let response = result.unwrap_or_else(|_| self.panicked(state.caller.address, method));
+        #[cfg(feature = "tower")]
+        let response = match response.content {
+            Content::Tunnel(tunnel) => {
+                *state.upgrade() = Some(Upgrade::Tunnel(tunnel));
+                let content = Content::Whole(Bytes::new());
+                Response {
+                    content,
+                    ..response
+                }
+            }
+            _ => response,
+        };
         finish(method, response, &self.closing)
     }
 
@@ -264,8 +300,7 @@ impl Shared {
         state: &ConnectionState,
         in_flight: &mut InFlight,
     ) -> Response {
-        let (mut head, incoming) = request.into_parts();
-        let upgrade = head.extensions.remove::<OnUpgrade>();
+        let (head, incoming) = request.into_parts();
         let is_http2 = head.version == Version::HTTP_2;
         let address = state.caller.address.ip();
         let closing = Closing(self.closing.clone());
@@ -287,20 +322,24 @@ impl Shared {
                 return refusal.closing();
             }
         };
-        if let Some(upgrade) = upgrade
-            && incoming.is_end_stream()
+        if incoming.is_end_stream()
             && request.header("upgrade") == Some(link::PROTOCOL)
             && self.handler.takes_link(&request)
+            && let Some(upgrade) = request.upgrade.take()
         {
             let head = request;
-            *state.link() = Some(PendingLink { head, upgrade });
+            *state.upgrade() = Some(Upgrade::Link(Box::new(PendingLink { head, upgrade })));
             let response = Response::empty(101).header("connection", "upgrade");
             return response.header("upgrade", link::PROTOCOL);
         }
         // A body that announces more than the limit is refused below, like any other.
         if is_streamed && incoming.size_hint().lower() <= limit as u64 {
             in_flight.begin();
-            let streamed = body::stream(incoming, limit);
+            // Another node forwards gRPC over HTTP/1.1, and a call may be idle for any time.
+            let kind = request.header("content-type").unwrap_or_default();
+            let may_idle = is_http2 || kind.starts_with("application/grpc");
+            let idle_timeout = (!may_idle).then_some(BODY_TIMEOUT);
+            let streamed = body::Streamed::new(incoming, limit, idle_timeout).boxed_unsync();
             request.streamed = Some(Arc::new(Mutex::new(Some(streamed))));
             return self.handler.handle(request).await;
         }
@@ -363,6 +402,8 @@ pub(crate) fn finish(
         Content::Body(body) => {
             ResponseBody::Application(ApplicationBody::new(body, closing.clone()))
         }
+        #[cfg(feature = "tower")]
+        Content::Tunnel(_) => ResponseBody::whole(Bytes::new()),
         Content::Stream(parts) => {
             let closed = closing.clone().cancelled_owned();
             ResponseBody::Stream(parts.take_until(closed).boxed())

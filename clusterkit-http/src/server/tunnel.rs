@@ -1,0 +1,106 @@
+//! [`Tunnel`]: relays an upgraded connection, such as a WebSocket.
+//!
+//! hyper gives an upgraded connection away for good. The server must still count and close it, and so must the owner of
+//! a key. So they keep the real connection, and give the application one end of an in-memory pipe.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::future::ready;
+use std::io;
+use std::sync::OnceLock;
+
+use futures_util::TryFutureExt;
+use hyper::header::UPGRADE;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
+use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
+
+use crate::net::BoxStream;
+
+/// The capacity of a pipe in each direction.
+const PIPE_BYTES: usize = 32 << 10;
+
+/// The connection of a client that gets status 101, and the connection to whatever serves it.
+pub struct Tunnel {
+    client: OnUpgrade,
+    server: BoxStream,
+}
+
+impl fmt::Debug for Tunnel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tunnel").finish_non_exhaustive()
+    }
+}
+
+impl Tunnel {
+    pub(crate) fn new(client: OnUpgrade, server: BoxStream) -> Self {
+        Self { client, server }
+    }
+
+    /// Returns a tunnel from `client` to a pipe, and the other end of the pipe for a handler.
+    pub(crate) async fn to_pipe(client: OnUpgrade) -> io::Result<(Self, OnUpgrade)> {
+        // Only a connection of hyper creates an `OnUpgrade`, so one serves a request on the pipe.
+        let (mut near, far) = duplex(PIPE_BYTES);
+        let request = b"GET / HTTP/1.1\r\nconnection: upgrade\r\nupgrade: pipe\r\n\r\n";
+        near.write_all(request).await?;
+        let upgrade = OnceLock::new();
+        let service = service_fn(|request: Request<_>| {
+            upgrade.get_or_init(|| hyper::upgrade::on(request));
+            let mut response = Response::new(String::new());
+            *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+            ready(Ok::<_, Infallible>(response))
+        });
+        let served = http1::Builder::new()
+            .header_read_timeout(None)
+            .serve_connection(TokioIo::new(far), service)
+            .with_upgrades();
+        served.await.map_err(io::Error::other)?;
+        // The whole response is in the pipe, and nothing else.
+        let _discarded = near.read(&mut [0; 256]).await?;
+        let upgrade = upgrade.into_inner().ok_or(io::ErrorKind::BrokenPipe)?;
+        Ok((Self::new(client, Box::new(near)), upgrade))
+    }
+
+    /// Relays bytes until the server's side closes, or the client's side breaks. It begins when the response has been
+    /// sent.
+    ///
+    /// # Cancel safety
+    /// Dropping the future closes both connections.
+    pub async fn run(self) {
+        if let Err(error) = self.relay().await {
+            tracing::trace!(%error, "an upgraded connection broke");
+        }
+    }
+
+    async fn relay(self) -> io::Result<()> {
+        let client = self.client.map_err(io::Error::other).await?;
+        let (mut from_client, mut to_client) = split(TokioIo::new(client));
+        let (mut from_server, mut to_server) = split(self.server);
+        let upstream = async {
+            copy(&mut from_client, &mut to_server).await?;
+            to_server.shutdown().await
+        };
+        let downstream = async {
+            copy(&mut from_server, &mut to_client).await?;
+            to_client.shutdown().await
+        };
+        let (mut upstream, mut downstream) = (Box::pin(upstream), Box::pin(downstream));
+        tokio::select! {
+            ended = &mut downstream => ended,
+            ended = &mut upstream => match ended {
+                // The last bytes of a server that has closed may still be on their way.
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+                _ => downstream.await,
+            },
+        }
+    }
+}
+
+/// Returns whether a request with these headers asks for a protocol that a handler could accept. Some clients offer
+/// `h2c` with every request.
+pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
+    headers.get(UPGRADE).is_some_and(|it| it != "h2c")
+}

@@ -1,0 +1,158 @@
+//! The header and trailer fields of forwarded messages: hop-by-hop fields (RFC 9110, section 7.6.1), `Forwarded`
+//! (RFC 7239), and the trailers of gRPC.
+//!
+//! The connections between nodes are HTTP/1.1, which carries only trailers that the head has announced. So the owner
+//! packs all trailers of a gRPC response into one. An earlier release does not ask for that with `TE: trailers`, and
+//! sends and expects trailers as headers of a buffered response.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame};
+use hyper::header::{
+    CONNECTION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING,
+    UPGRADE,
+};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
+
+use super::StreamedBody;
+use crate::headers::TRAILER_PREFIX;
+
+/// The trailer that carries all others, as `name=value&name=value`.
+const PACKED: &str = "x-clusterkit-trailers";
+
+/// Removes the fields that concern only one connection. With `keeps_upgrade`, the next hop gets the upgrade too.
+pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
+    let named = tokens(headers, &CONNECTION).filter_map(|it| HeaderName::try_from(it).ok());
+    for name in named.collect::<Vec<_>>() {
+        if name != UPGRADE {
+            headers.remove(name);
+        }
+    }
+    for name in [CONNECTION, TE, TRANSFER_ENCODING] {
+        headers.remove(name);
+    }
+    headers.remove("keep-alive");
+    headers.remove("proxy-connection");
+    if keeps_upgrade {
+        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    } else {
+        headers.remove(UPGRADE);
+    }
+}
+
+/// Returns whether the sender of a request reads trailers.
+pub(super) fn accepts_trailers(headers: &HeaderMap) -> bool {
+    tokens(headers, &TE).any(|it| it.eq_ignore_ascii_case(b"trailers"))
+}
+
+fn tokens<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let values = headers.get_all(name).into_iter();
+    values.flat_map(|it| {
+        it.as_bytes()
+            .split(|byte| *byte == b',')
+            .map(<[u8]>::trim_ascii)
+    })
+}
+
+/// Returns an element of the header `Forwarded`.
+pub(super) fn forwarded(
+    client: Option<IpAddr>,
+    host: Option<&HeaderValue>,
+    scheme: Option<&str>,
+) -> String {
+    let mut element = match client.map(|it| it.to_canonical()) {
+        Some(IpAddr::V4(address)) => format!("for={address}"),
+        Some(IpAddr::V6(address)) => format!("for=\"[{address}]\""),
+        None => String::from("for=unknown"),
+    };
+    if let Some(Ok(host)) = host.map(HeaderValue::to_str) {
+        let host = host.replace('\\', "\\\\").replace('"', "\\\"");
+        element.extend([";host=\"", &host, "\""]);
+    }
+    if let Some(scheme) = scheme {
+        element.extend([";proto=", scheme]);
+    }
+    element
+}
+
+/// Returns `body` with its trailers packed into one, which it announces in `headers`.
+pub(super) fn pack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> StreamedBody {
+    if body.is_end_stream() {
+        return body;
+    }
+    headers.remove(CONTENT_LENGTH);
+    headers.insert(TRAILER, HeaderValue::from_static(PACKED));
+    map_trailers(body, |trailers| {
+        let fields = trailers.iter().map(|(name, value)| {
+            let name = percent_encode(name.as_ref(), NON_ALPHANUMERIC);
+            let value = percent_encode(value.as_bytes(), NON_ALPHANUMERIC);
+            format!("{name}={value}")
+        });
+        let packed = HeaderValue::try_from(fields.collect::<Vec<_>>().join("&"));
+        let packed = packed.expect("invariant: escaped text is a valid value");
+        HeaderMap::from_iter([(HeaderName::from_static(PACKED), packed)])
+    })
+}
+
+/// Reverses [`pack_trailers`] and [`trailers_into_headers`].
+pub(super) fn unpack_trailers(body: StreamedBody, headers: &mut HeaderMap) -> StreamedBody {
+    if let Some(trailers) = take_trailers(headers) {
+        headers.remove(CONTENT_LENGTH);
+        // Without a known length, as the owner's service has sent it.
+        let body = body.with_trailers(std::future::ready(Some(Ok(trailers))));
+        return body.map_frame(|frame| frame).boxed_unsync();
+    }
+    if headers.get(TRAILER).is_none_or(|it| it != PACKED) {
+        return body;
+    }
+    headers.remove(TRAILER);
+    map_trailers(body, |trailers| {
+        let packed = trailers.get(PACKED).and_then(|it| it.to_str().ok());
+        let fields = packed.unwrap_or_default().split('&').filter_map(|field| {
+            let (name, value) = field.split_once('=')?;
+            let [name, value] =
+                [name, value].map(|it| Vec::from_iter(percent_decode(it.as_bytes())));
+            HeaderName::try_from(name)
+                .ok()
+                .zip(HeaderValue::try_from(value).ok())
+        });
+        fields.collect()
+    })
+}
+
+fn map_trailers(body: StreamedBody, map: fn(&HeaderMap) -> HeaderMap) -> StreamedBody {
+    let map = move |frame: Frame<Bytes>| match frame.trailers_ref() {
+        Some(trailers) => Frame::trailers(map(trailers)),
+        None => frame,
+    };
+    body.map_frame(map).boxed_unsync()
+}
+
+/// Adds `trailers` to `headers`, for a node of an earlier release.
+pub(super) fn trailers_into_headers(trailers: &HeaderMap, headers: &mut HeaderMap) {
+    for (name, value) in trailers {
+        if let Ok(name) = HeaderName::try_from(format!("{TRAILER_PREFIX}{name}")) {
+            headers.append(name, value.clone());
+        }
+    }
+}
+
+/// Takes the trailers from headers that [`trailers_into_headers`] has written.
+pub(super) fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
+    let mut trailers = HeaderMap::new();
+    for (name, value) in &*headers {
+        let name = name.as_str().strip_prefix(TRAILER_PREFIX);
+        if let Some(Ok(name)) = name.map(HeaderName::try_from) {
+            trailers.append(name, value.clone());
+        }
+    }
+    for name in trailers.keys() {
+        headers.remove(format!("{TRAILER_PREFIX}{name}"));
+    }
+    Some(trailers).filter(|trailers| !trailers.is_empty())
+}

@@ -1,0 +1,390 @@
+//! [`Proxy`]: forwards a request to another node over HTTP/1.1, with its streams and its upgrade. `OwnerLayer` in the
+//! crate `clusterkit` chooses the node, and decides when a stream ends.
+//!
+//! Each exchange has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other.
+//! Small exchanges share a bounded pool for each address. A stream takes a stream slot instead, so that it cannot starve
+//! them.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::io;
+use std::net::IpAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use futures_util::stream;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{
+    CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderValue, TE, TRANSFER_ENCODING,
+};
+use hyper::http::request::Parts;
+use hyper::upgrade::OnUpgrade;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
+
+pub use super::ending::{until, without_errors};
+use super::upload::{SMALL_BYTES, Upload};
+use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc};
+use crate::api::{Problem, ProblemCode};
+use crate::client::{ClientLimits, Download, HttpClient, HttpError};
+use crate::net::{Caller, Network, Proof};
+pub use crate::server::tunnel::Tunnel;
+use crate::server::tunnel::is_upgrade;
+use crate::{clock, headers, trace};
+
+/// The time from the end of a request to the head of its response, or to the end of a small response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of stream slots.
+const STREAMS_MAX: usize = 8_192;
+
+const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth of its open-file limit (ulimit -n)";
+
+/// The slots for the streams that a node forwards. Clones share them.
+#[derive(Clone, Debug)]
+pub struct StreamSlots(Arc<Semaphore>);
+
+impl StreamSlots {
+    /// Returns the slots for a process on `network`.
+    #[must_use]
+    pub fn new(network: &dyn Network) -> Self {
+        let share = network.open_file_limit().map_or(usize::MAX, |it| it / 8);
+        Self(Arc::new(Semaphore::new(share.min(STREAMS_MAX))))
+    }
+
+    fn take(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0).try_acquire_owned().ok()
+    }
+}
+
+/// Forwards requests. Clones share the connections.
+#[derive(Clone, Debug)]
+pub struct Proxy {
+    client: HttpClient,
+    slots: StreamSlots,
+}
+
+/// A request that is ready to be forwarded, perhaps several times.
+pub struct Outgoing {
+    method: Method,
+    target: Uri,
+    headers: HeaderMap,
+    upload: Upload,
+    upgrade: Option<OnUpgrade>,
+    slot: Option<OwnedSemaphorePermit>,
+}
+
+/// What follows the head of a forwarded response.
+#[derive(Debug)]
+#[allow(clippy::exhaustive_enums, reason = "the caller must handle each")]
+pub enum Reply {
+    /// A small body, which has arrived.
+    Whole(WholeBody),
+    /// A body that is still arriving.
+    Stream(StreamedBody),
+    /// Another protocol. The caller runs the tunnel, and keeps the stream slot until it ends.
+    Upgrade(Tunnel, Option<OwnedSemaphorePermit>),
+}
+
+impl fmt::Debug for Outgoing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Headers may contain secrets.
+        f.debug_struct("Outgoing")
+            .field("method", &self.method)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Outgoing {
+    /// Returns whether the request can be sent again. Of a long body, only the beginning is kept.
+    #[must_use]
+    pub fn can_retry(&self) -> bool {
+        self.upload.can_replay()
+    }
+
+    /// Returns the response for the client if its body could not be read.
+    #[must_use]
+    pub fn failure(&self) -> Option<Problem> {
+        self.upload.failure()
+    }
+
+    fn message(&self, address: &str) -> Result<Request<StreamedBody>, HttpError> {
+        let body = self.upload.replay();
+        let gone = || HttpError::unreachable(address, "the body cannot be sent again");
+        let mut message = Request::new(body.ok_or_else(gone)?);
+        *message.method_mut() = self.method.clone();
+        *message.uri_mut() = self.target.clone();
+        *message.headers_mut() = self.headers.clone();
+        if !self.headers.contains_key(HOST)
+            && let Ok(host) = HeaderValue::try_from(address)
+        {
+            message.headers_mut().insert(HOST, host);
+        }
+        Ok(message)
+    }
+}
+
+impl Proxy {
+    /// Returns a proxy that connects over `network`.
+    #[must_use]
+    pub fn new(network: Arc<dyn Network>, slots: StreamSlots) -> Self {
+        let mut limits = ClientLimits::default();
+        if let Some(files) = network.open_file_limit() {
+            // The servers of the process may take more than half, and each other node has a pool.
+            limits.connections_per_address = limits.connections_per_address.min(files / 16);
+        }
+        let client = HttpClient::over(network, limits);
+        Self { client, slots }
+    }
+
+    /// Prepares a request for forwarding by the node `by`. `client` is the sender's address, unless the extensions have
+    /// a [`Caller`].
+    ///
+    /// # Errors
+    /// The body cannot be read, or the request needs a stream slot and none is free.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the request.
+    pub async fn prepare(
+        &self,
+        mut head: Parts,
+        body: StreamedBody,
+        client: Option<IpAddr>,
+        by: &str,
+    ) -> Result<Outgoing, Box<Problem>> {
+        let upgrade = head.extensions.remove::<OnUpgrade>();
+        let upgrade = upgrade.filter(|_| is_upgrade(&head.headers));
+        let upload = Upload::begin(body).await?;
+        let is_small = upgrade.is_none() && matches!(upload, Upload::Whole(_));
+        let slot = if is_small { None } else { self.slots.take() };
+        if slot.is_none() && (upgrade.is_some() || !upload.is_bounded()) {
+            return Err(Box::new(Problem::new(ProblemCode::TooMany, NO_SLOT)));
+        }
+
+        let mut headers = head.headers;
+        let accepts_trailers = is_grpc(&headers) || fields::accepts_trailers(&headers);
+        fields::remove_hop_by_hop(&mut headers, upgrade.is_some());
+        if accepts_trailers {
+            headers.insert(TE, HeaderValue::from_static("trailers"));
+            headers.append(CONNECTION, HeaderValue::from_static("te"));
+        }
+        match upload.length() {
+            Some(0) if !headers.contains_key(CONTENT_LENGTH) => {}
+            Some(length) => drop(headers.insert(CONTENT_LENGTH, length.into())),
+            None => {
+                headers.remove(CONTENT_LENGTH);
+                headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+            }
+        }
+        // HTTP/2 has the host in the `:authority` pseudo-header instead.
+        if let Some(authority) = head.uri.authority()
+            && let Ok(host) = HeaderValue::try_from(authority.as_str())
+        {
+            headers.entry(HOST).or_insert(host);
+        }
+        let caller = head.extensions.get::<Caller>();
+        let scheme = caller.map(|it| {
+            if it.proof == Proof::Plain {
+                "http"
+            } else {
+                "https"
+            }
+        });
+        let client = caller.map(|it| it.address.ip()).or(client);
+        let element = fields::forwarded(client, headers.get(HOST), scheme);
+        if let Ok(element) = HeaderValue::try_from(element) {
+            headers.append(FORWARDED, element);
+        }
+        let by = HeaderValue::try_from(by).unwrap_or(const { HeaderValue::from_static("unknown") });
+        headers.insert(headers::FORWARDED, by);
+        trace::inject(&mut headers);
+        Ok(Outgoing {
+            method: head.method,
+            target: head
+                .uri
+                .path_and_query()
+                .cloned()
+                .map(Uri::from)
+                .unwrap_or_default(),
+            headers,
+            upload,
+            upgrade,
+            slot,
+        })
+    }
+
+    /// Sends `request` to `address`. Gives up when `rerouted` completes, as [`forward_until`](super::forward_until)
+    /// does.
+    ///
+    /// # Errors
+    /// As `forward_until`.
+    ///
+    /// # Cancel safety
+    /// Dropping the future closes the connection. The server may have acted on the request.
+    pub async fn send(
+        &self,
+        address: &str,
+        request: &mut Outgoing,
+        rerouted: impl Future<Output = ()>,
+    ) -> Result<Response<Reply>, HttpError> {
+        // Only a stream may take any time to arrive.
+        let ended = request.slot.is_some().then(|| request.upload.ended());
+        let timed_out = async {
+            if let Some(ended) = ended {
+                ended.await;
+            }
+            sleep(RESPONSE_TIMEOUT).await;
+        };
+        let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
+        let mut sending = pin!(self.exchange(address, request, &is_sent));
+        let grace = tokio::select! {
+            biased;
+            () = rerouted => REROUTED_GRACE,
+            response = &mut sending => return response,
+            () = timed_out => Duration::ZERO,
+        };
+        if !is_sent.load(Ordering::Relaxed) {
+            return Err(HttpError::unreachable(
+                address,
+                "the request was not sent in time",
+            ));
+        }
+        let response = timeout(grace, sending).await;
+        response.map_err(|_| HttpError::Timeout {
+            address: address.to_owned(),
+            after: begun.elapsed(),
+        })?
+    }
+
+    async fn exchange(
+        &self,
+        address: &str,
+        request: &mut Outgoing,
+        is_sent: &AtomicBool,
+    ) -> Result<Response<Reply>, HttpError> {
+        let permit = match request.slot {
+            Some(_) => None,
+            None => Some(self.client.permit(address, RESPONSE_TIMEOUT).await?),
+        };
+        let message = request.message(address)?;
+        let response = self.client.begin(address, message, is_sent).await?;
+        let (mut head, mut body) = response.into_parts();
+        let broken = |error: io::Error| HttpError::interrupted(address, error);
+        let is_upgraded = head.status == StatusCode::SWITCHING_PROTOCOLS;
+        fields::remove_hop_by_hop(&mut head.headers, is_upgraded);
+        let reply = if is_upgraded {
+            let Some((client, server)) = request.upgrade.take().zip(head.extensions.remove())
+            else {
+                return Err(HttpError::protocol(
+                    address,
+                    "an upgrade that was not requested",
+                ));
+            };
+            let server = body.upgraded(server).await.map_err(broken)?;
+            Reply::Upgrade(Tunnel::new(client, server), request.slot.take())
+        } else if body.size_hint().exact().is_some_and(|it| it <= SMALL_BYTES) {
+            let data = (&mut body).collect().await.map_err(broken)?.to_bytes();
+            Reply::Whole(whole(data, &mut head.headers))
+        } else {
+            let body = self.stream(body, request.slot.take(), permit);
+            Reply::Stream(fields::unpack_trailers(body, &mut head.headers))
+        };
+        // The version and the extensions describe the connection between the nodes.
+        let mut response = Response::new(reply);
+        *response.status_mut() = head.status;
+        *response.headers_mut() = head.headers;
+        Ok(response)
+    }
+
+    /// Moves a response from the pool, of which it has the `permit`, to a stream slot.
+    fn stream(
+        &self,
+        mut body: Download,
+        slot: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> StreamedBody {
+        body.permit = slot.or_else(|| self.slots.take());
+        if body.permit.is_some() {
+            return body.boxed_unsync();
+        }
+        // The handler has run, and most such responses end at once.
+        body.permit = permit;
+        until(body.boxed_unsync(), async {
+            sleep(REROUTED_GRACE).await;
+            tracing::warn!("aborting a forwarded response: {NO_SLOT}");
+            NO_SLOT
+        })
+    }
+}
+
+fn whole(data: Bytes, headers: &mut HeaderMap) -> WholeBody {
+    let frames = match fields::take_trailers(headers) {
+        Some(trailers) => vec![Frame::data(data), Frame::trailers(trailers)],
+        None if headers.contains_key(CONTENT_LENGTH) => return Full::new(data).boxed_unsync(),
+        // The response to `HEAD` for a stream. From an empty body, a server would derive the length 0.
+        None => Vec::new(),
+    };
+    headers.remove(CONTENT_LENGTH);
+    StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>))).boxed_unsync()
+}
+
+/// Returns whether `head` asks for an upgrade that its connection allows.
+#[must_use]
+pub fn can_upgrade(head: &Parts) -> bool {
+    is_upgrade(&head.headers) && head.extensions.get::<OnUpgrade>().is_some()
+}
+
+/// Puts a tunnel between the client and the handler of a request that [`can_upgrade`]. After a response with status
+/// 101, the caller runs it.
+///
+/// # Cancel safety
+/// After the future is dropped, the request cannot upgrade.
+pub async fn intercept_upgrade(head: &mut Parts) -> Option<Tunnel> {
+    let (tunnel, pipe) = Tunnel::to_pipe(head.extensions.remove()?).await.ok()?;
+    head.extensions.insert(pipe);
+    Some(tunnel)
+}
+
+/// Erases the type of `body`.
+pub fn streamed<B>(body: B) -> StreamedBody
+where
+    B: Body + Send + 'static,
+    B::Error: Into<BodyError>,
+{
+    Erased(Box::pin(body)).boxed_unsync()
+}
+
+/// Unlike `map_frame`, it keeps the size hint.
+struct Erased<B>(Pin<Box<B>>);
+
+impl<B: Body<Error: Into<BodyError>>> Body for Erased<B> {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let bytes = |mut data: B::Data| data.copy_to_bytes(data.remaining());
+        let frame = self
+            .0
+            .as_mut()
+            .poll_frame(cx)
+            .map_ok(|it| it.map_data(bytes));
+        frame.map_err(|error| io::Error::other(error.into()))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
+    }
+}
