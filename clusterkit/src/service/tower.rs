@@ -1,7 +1,11 @@
 //! Integration with `tower` services, such as those of axum and tonic: [`OwnerLayer`] routes each request to the node
 //! that owns its key, and [`ClusterKit::serve`] serves requests on the port of the cluster.
 
+mod body;
+mod key;
+
 use std::fmt;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -9,24 +13,24 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::id::{Epoch, Incarnation, PartitionId, RaftId};
-use clusterkit_core::lease::OwnershipToken;
+use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::client::{ClientLimits, HttpClient, HttpError};
+use clusterkit_http::client::HttpError;
 use clusterkit_http::headers::{FORWARDED, OWNER, UNSEEN};
-use clusterkit_http::net::Network;
 use clusterkit_http::query::unescape;
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request as ServerRequest, Response as ServerResponse};
+use clusterkit_http::tower::proxy::{self, Proxy, Reply};
 use clusterkit_http::tower::{
-    Body, BodyError, Endpoints, TowerHandler, WholeBody, continue_trace, forward_until, is_grpc,
-    refusal,
+    Body, BodyError, Endpoints, ReceivedUri, StreamedBody, StreamingHandler, TowerHandler,
+    WholeBody, continue_trace, is_grpc, refusal,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Either, Full, Limited};
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::{Either, Full};
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -37,12 +41,15 @@ use crate::node::ClusterKit;
 use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::{Ended, Task};
 use crate::service::backend::NodeBackend;
+pub use key::OwnedKey;
+use key::Streams;
 
-/// The maximum body of a request to the application, and of a forwarded request or response.
+/// The maximum body of a request to the service of [`ClusterKit::serve`].
 const BODY_MAX_BYTES: usize = 16 << 20;
 
-/// The timeout of a forwarded request.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a forwarded stream may go on after its owner has changed, or this node has stopped. The owner's last bytes
+/// may be on their way.
+const STREAM_GRACE: Duration = Duration::from_secs(1);
 
 /// How long a request waits for a reachable owner.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,14 +67,19 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 /// - On the owner, the request runs under [`ClusterKit::guard`]: a planned change of the owner waits for it, and a
 ///   response that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
-/// - Another node buffers the body, forwards the request, and returns the response, which must complete within 30 s and
-///   16 MiB. So a client that wants an endless stream connects to the owner directly. If the owner changes meanwhile, a
-///   request that was not sent yet goes to the new owner, and one that was sent gets status 504 unless its response
-///   comes within 1 s. So does a request whose forwarding node has been cut off from the cluster for three leases.
+/// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
+/// - Another node is a reverse proxy. It forwards the request with a `Forwarded` header, and streams bodies and upgraded
+///   connections in both directions. The response must begin within 30 s after the end of the request. If the owner
+///   changes meanwhile, a request that was not sent yet goes to the new owner, and one that was sent gets status 504
+///   unless its response begins within 1 s. So does a request whose forwarding node has been cut off from the cluster
+///   for three leases.
 /// - A request that was forwarded to the wrong node gets status 421 with the address of the owner in the header
 ///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The forwarding node then
 ///   retries, for up to 5 s.
 /// - A request without a key runs where it arrives, without an [`OwnedKey`].
+///
+/// With axum, turn on the feature `axum`. Without it, the layer cannot see a prefix that `nest` has removed on the
+/// application's own port.
 ///
 /// # Examples
 /// A counter for each name, on one port with the cluster. Any node accepts any request.
@@ -111,39 +123,9 @@ pub struct OwnerLayer {
     node: ClusterKit,
     key: Arc<KeyOf>,
     service: Option<Arc<str>>,
-    client: HttpClient,
-}
-
-/// The ownership of the key of a request, for its handler: see [`OwnerLayer`].
-///
-/// It is an extension of the request. With the feature `axum`, a handler can take it as an argument.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnedKey(OwnershipToken);
-
-impl OwnedKey {
-    /// Returns the partition of the key.
-    #[must_use]
-    pub const fn partition(&self) -> PartitionId {
-        self.0.partition()
-    }
-
-    /// Returns the epoch of the ownership. Storage that several nodes can write to refuses a write with a lower epoch
-    /// than it has seen.
-    #[must_use]
-    pub const fn epoch(&self) -> Epoch {
-        self.0.epoch()
-    }
-}
-
-#[cfg(feature = "axum")]
-impl<S: Sync> axum_core::extract::FromRequestParts<S> for OwnedKey {
-    type Rejection = (http::StatusCode, &'static str);
-
-    async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
-        let missing = "this handler needs an `OwnedKey`: put its route behind an `OwnerLayer` that finds a key in the request\n";
-        let found = head.extensions.get().copied();
-        found.ok_or((http::StatusCode::INTERNAL_SERVER_ERROR, missing))
-    }
+    redirects: bool,
+    proxy: Proxy,
+    streams: Arc<Streams>,
 }
 
 impl fmt::Debug for OwnerLayer {
@@ -173,12 +155,15 @@ impl OwnerLayer {
         node: &ClusterKit,
         key: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
-        let network = &node.inner().settings.environment.network;
+        let network = Arc::clone(&node.inner().settings.environment.network);
+        let streams = Streams::of(node.inner());
         Self {
             node: node.clone(),
             key: Arc::new(key),
             service: None,
-            client: client(network),
+            redirects: false,
+            proxy: Proxy::new(network, streams.slots.clone()),
+            streams,
         }
     }
 
@@ -189,7 +174,17 @@ impl OwnerLayer {
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
         self.service = Some(Arc::from(name));
-        self.client = client(&self.node.inner().settings.open_network);
+        let network = Arc::clone(&self.node.inner().settings.open_network);
+        self.proxy = Proxy::new(network, self.streams.slots.clone());
+        self
+    }
+
+    /// Responds with status 307 and the owner's address instead of forwarding: for clients that can reach every node.
+    /// The address is that of [`service`](Self::service), or else the cluster port. Upgrades and gRPC calls are not
+    /// redirected, because their clients do not follow.
+    #[must_use]
+    pub const fn redirect(mut self) -> Self {
+        self.redirects = true;
         self
     }
 
@@ -233,33 +228,63 @@ impl OwnerLayer {
         }
     }
 
-    /// Forwards a request to the owner of `partition`. Looks for another owner while nothing was sent.
-    async fn forward(
-        &self,
+    /// Waits until a stream that was forwarded to `process` must end. The owner ends it sooner, unless it is cut off.
+    async fn abandoned(
+        self: Arc<Self>,
         partition: PartitionId,
-        head: &Parts,
-        body: Bytes,
-    ) -> Response<WholeBody> {
-        let headers = [(FORWARDED, self.node.node_id().to_string())];
+        process: Option<(RaftId, Incarnation)>,
+    ) -> &'static str {
+        let stopped = async {
+            // Most responses end sooner.
+            sleep(RETRY_PAUSE).await;
+            self.node.inner().local.stop.cancelled().await;
+        };
+        let reason = tokio::select! {
+            () = self.rerouted(partition, process) => "the owner of the key has changed",
+            () = stopped => "the forwarding node has stopped",
+        };
+        sleep(STREAM_GRACE).await;
+        reason
+    }
+
+    /// Forwards a request to the owner of `partition`. Looks for another owner while no handler has seen it.
+    async fn forward(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        mut head: Parts,
+        body: StreamedBody,
+    ) -> Response<Either<StreamedBody, WholeBody>> {
+        let is_grpc = is_grpc(&head.headers);
+        let refuse = |code, message: &dyn fmt::Display| {
+            self.refuse(is_grpc, code, message).map(Either::Right)
+        };
+        restore_uri(&mut head);
+        if self.redirects
+            && !is_grpc
+            && !proxy::can_upgrade(&head)
+            && let Some(redirect) = self.redirection(partition, &head)
+        {
+            return redirect.map(Either::Right);
+        }
+        let (client, me) = (client_address(&head), self.node.node_id().as_str());
+        let mut request = match self.proxy.prepare(head, body, client, me).await {
+            Ok(request) => request,
+            Err(problem) => return refuse(problem.code, &problem.message),
+        };
         let mut deadline = pin!(sleep(OWNER_TIMEOUT));
-        loop {
+        while request.can_retry() {
             let process = self.owning_process(partition);
             if let Some((_, address)) = self.owner(partition) {
-                let (request, rerouted) = ((head, body.clone()), self.rerouted(partition, process));
-                match forward_until(
-                    &self.client,
-                    &address,
-                    request,
-                    &headers,
-                    FORWARD_TIMEOUT,
-                    rerouted,
-                )
-                .await
-                {
-                    Ok(response) if !response.headers().contains_key(UNSEEN) => return response,
+                let rerouted = self.rerouted(partition, process);
+                match self.proxy.send(&address, &mut request, rerouted).await {
+                    Ok(response) if !response.headers().contains_key(UNSEEN) => {
+                        return response.map(|reply| self.relay(reply, partition, process));
+                    }
                     Err(error) if !matches!(error, HttpError::Unreachable { .. }) => {
-                        let is_grpc = is_grpc(&head.headers);
-                        return self.refuse(is_grpc, ProblemCode::OutcomeUnknown, &error);
+                        return match request.failure() {
+                            Some(problem) => refuse(problem.code, &problem.message),
+                            None => refuse(ProblemCode::OutcomeUnknown, &error),
+                        };
                     }
                     Ok(_) | Err(_) => {}
                 }
@@ -269,10 +294,50 @@ impl OwnerLayer {
                 }
             }
             tokio::select! {
-                () = &mut deadline => return self.misdirected(partition, is_grpc(&head.headers)),
+                () = &mut deadline => break,
                 () = sleep(RETRY_PAUSE) => {}
             }
         }
+        self.misdirected(partition, is_grpc).map(Either::Right)
+    }
+
+    /// Returns the body of a response from `process`, and relays an upgraded connection.
+    fn relay(
+        self: &Arc<Self>,
+        reply: Reply,
+        partition: PartitionId,
+        process: Option<(RaftId, Incarnation)>,
+    ) -> Either<StreamedBody, WholeBody> {
+        let abandoned = || Arc::clone(self).abandoned(partition, process);
+        match reply {
+            Reply::Whole(body) => Either::Right(body),
+            Reply::Stream(body) => Either::Left(proxy::until(body, abandoned())),
+            Reply::Upgrade(tunnel, slot) => {
+                let tunnel = tunnel.run().map(move |()| drop(slot));
+                self.streams.spawn_tunnel(tunnel, abandoned().map(drop));
+                Either::Right(WholeBody::default())
+            }
+        }
+    }
+
+    /// Returns a redirect to the owner of `partition`, if that is another node.
+    fn redirection(&self, partition: PartitionId, head: &Parts) -> Option<Response<WholeBody>> {
+        let (id, address) = self.owner(partition)?;
+        if id == self.node.node_id().as_str() {
+            return None;
+        }
+        let scheme = match (&self.service, &self.node.inner().security.credentials) {
+            // The client keeps the scheme with which it has reached this service.
+            (Some(_), _) => "",
+            (None, Some(_)) => "https:",
+            (None, None) => "http:",
+        };
+        let target = head.uri.path_and_query()?;
+        let location = HeaderValue::try_from(format!("{scheme}//{address}{target}")).ok()?;
+        let mut response = Response::new(WholeBody::default());
+        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+        response.headers_mut().insert(LOCATION, location);
+        Some(response)
     }
 
     /// Returns the response to a request that this node neither handles nor forwards.
@@ -308,15 +373,28 @@ impl OwnerLayer {
     }
 }
 
-/// Returns the client that forwards requests over `network`.
-fn client(network: &Arc<dyn Network>) -> HttpClient {
-    let mut limits = ClientLimits::default();
-    limits.response_bytes = BODY_MAX_BYTES;
-    if let Some(files) = network.open_file_limit() {
-        // The servers of the process may take more than half, and each other node has a pool.
-        limits.connections_per_address = limits.connections_per_address.min(files / 16);
+/// Restores the target with which the request arrived. A router removes the prefix of a nested service, and the owner's
+/// router will do that again.
+fn restore_uri(head: &mut Parts) {
+    #[cfg(feature = "axum")]
+    if let Some(axum::extract::OriginalUri(uri)) = head.extensions.remove() {
+        head.uri = uri;
     }
-    HttpClient::over(Arc::clone(network), limits)
+    if let Some(ReceivedUri(uri)) = head.extensions.remove() {
+        head.uri = uri;
+    }
+}
+
+/// Returns the address of the client of an axum server that provides it.
+#[cfg(feature = "axum")]
+fn client_address(head: &Parts) -> Option<IpAddr> {
+    let info = (head.extensions).get::<axum::extract::ConnectInfo<std::net::SocketAddr>>();
+    info.map(|it| it.0.ip())
+}
+
+#[cfg(not(feature = "axum"))]
+const fn client_address(_: &Parts) -> Option<IpAddr> {
+    None
 }
 
 impl<S> Layer<S> for OwnerLayer {
@@ -374,36 +452,81 @@ where
             };
             let partition = layer.node.partition(&key);
             let is_grpc = is_grpc(&head.headers);
+            let node = layer.node.inner();
             let mut waiting = Some((head, body));
             let guarded = layer.node.guard(partition, async |token| {
                 let (mut head, body) = waiting.take()?;
-                head.extensions.insert(OwnedKey(token));
-                Some(inner.call(Request::from_parts(head, body)).await)
+                head.extensions.insert(layer.streams.key(token));
+                let tunnel = match proxy::can_upgrade(&head) {
+                    true => Box::pin(proxy::intercept_upgrade(&mut head)).await,
+                    false => None,
+                };
+                let length = body.size_hint().upper();
+                let handling = inner.call(Request::from_parts(head, body));
+                let response = if length.is_some_and(|it| it <= BODY_MAX_BYTES as u64) {
+                    handling.await
+                } else {
+                    // The request is a stream, which must not outlive the ownership.
+                    tokio::select! {
+                        biased;
+                        response = handling => response,
+                        () = Box::pin(key::superseded(node, token)) => return None,
+                    }
+                };
+                Some(response.map(|response| {
+                    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                    let body = response.body();
+                    let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
+                    // A handover must not complete between the guard and the stream.
+                    let running =
+                        (is_upgraded || is_stream).then(|| node.ownership.guards.begin(&token));
+                    (
+                        response,
+                        tunnel.filter(|_| is_upgraded),
+                        running.map(|it| (token, it)),
+                    )
+                }))
             });
             let guarded = guarded.await;
             let response = match (guarded, waiting) {
-                (Ok(Some(response)), _) => return Ok(response?.map(Either::Left)),
+                (Ok(Some(handled)), _) => {
+                    let (response, tunnel, stream) = handled?;
+                    let Some((token, _running)) = stream else {
+                        return Ok(response.map(Either::Left));
+                    };
+                    let holding = key::hold(node, token);
+                    if let Some(tunnel) = tunnel {
+                        layer.streams.spawn_tunnel(tunnel.run(), holding);
+                        return Ok(response.map(Either::Left));
+                    }
+                    // In a task, because nothing polls the body while the client does not read.
+                    let mut holding = Task::spawn(holding);
+                    let end = async move {
+                        holding.join().await;
+                        "the ownership of the key has ended"
+                    };
+                    response.map(|it| Either::Left(proxy::until(body::erase::<S, B>(it), end)))
+                }
                 (_, None) => {
                     let message = "this node lost the partition while it handled the request";
-                    layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message)
+                    let refusal = layer.refuse(is_grpc, ProblemCode::OutcomeUnknown, &message);
+                    refusal.map(Either::Right)
                 }
-                // A server of the application may not send the trailers of gRPC over the connections between nodes.
+                // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
                 (_, Some((head, _)))
                     if head.headers.contains_key(FORWARDED)
                         || (layer.service.is_some() && is_grpc) =>
                 {
-                    layer.misdirected(partition, is_grpc)
+                    layer.misdirected(partition, is_grpc).map(Either::Right)
                 }
                 (_, Some((head, body))) => {
-                    match Limited::new(body, BODY_MAX_BYTES).collect().await {
-                        Ok(body) => {
-                            Box::pin(layer.forward(partition, &head, body.to_bytes())).await
-                        }
-                        Err(error) => layer.refuse(is_grpc, ProblemCode::BodyTooLarge, &error),
-                    }
+                    Box::pin(layer.forward(partition, head, proxy::streamed(body))).await
                 }
             };
-            Ok(response.map(Either::Right))
+            Ok(response.map(|it| match it {
+                Either::Left(stream) => body::restore::<S, B>(stream, is_grpc),
+                Either::Right(whole) => Either::Right(whole),
+            }))
         }
         .instrument(span)
         .boxed()
@@ -445,8 +568,8 @@ impl ClusterKit {
     ///
     /// Requests run on the async runtime that started the node, with their whole body, up to 16 MiB. Clients may use
     /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, HTTP/2 requires prior knowledge. The service can stream its
-    /// response, but it cannot respond before the request has ended, and cannot upgrade the connection. When the node
-    /// stops, responses are sent to their end; one that is idle for half a second is aborted.
+    /// response and upgrade the connection. For streamed requests, use [`Self::serve_streaming`]. When the node stops,
+    /// responses are sent to their end; one that is idle for half a second is aborted, and so are upgraded connections.
     pub fn serve<S, R>(&self, service: S)
     where
         S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
@@ -455,7 +578,27 @@ impl ClusterKit {
         R: Body<Data = Bytes> + Send + 'static,
         R::Error: Into<BodyError>,
     {
-        let handler = Arc::new(TowerHandler::new(service, BODY_MAX_BYTES));
+        self.set_handler(TowerHandler::new(service, BODY_MAX_BYTES));
+    }
+
+    /// Does the same as [`Self::serve`], but `service` gets each request at once and reads its body while it arrives:
+    /// for large uploads, and for gRPC calls that stream requests.
+    ///
+    /// The body has no size limit, so the service must set one. The extractors of axum and the messages of tonic have one
+    /// by default. Over HTTP/1.1, a body fails after 60 s without data, except that of a gRPC call.
+    pub fn serve_streaming<S, R>(&self, service: S)
+    where
+        S: Service<Request<StreamedBody>, Response = Response<R>> + Clone + Send + Sync + 'static,
+        S::Future: Send,
+        S::Error: fmt::Display + Send,
+        R: Body<Data = Bytes> + Send + 'static,
+        R::Error: Into<BodyError>,
+    {
+        self.set_handler(StreamingHandler::new(service));
+    }
+
+    fn set_handler(&self, handler: impl Handler) {
+        let handler = Arc::new(handler);
         let runtimes = self.inner().runtimes.clone();
         let program: Arc<dyn Handler> = Arc::new(OnAppRuntime { handler, runtimes });
         self.inner().program.store(Some(Arc::new(program)));
@@ -486,6 +629,14 @@ struct OnAppRuntime<H> {
 impl<H: Handler> Handler for OnAppRuntime<H> {
     fn accept(&self, head: &ServerRequest) -> Result<usize, Box<ServerResponse>> {
         self.handler.accept(head)
+    }
+
+    fn streams_body(&self, head: &ServerRequest) -> bool {
+        self.handler.streams_body(head)
+    }
+
+    fn refuse_body(&self, head: &ServerRequest, status: u16, message: &str) -> ServerResponse {
+        self.handler.refuse_body(head, status, message)
     }
 
     async fn handle(&self, request: ServerRequest) -> ServerResponse {

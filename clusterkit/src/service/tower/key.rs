@@ -1,0 +1,183 @@
+//! [`OwnedKey`], and what ties the streams of a handler to it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use clusterkit_core::id::{Epoch, PartitionId};
+use clusterkit_core::lease::OwnershipToken;
+use clusterkit_http::tower::proxy::StreamSlots;
+use futures_util::FutureExt;
+use futures_util::future::maybe_done;
+use tokio::time::sleep;
+
+use super::RETRY_PAUSE;
+use crate::member::inner::Inner;
+use crate::ownership::work::Owned;
+use crate::rt::tasks::TaskSet;
+
+/// How long a stream may go on after [`OwnedKey::releasing`]. New requests to the partition wait that long.
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The nodes of this process that have an `OwnerLayer`. An [`OwnedKey`] is `Copy`, so it finds its node here.
+static NODES: Mutex<Vec<Arc<Streams>>> = Mutex::new(Vec::new());
+
+/// The ownership of the key of a request, for its handler: see [`OwnerLayer`](super::OwnerLayer).
+///
+/// It is an extension of the request. With the feature `axum`, a handler can take it as an argument.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OwnedKey {
+    token: OwnershipToken,
+    /// [`Streams::number`] of the node.
+    node: u64,
+}
+
+impl OwnedKey {
+    /// Returns the partition of the key.
+    #[must_use]
+    pub const fn partition(&self) -> PartitionId {
+        self.token.partition()
+    }
+
+    /// Returns the epoch of the ownership. Storage that several nodes can write to refuses a write with a lower epoch
+    /// than it has seen.
+    #[must_use]
+    pub const fn epoch(&self) -> Epoch {
+        self.token.epoch()
+    }
+
+    /// Waits until another node wants to take over the partition, this node begins to shut down, or the ownership is
+    /// [`lost`](Self::lost). Before a planned change, a stream or an upgraded connection then has half a second to say
+    /// goodbye.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn releasing(self) {
+        if let Some(owned) = self.owned() {
+            tokio::select! {
+                () = owned.releasing() => {}
+                () = owned.lost() => {}
+            }
+        }
+    }
+
+    /// Waits until the ownership has ended, or its lease has expired. Streams and upgraded connections are aborted then.
+    /// Drop what this node keeps in memory about the key: another owner may change it.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn lost(self) {
+        if let Some(owned) = self.owned() {
+            owned.lost().await;
+        }
+    }
+
+    fn owned(self) -> Option<Owned> {
+        let nodes = lock(&NODES);
+        let node = nodes.iter().find(|it| it.number == self.node)?;
+        Some(Owned::new(node.inner.upgrade()?, self.token))
+    }
+}
+
+#[cfg(feature = "axum")]
+impl<S: Sync> axum_core::extract::FromRequestParts<S> for OwnedKey {
+    type Rejection = (http::StatusCode, &'static str);
+
+    async fn from_request_parts(
+        head: &mut http::request::Parts,
+        _: &S,
+    ) -> Result<Self, Self::Rejection> {
+        let missing = "this handler needs an `OwnedKey`: put its route behind an `OwnerLayer` that finds a key in the request\n";
+        let found = head.extensions.get().copied();
+        found.ok_or((http::StatusCode::INTERNAL_SERVER_ERROR, missing))
+    }
+}
+
+/// The streams of one node, which all its layers share.
+pub(super) struct Streams {
+    /// Unique in the process.
+    number: u64,
+    inner: Weak<Inner>,
+    pub(super) slots: StreamSlots,
+    /// They outlive their requests, and perhaps their service. Each ends when the node stops, at the latest.
+    tunnels: Mutex<TaskSet<()>>,
+}
+
+impl Streams {
+    pub(super) fn of(inner: &Arc<Inner>) -> Arc<Self> {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let weak = Arc::downgrade(inner);
+        let mut nodes = lock(&NODES);
+        nodes.retain(|it| it.inner.strong_count() > 0);
+        if let Some(known) = nodes.iter().find(|it| it.inner.ptr_eq(&weak)) {
+            return Arc::clone(known);
+        }
+        let streams = Arc::new(Self {
+            number: COUNT.fetch_add(1, Ordering::Relaxed),
+            inner: weak,
+            slots: StreamSlots::new(&*inner.settings.environment.network),
+            tunnels: Mutex::new(TaskSet::new()),
+        });
+        nodes.push(Arc::clone(&streams));
+        streams
+    }
+
+    pub(super) const fn key(&self, token: OwnershipToken) -> OwnedKey {
+        let node = self.number;
+        OwnedKey { token, node }
+    }
+
+    /// Runs `tunnel` until it or `end` completes.
+    pub(super) fn spawn_tunnel(
+        &self,
+        tunnel: impl Future<Output = ()> + Send + 'static,
+        end: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let mut tunnels = lock(&self.tunnels);
+        while let Some(Some(_)) = tunnels.join_next().now_or_never() {}
+        tunnels.spawn(async move {
+            tokio::select! {
+                biased;
+                () = end => {}
+                () = tunnel => {}
+            }
+        });
+    }
+}
+
+/// Returns a future that completes when a stream under `token` must end. From this call on, and until the future is
+/// dropped or completes, a planned change of the owner waits.
+pub(super) fn hold(inner: &Arc<Inner>, token: OwnershipToken) -> impl Future<Output = ()> + use<> {
+    // The lease may have been interrupted while the handler ran.
+    let token = inner.ownership.renew_ownership(&token).unwrap_or(token);
+    let inner = Arc::clone(inner);
+    let mut holding = Box::pin(maybe_done(async move {
+        // Fails only while the node stops, and nothing waits any more.
+        let _running = inner.ownership.guards.begin(&token);
+        // Most responses end sooner, and then cost no subscription to the topology.
+        sleep(RETRY_PAUSE).await;
+        let owned = Owned::new(Arc::clone(&inner), token);
+        tokio::select! {
+            () = owned.lost() => {}
+            () = owned.releasing().then(|()| sleep(GOODBYE_TIMEOUT)) => {}
+        }
+    }));
+    (&mut holding).now_or_never();
+    holding
+}
+
+/// Waits until a handler that began with `token` cannot succeed any more. Unlike a response, it may wait for a lease.
+pub(super) async fn superseded(inner: &Arc<Inner>, mut token: OwnershipToken) {
+    loop {
+        sleep(RETRY_PAUSE).await;
+        Owned::new(Arc::clone(inner), token).lost().await;
+        match inner.ownership.await_renewal(&token).await {
+            Ok(newer) => token = newer,
+            Err(_) => return,
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,600 @@
+//! `OwnerLayer` as a reverse proxy: streams, upgrades, the fidelity of requests, and the end of streams with the
+//! ownership. The client writes HTTP/1.1 itself, so that the tests see and stall every byte.
+
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::ws::{Message, WebSocketUpgrade};
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get, post};
+use bytes::Bytes;
+use clusterkit::net::{BoxStream, Destination, Expect, Network, TcpNetwork};
+use clusterkit::{
+    ClusterKit, Grant, Options, OwnedKey, OwnerLayer, Permission, Profile, StreamedBody,
+};
+use clusterkit_http::client::{HttpClient, HttpRequest};
+use clusterkit_http::http2::Http2Connection;
+use clusterkit_http::server::{Server, ServerLimits};
+use clusterkit_http::tower::{TowerHandler, forward};
+use clusterkit_tls::Secured;
+use futures_util::{StreamExt, stream};
+use http_body_util::BodyExt;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tower_layer::Layer;
+use tower_service::Service;
+
+use crate::support::{LIMIT, Nodes, wait_until};
+
+static CHUNK: [u8; 1 << 16] = [7; 1 << 16];
+
+/// The size of a large body.
+const LARGE: usize = 64 << 20;
+
+/// What may be on its way to a reader that stalls. Most of it is in the socket buffers of the two connections.
+const IN_FLIGHT_MAX: usize = 32 << 20;
+
+const UPGRADE: &str = "connection: keep-alive, Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
+    sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
+
+/// What the handlers share with the test.
+struct Probe {
+    /// Each upload waits for a permit before it reads.
+    may_read: Semaphore,
+    /// The bytes of large bodies that their senders have produced.
+    produced: AtomicUsize,
+    /// How many handlers have seen `lost`.
+    lost: AtomicUsize,
+}
+
+/// Two nodes. The first one owns `key`.
+struct Pair {
+    cluster: Nodes,
+    key: String,
+    probe: Arc<Probe>,
+    network: Arc<dyn Network>,
+    /// The application's own port of each node, on axum's server.
+    own_ports: Vec<String>,
+    _servers: JoinSet<io::Result<()>>,
+}
+
+impl Pair {
+    async fn start(is_secured: bool) -> Self {
+        let mut cluster = Nodes::none();
+        let steady = |it: Options| {
+            it.profile(Profile::Wan)
+                .partitions(4)
+                .handover_deadline(4 * LIMIT)
+        };
+        let first = |it| {
+            if is_secured {
+                steady(it).secure()
+            } else {
+                steady(it)
+            }
+        };
+        cluster.add("node-1", first).await.unwrap();
+        let token = is_secured.then(|| cluster.nodes[0].join_token().unwrap());
+        let second = |it| token.iter().fold(steady(it), |it, token| it.token(token));
+        cluster.add("node-2", second).await.unwrap();
+        cluster.settled().await;
+        let owner = &cluster.nodes[0];
+        let mut keys = (0..).map(|key: u32| key.to_string());
+        let is_owned =
+            |key: &String| owner.primary(owner.partition(key.as_bytes())).unwrap().id == "node-1";
+        let key = keys.find(is_owned).unwrap();
+
+        let mut network = TcpNetwork::shared();
+        if is_secured {
+            let grant = Grant::Use(Permission::Data);
+            let token = owner.admin().create_token(grant, "test").await.unwrap();
+            cluster.nodes[1].read_barrier().await.unwrap();
+            network = Arc::new(Secured::with_token(network, &token).unwrap());
+        }
+        let probe = Arc::new(Probe {
+            may_read: Semaphore::new(0),
+            produced: AtomicUsize::new(0),
+            lost: AtomicUsize::new(0),
+        });
+        let (mut own_ports, mut servers) = (Vec::new(), JoinSet::new());
+        for node in &cluster.nodes {
+            let app = application(node, &probe);
+            node.serve_streaming(app.clone());
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            own_ports.push(listener.local_addr().unwrap().to_string());
+            let app = app.into_make_service_with_connect_info::<SocketAddr>();
+            servers.spawn(axum::serve(listener, app).into_future());
+        }
+        Self {
+            cluster,
+            key,
+            probe,
+            network,
+            own_ports,
+            _servers: servers,
+        }
+    }
+
+    fn cluster_ports(&self) -> [&str; 2] {
+        [0, 1].map(|node| self.cluster.nodes[node].address())
+    }
+
+    /// Sends the head of a request such as `GET echo` to `address`.
+    async fn open(&self, address: &str, request: &str, headers: &str) -> Wire {
+        let (method, path) = request.split_once(' ').unwrap();
+        let (stream, _) = self.network.connect(&destination(address)).await.unwrap();
+        let mut wire = Wire(BufReader::new(stream));
+        let key = &self.key;
+        let head =
+            format!("{method} /api/{key}/{path} HTTP/1.1\r\nhost: shop.example\r\n{headers}\r\n");
+        wire.write(head.as_bytes()).await;
+        wire
+    }
+
+    /// Waits until the sender of a large body is blocked, and checks how much it has sent.
+    async fn assert_back_pressure(&self) {
+        let (mut last, mut unchanged) = (0, 0);
+        wait_until("the sender is blocked", || {
+            let produced = self.probe.produced.load(Ordering::SeqCst);
+            assert!(produced < IN_FLIGHT_MAX, "{produced} bytes are in flight");
+            unchanged = if produced == last { unchanged + 1 } else { 0 };
+            last = produced;
+            produced > 0 && unchanged > 40
+        })
+        .await;
+    }
+
+    /// Starts a gRPC call that echoes each chunk, over HTTP/2.
+    async fn call(&self, address: &str) -> (Http2Connection, mpsc::Sender<Bytes>, Body) {
+        let to = destination(address);
+        let mut connection = Http2Connection::open(&*self.network, &to).await.unwrap();
+        let (sender, mut chunks) = mpsc::channel::<Bytes>(1);
+        let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
+        let request = Request::post(format!("/api/{}/call", self.key))
+            .header("content-type", "application/grpc")
+            .body(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
+        let response = connection.call(request.unwrap()).await.unwrap();
+        (connection, sender, Body::new(response.into_body()))
+    }
+}
+
+fn destination(address: &str) -> Destination<'_> {
+    let (host, port) = address.split_once(':').unwrap();
+    let (port, expect) = (port.parse().unwrap(), Expect::Any);
+    Destination { host, port, expect }
+}
+
+fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
+    let layer = OwnerLayer::by_segment(node, 0);
+    let small = post(|_: Bytes| async {}).layer(DefaultBodyLimit::max(1_000));
+    let routes = Router::new()
+        .route("/{key}/echo", any(echo))
+        .route("/{key}/length", get("twelve bytes"))
+        .route("/{key}/small", small)
+        .route("/{key}/upload", post(upload))
+        .route("/{key}/download", get(download))
+        .route("/{key}/events", get(events))
+        .route("/{key}/socket", get(socket))
+        .route("/{key}/call", post(call))
+        .layer(layer.clone())
+        .route_service("/{key}/plain", layer.layer(Plain))
+        .route("/{key}/redirected", get("here").layer(layer.redirect()));
+    Router::new()
+        .nest("/api", routes)
+        .with_state(Arc::clone(probe))
+}
+
+/// Describes the request. The body has what must be the same on every node, the headers what a proxy changes.
+async fn echo(mut head: Parts, body: Body) -> Response {
+    let mut headers = HeaderMap::new();
+    for name in ["forwarded", "x-hop", "keep-alive"] {
+        let values = head.headers.get_all(name).iter();
+        let values: Vec<_> = values.map(|it| it.to_str().unwrap()).collect();
+        let seen = format!("seen-{name}").parse::<HeaderName>();
+        headers.insert(seen.unwrap(), values.join(", ").parse().unwrap());
+        head.headers.remove(name);
+    }
+    let lines = head.headers.iter().filter(|(name, _)| {
+        !["connection", "x-clusterkit-forwarded", "traceparent"].contains(&name.as_str())
+    });
+    let mut lines: Vec<_> = lines.collect();
+    lines.sort_by_key(|(name, _)| name.as_str());
+    for cookie in ["a=1", "b=2"] {
+        headers.append("set-cookie", HeaderValue::from_static(cookie));
+    }
+    let body = to_bytes(body, 1 << 20).await.unwrap();
+    let text = format!("{} {} {lines:?} {body:?}", head.method, head.uri);
+    (headers, text).into_response()
+}
+
+async fn upload(State(probe): State<Arc<Probe>>, body: Body) -> String {
+    probe.may_read.acquire().await.unwrap().forget();
+    let lengths = body.into_data_stream().map(|chunk| chunk.unwrap().len());
+    let length = lengths.fold(0, |sum, length| ready(sum + length)).await;
+    length.to_string()
+}
+
+async fn download(State(probe): State<Arc<Probe>>) -> Body {
+    Body::from_stream(stream::iter(0..LARGE / CHUNK.len()).map(move |_| {
+        probe.produced.fetch_add(CHUNK.len(), Ordering::SeqCst);
+        Ok::<_, Infallible>(&CHUNK[..])
+    }))
+}
+
+/// An endless stream that says goodbye, but does not end.
+async fn events(key: OwnedKey) -> Body {
+    let goodbye = stream::once(key.releasing()).map(|()| "goodbye\n");
+    let lines = stream::iter(["hello\n"])
+        .chain(goodbye)
+        .chain(stream::pending());
+    Body::from_stream(lines.map(Ok::<_, Infallible>))
+}
+
+/// Echoes one message, and keeps the socket open after the ownership.
+async fn socket(
+    State(probe): State<Arc<Probe>>,
+    key: OwnedKey,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    upgrade.on_upgrade(async move |mut socket| {
+        let message = socket.recv().await.unwrap().unwrap();
+        socket.send(message).await.unwrap();
+        key.releasing().await;
+        // Some clients have left.
+        let _ = socket.send(Message::text("goodbye\n")).await;
+        key.lost().await;
+        probe.lost.fetch_add(1, Ordering::SeqCst);
+        std::future::pending().await
+    })
+}
+
+/// Echoes a stream, and ends with trailers that it has not announced, as gRPC does.
+async fn call(body: Body) -> Response {
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", HeaderValue::from_static("0"));
+    trailers.insert("note", HeaderValue::from_static("a=b&c %"));
+    let body = Body::from_stream(body.into_data_stream()).with_trailers(ready(Some(Ok(trailers))));
+    ([("content-type", "application/grpc")], Body::new(body)).into_response()
+}
+
+/// A service with an endless response whose body is not axum's.
+#[derive(Clone)]
+struct Plain;
+
+impl Service<Request> for Plain {
+    type Response = Response<StreamedBody>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Request) -> Self::Future {
+        let lines = stream::iter([Ok::<_, Infallible>("hello\n")]).chain(stream::pending());
+        let body = Body::from_stream(lines).map_err(io::Error::other);
+        ready(Ok(Response::new(body.boxed_unsync())))
+    }
+}
+
+/// The client's end of a connection.
+struct Wire(BufReader<BoxStream>);
+
+impl Wire {
+    async fn write(&mut self, bytes: &[u8]) {
+        self.0.write_all(bytes).await.unwrap();
+        self.0.flush().await.unwrap();
+    }
+
+    /// Reads lines until one ends with `end`.
+    async fn read_until(&mut self, end: &str) -> String {
+        let mut text = Vec::new();
+        while !text.ends_with(end.as_bytes()) {
+            let read = timeout(LIMIT, self.0.read_until(b'\n', &mut text)).await;
+            assert_ne!(read.unwrap().unwrap(), 0, "{}", text.escape_ascii());
+        }
+        String::from_utf8_lossy(&text).into_owned()
+    }
+
+    async fn head(&mut self) -> String {
+        self.read_until("\r\n\r\n").await
+    }
+
+    /// Reads until the connection closes or breaks.
+    async fn rest(&mut self) -> String {
+        let mut rest = Vec::new();
+        let _ = timeout(LIMIT, self.0.read_to_end(&mut rest)).await.unwrap();
+        String::from_utf8_lossy(&rest).into_owned()
+    }
+
+    /// Completes a WebSocket handshake, and has a message echoed.
+    async fn greet(&mut self) {
+        let head = self.head().await;
+        assert!(head.starts_with("HTTP/1.1 101"), "{head}");
+        self.write(b"\x81\x86\0\0\0\0hello\n").await;
+        self.read_until("hello\n").await;
+    }
+}
+
+async fn trailers(body: &mut Body) -> HeaderMap {
+    let collected = timeout(LIMIT, body.collect()).await.unwrap().unwrap();
+    collected.trailers().unwrap().clone()
+}
+
+/// Uses each kind of stream through `address`.
+async fn check_streams(pair: &Pair, address: &str) {
+    pair.open(address, "GET socket", UPGRADE)
+        .await
+        .greet()
+        .await;
+    let mut events = pair.open(address, "GET events", "").await;
+    events.read_until("hello\n").await;
+
+    let (_connection, sender, mut echoed) = pair.call(address).await;
+    for text in ["ping", "pong"] {
+        sender.send(Bytes::from(text)).await.unwrap();
+        let frame = timeout(LIMIT, echoed.frame()).await.unwrap();
+        assert_eq!(frame.unwrap().unwrap().into_data().unwrap(), text);
+    }
+    drop(sender);
+    let trailers = trailers(&mut echoed).await;
+    assert_eq!(
+        (trailers.len(), &trailers["note"]),
+        (2, &HeaderValue::from_static("a=b&c %"))
+    );
+
+    pair.probe.produced.store(0, Ordering::SeqCst);
+    let headers = format!("content-length: {LARGE}\r\nconnection: close\r\n");
+    let mut upload = pair.open(address, "POST upload", &headers).await;
+    let sending = async {
+        for _ in 0..LARGE / CHUNK.len() {
+            upload.write(&CHUNK).await;
+            pair.probe.produced.fetch_add(CHUNK.len(), Ordering::SeqCst);
+        }
+    };
+    let stalling = async {
+        pair.assert_back_pressure().await;
+        pair.probe.may_read.add_permits(1);
+    };
+    tokio::join!(sending, stalling);
+    let response = upload.rest().await;
+    assert!(response.ends_with(&format!("\r\n{LARGE}")), "{response}");
+
+    pair.probe.produced.store(0, Ordering::SeqCst);
+    let mut download = pair
+        .open(address, "GET download", "connection: close\r\n")
+        .await;
+    pair.assert_back_pressure().await;
+    let received = tokio::io::copy_buf(&mut download.0, &mut tokio::io::sink()).await;
+    assert!(received.unwrap() > LARGE as u64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
+    let pair = Pair::start(false).await;
+    check_streams(&pair, pair.cluster_ports()[1]).await;
+
+    // The application's limit ends an upload that is still being sent.
+    let headers = format!("content-length: {LARGE}\r\n");
+    let upload = pair.open(&pair.own_ports[1], "POST small", &headers).await;
+    let (reader, mut writer) = tokio::io::split(upload.0);
+    let mut status = String::new();
+    let sending = async { while writer.write_all(&CHUNK).await.is_ok() {} };
+    let mut reader = BufReader::new(reader);
+    tokio::join!(sending, reader.read_line(&mut status))
+        .1
+        .unwrap();
+    assert!(status.starts_with("HTTP/1.1 413"), "{status}");
+
+    let [owner, other] = pair.cluster_ports();
+    let head = pair
+        .open(other, "GET redirected?a=b", "")
+        .await
+        .head()
+        .await;
+    let location = format!(
+        "location: http://{owner}/api/{}/redirected?a=b\r\n",
+        pair.key
+    );
+    assert!(
+        head.starts_with("HTTP/1.1 307") && head.contains(&location),
+        "{head}"
+    );
+    let head = pair.open(owner, "GET redirected", "").await.head().await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+    pair.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_and_upgrades_are_forwarded_under_tls() {
+    let pair = Pair::start(true).await;
+    check_streams(&pair, pair.cluster_ports()[1]).await;
+    pair.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_handler_and_the_client_see_the_same_on_every_node() {
+    let pair = Pair::start(false).await;
+    let chunked = format!("{:x}\r\n{}\r\n0\r\n\r\n", 100_000, "x".repeat(100_000));
+    let table = [
+        (200, "GET echo?a=%2F&a=+", "", ""),
+        (
+            200,
+            "GET echo",
+            "cookie: a\r\ncookie: b\r\nx-name: Zoë\r\n",
+            "",
+        ),
+        (200, "GET echo", "content-length: 4\r\n", "body"),
+        (200, "POST echo", "content-length: 0\r\n", ""),
+        (200, "PUT echo", "content-length: 4\r\n", "body"),
+        (
+            200,
+            "PATCH echo",
+            "transfer-encoding: chunked\r\n",
+            &chunked,
+        ),
+        (200, "PROPFIND echo", "depth: 1\r\n", ""),
+        (200, "OPTIONS echo", "origin: https://shop.example\r\n", ""),
+        (200, "HEAD length", "", ""),
+        (200, "HEAD events", "", ""),
+        (405, "DELETE length", "", ""),
+        (400, "GET socket", "", ""),
+    ];
+    let own_ports = [&*pair.own_ports[0], &*pair.own_ports[1]];
+    for (ports, proto) in [(pair.cluster_ports(), ";proto=http"), (own_ports, "")] {
+        for (status, request, headers, body) in table {
+            let mut responses = Vec::new();
+            for address in ports {
+                let headers = format!("connection: close\r\n{headers}");
+                let mut wire = pair.open(address, request, &headers).await;
+                wire.write(body.as_bytes()).await;
+                let head = wire.head().await;
+                assert!(
+                    head.starts_with(&format!("HTTP/1.1 {status}")),
+                    "{request}: {head}"
+                );
+                let differs = |line: &&str| line.starts_with("date:") || line.starts_with("seen-");
+                let mut lines: Vec<_> = head
+                    .lines()
+                    .filter(|it| !differs(it))
+                    .map(String::from)
+                    .collect();
+                lines.sort();
+                responses.push((lines, wire.rest().await));
+            }
+            assert_eq!(responses[0], responses[1], "{request}");
+        }
+        let headers = "connection: x-hop\r\nx-hop: 1\r\nkeep-alive: timeout=5\r\nforwarded: for=192.0.2.1\r\n";
+        let head = pair.open(ports[1], "GET echo", headers).await.head().await;
+        let forwarded = format!(
+            "seen-forwarded: for=192.0.2.1, for=127.0.0.1;host=\"shop.example\"{proto}\r\n"
+        );
+        for expected in [&forwarded, "seen-x-hop: \r\n", "seen-keep-alive: \r\n"] {
+            assert!(head.contains(expected), "{expected} is not in {head}");
+        }
+    }
+
+    // A node of an earlier release forwards with this function.
+    let request =
+        Request::post(format!("/api/{}/call", pair.key)).header("content-type", "application/grpc");
+    let (head, ()) = request.body(()).unwrap().into_parts();
+    let (client, marks) = (
+        HttpClient::default(),
+        [("x-clusterkit-forwarded", String::from("old"))],
+    );
+    let response = forward(
+        &client,
+        pair.cluster_ports()[0],
+        (&head, Bytes::from("ping")),
+        &marks,
+        LIMIT,
+    )
+    .await;
+    let mut body = Body::new(response.unwrap().into_body());
+    assert_eq!(trailers(&mut body).await["grpc-status"], "0");
+
+    // As an owner, it refuses the first attempt, and then responds with trailers in the head.
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let old = move |body: Bytes| async move {
+        match attempts.fetch_add(1, Ordering::SeqCst) % 2 {
+            0 => [("x-clusterkit-unseen", "1")].into_response(),
+            _ => ([("x-clusterkit-trailer-grpc-status", "0")], body).into_response(),
+        }
+    };
+    pair.cluster.nodes[0].serve(Router::new().fallback(old));
+    for length in [4, 200_000] {
+        let to = destination(pair.cluster_ports()[1]);
+        let mut connection = Http2Connection::open(&*pair.network, &to).await.unwrap();
+        let sent: Bytes = (0..=250).cycle().take(length).collect();
+        let request =
+            Request::post(format!("/api/{}/call", pair.key)).body(Body::from(sent.clone()));
+        let response = connection.call(request.unwrap()).await.unwrap();
+        let collected = response.into_body().collect().await.unwrap();
+        assert_eq!(collected.trailers().unwrap()["grpc-status"], "0");
+        assert_eq!(collected.to_bytes(), sent);
+    }
+    pair.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_and_upgraded_connections_end_with_the_ownership() {
+    let pair = Pair::start(false).await;
+    let (mut polite, mut silent, mut calls) = (Vec::new(), Vec::new(), Vec::new());
+    let own_ports = pair.own_ports.iter().map(String::as_str);
+    for address in own_ports.chain(pair.cluster_ports()) {
+        let mut socket = pair.open(address, "GET socket", UPGRADE).await;
+        socket.greet().await;
+        let mut events = pair.open(address, "GET events", "").await;
+        events.read_until("hello\n").await;
+        polite.extend([socket, events]);
+        let mut plain = pair.open(address, "GET plain", "").await;
+        plain.read_until("hello\n").await;
+        silent.push(plain);
+    }
+    for address in pair.cluster_ports() {
+        calls.push(pair.call(address).await);
+    }
+    // A client that does not read delays nothing either.
+    let _stalled = pair.open(&pair.own_ports[0], "GET download", "").await;
+    pair.assert_back_pressure().await;
+
+    let owner = &pair.cluster.nodes[0];
+    let handover = owner.admin().handover(owner.node_id(), false);
+    timeout(LIMIT, handover).await.unwrap().unwrap();
+    for wire in &mut polite {
+        wire.read_until("goodbye\n").await;
+    }
+    for wire in polite.iter_mut().chain(&mut silent) {
+        let rest = wire.rest().await;
+        assert!(!rest.ends_with("0\r\n\r\n"), "it looks complete");
+    }
+    for (_, _, body) in &mut calls {
+        assert_eq!(trailers(body).await["grpc-status"], "2");
+    }
+    let lost = || pair.probe.lost.load(Ordering::SeqCst);
+    wait_until("each socket's handler has seen `lost`", || lost() == 4).await;
+    pair.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_upgraded_connection_keeps_its_slot_until_the_server_stops() {
+    let echo = async |upgrade: WebSocketUpgrade| {
+        upgrade.on_upgrade(async |mut socket| {
+            while let Some(Ok(message)) = socket.recv().await {
+                socket.send(message).await.unwrap();
+            }
+        })
+    };
+    let handler = TowerHandler::new(Router::new().route("/", get(echo)), 0);
+    let mut limits = ServerLimits::default();
+    limits.connections = 1;
+    let server = Server::bind("127.0.0.1:0").await.unwrap();
+    let address = server.local_addr().to_string();
+    let server = server.serve(Arc::new(handler), limits);
+    let connected = TcpNetwork::shared().connect(&destination(&address)).await;
+    let mut socket = Wire(BufReader::new(connected.unwrap().0));
+    let head = format!("GET / HTTP/1.1\r\nhost: a\r\n{UPGRADE}\r\n");
+    socket.write(head.as_bytes()).await;
+    socket.greet().await;
+
+    // The refusal may be lost in a reset of the connection.
+    let refused = HttpClient::default()
+        .send(&address, HttpRequest::get("/"))
+        .await;
+    assert!(refused.ok().is_none_or(|it| it.status() == 503));
+    assert!(server.shutdown(LIMIT).await, "the limit was not needed");
+    assert_eq!(socket.rest().await, "");
+}
