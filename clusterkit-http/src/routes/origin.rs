@@ -11,12 +11,27 @@ use crate::api::{Problem, ProblemCode};
 use crate::server::Request;
 
 impl ClusterApi {
-    /// Refuses a change from a page that this node has not served.
+    /// Lets pages of `origins` change the cluster too: the dashboard behind a reverse proxy. Each is spelled as browsers
+    /// send it, such as `https://ops.example.com`.
+    #[must_use]
+    pub fn allow_origins(mut self, origins: Vec<String>) -> Self {
+        self.origins = origins;
+        self
+    }
+
+    /// Refuses a change from a page that this node has not served, unless its origin is allowed.
     pub(super) fn check_origin(&self, head: &Request) -> Result<(), Problem> {
         let Some(origin) = head.header("origin") else {
             return Ok(());
         };
         if matches!(head.method(), Method::Get | Method::Head) {
+            return Ok(());
+        }
+        if self
+            .origins
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(origin))
+        {
             return Ok(());
         }
         let site = origin.split_once("://").map(|(_, site)| site);
@@ -28,7 +43,9 @@ impl ClusterApi {
         if is_same && site.is_some_and(|site| self.is_own_name(host(site))) {
             return Ok(());
         }
-        let message = format!("a web page of `{origin}` may not change the cluster");
+        let message = format!(
+            "a web page of `{origin}` may not change the cluster; behind a reverse proxy, add it to the option `allow_origin` (CLUSTERKIT_ALLOWED_ORIGINS)"
+        );
         Err(Problem::new(ProblemCode::Forbidden, message))
     }
 

@@ -1,6 +1,8 @@
 //! The dashboard: `/ui/`. Its files are in the directory `ui`, without a build step.
+//!
+//! All its links and redirects are relative, so that it works under the path prefix of a reverse proxy.
 
-use crate::server::Response;
+use crate::server::{Request, Response};
 
 /// A file of the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +18,7 @@ const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-a
 /// Redirects a browser from `/` to the dashboard.
 pub(super) fn redirect_root(path: &str) -> Option<Response> {
     let is_root = path == "/" && !FILES.is_empty();
-    is_root.then(|| Response::text(307, "the dashboard is at /ui/\n").header("location", "/ui/"))
+    is_root.then(|| Response::text(307, "the dashboard is at /ui/\n").header("location", "ui/"))
 }
 
 #[cfg(feature = "dashboard")]
@@ -46,7 +48,12 @@ impl File {
         FILES.iter().find(|file| file.path == path).copied()
     }
 
-    pub(super) fn response(self) -> Response {
+    pub(super) fn response(self, request: &Request) -> Response {
+        if request.path() == "/ui" {
+            let query = request.target.query().map(|it| format!("?{it}"));
+            return Response::empty(307)
+                .header("location", format!("ui/{}", query.unwrap_or_default()));
+        }
         Response::text(200, self.text)
             .header("content-type", self.kind)
             .header("content-security-policy", POLICY)

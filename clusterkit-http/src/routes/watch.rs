@@ -65,8 +65,7 @@ impl ClusterApi {
             sends_deltas: prefers(request, "deltas"),
             ..self.open_watch(request, after, Encoding::Json)?
         };
-        Ok(Response::stream(200, EVENT_STREAM, topologies(watch))
-            .header("cache-control", "no-store"))
+        Ok(unbuffered(topologies(watch)))
     }
 
     /// Opens a watch with deltas for the sender of `head`, which has the epoch `after`.
@@ -158,8 +157,7 @@ impl ClusterApi {
                 ended: false,
                 _permit: self.watcher()?,
             };
-            return Ok(Response::stream(200, EVENT_STREAM, event_stream(feed))
-                .header("cache-control", "no-store"));
+            return Ok(unbuffered(event_stream(feed)));
         }
         let mut groups = EventDocument::groups(&events);
         let page: Vec<EventDocument> = groups
@@ -368,4 +366,11 @@ fn event(kind: &str, id: u64, data: &[u8]) -> Bytes {
     part.put_slice(data);
     part.put_slice(b"\n\n");
     part.freeze()
+}
+
+/// Returns a response with server-sent events that a reverse proxy neither caches nor buffers.
+fn unbuffered(events: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+    Response::stream(200, EVENT_STREAM, events)
+        .header("cache-control", "no-store")
+        .header("x-accel-buffering", "no")
 }

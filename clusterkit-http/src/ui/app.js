@@ -30,7 +30,7 @@ async function keep(step, interval) {
       seen = Date.now();
     } catch (error) {
       isLive = false;
-      if (error.status === 403 && location.protocol === "http:") return location.replace(`https://${location.host}/ui/${location.search}`);
+      if (error.status === 403 && location.protocol === "http:") return location.replace(`https://${location.host}${location.pathname}${location.search}`);
       if (needsToken(error)) await panels.askToken(error);
       show($("link"), `${error.status ? error.message : "This node is unreachable"}${seen ? `; as of ${time(seen)}` : ""}`);
       await pause(1000);

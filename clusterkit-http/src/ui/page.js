@@ -55,7 +55,8 @@ export async function call(method, path, { body, headers = {}, limit = 40_000 } 
   if (used) headers.authorization = `Bearer ${used}`;
   const signal = AbortSignal.timeout(limit);
   const text = body && JSON.stringify(body);
-  const response = await fetch(path, { method, body: text, signal, headers: { accept: "application/json", ...headers } });
+  // Relative to the page, which a reverse proxy may serve under a prefix.
+  const response = await fetch(`..${path}`, { method, body: text, signal, headers: { accept: "application/json", ...headers } });
   if (response.status === 304) return null;
   const document = await response.json().catch(() => ({}));
   if (!response.ok) throw Object.assign(new Refused(response.status, document), { token: used });

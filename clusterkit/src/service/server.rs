@@ -15,7 +15,8 @@ use crate::service::backend::NodeBackend;
 /// Starts to serve the endpoints of the node.
 pub(crate) fn serve(server: Server, inner: &Arc<Inner>) -> RunningServer {
     let backend = Arc::new(NodeBackend::new(Arc::clone(inner)));
-    let api = ClusterApi::new(backend, ApiLimits::default());
+    let api = ClusterApi::new(backend, ApiLimits::default())
+        .allow_origins(inner.settings.reception.origins.clone());
     #[cfg(feature = "grpc")]
     let api = api.grpc(inner.settings.reception.grpc);
     let handler = NodeHandler {

@@ -615,6 +615,7 @@ impl ClusterKit {
     pub fn endpoints(&self) -> Endpoints {
         let backend = NodeBackend::new(Arc::clone(self.inner())).without_app();
         let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
+        let api = api.allow_origins(self.inner().settings.reception.origins.clone());
         Endpoints::new(api, self.inner().local.stop.clone())
     }
 }
