@@ -29,7 +29,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{Either, Full};
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
@@ -258,7 +258,7 @@ impl OwnerLayer {
         let refuse = |code, message: &dyn fmt::Display| {
             self.refuse(is_grpc, code, message).map(Either::Right)
         };
-        restore_uri(&mut head);
+        restore_prefix(&mut head);
         if self.redirects
             && !is_grpc
             && !proxy::can_upgrade(&head)
@@ -373,14 +373,23 @@ impl OwnerLayer {
     }
 }
 
-/// Restores the target with which the request arrived. A router removes the prefix of a nested service, and the owner's
-/// router will do that again.
-fn restore_uri(head: &mut Parts) {
+/// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
+/// changes of the target stay, because a middleware may have changed the body with it.
+fn restore_prefix(head: &mut Parts) {
+    let received = head.extensions.remove().map(|ReceivedUri(uri)| uri);
     #[cfg(feature = "axum")]
-    if let Some(axum::extract::OriginalUri(uri)) = head.extensions.remove() {
-        head.uri = uri;
-    }
-    if let Some(ReceivedUri(uri)) = head.extensions.remove() {
+    let received =
+        received.or_else(|| (head.extensions.remove()).map(|axum::extract::OriginalUri(uri)| uri));
+    let path = head.uri.path();
+    let has_prefix = |it: &Uri| it.path() != path && (path == "/" || it.path().ends_with(path));
+    let Some(received) = received.filter(has_prefix) else {
+        return;
+    };
+    let query = head.uri.query().map(|it| format!("?{it}"));
+    let target = format!("{}{}", received.path(), query.unwrap_or_default());
+    let mut parts = head.uri.clone().into_parts();
+    parts.path_and_query = target.parse().ok().or(parts.path_and_query);
+    if let Ok(uri) = Uri::from_parts(parts) {
         head.uri = uri;
     }
 }

@@ -15,6 +15,7 @@ use axum::extract::ws::{Message, WebSocketUpgrade};
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use bytes::Bytes;
@@ -190,11 +191,24 @@ fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
         .route("/{key}/socket", get(socket))
         .route("/{key}/call", post(call))
         .layer(layer.clone())
+        .route(
+            "/{key}/rewritten",
+            any(echo).layer((map_request(rewrite), layer.clone())),
+        )
         .route_service("/{key}/plain", layer.layer(Plain))
         .route("/{key}/redirected", get("here").layer(layer.redirect()));
     Router::new()
         .nest("/api", routes)
         .with_state(Arc::clone(probe))
+}
+
+/// A middleware that moves a header into the query.
+async fn rewrite(mut request: Request) -> Request {
+    if let Some(query) = request.headers_mut().remove("x-query") {
+        let target = format!("{}?{}", request.uri().path(), query.to_str().unwrap());
+        *request.uri_mut() = target.parse().unwrap();
+    }
+    request
 }
 
 /// Describes the request. The body has what must be the same on every node, the headers what a proxy changes.
@@ -448,6 +462,7 @@ async fn the_handler_and_the_client_see_the_same_on_every_node() {
         ),
         (200, "PROPFIND echo", "depth: 1\r\n", ""),
         (200, "OPTIONS echo", "origin: https://shop.example\r\n", ""),
+        (200, "GET rewritten", "x-query: a=b\r\n", ""),
         (200, "HEAD length", "", ""),
         (200, "HEAD events", "", ""),
         (405, "DELETE length", "", ""),
