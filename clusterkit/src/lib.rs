@@ -96,7 +96,7 @@ pub use clusterkit_etcd as etcd;
 pub use clusterkit_http::metrics::Metric;
 pub use clusterkit_http::net;
 #[cfg(feature = "tower")]
-pub use clusterkit_http::tower::{Body, BodyError, Endpoints};
+pub use clusterkit_http::tower::{Body, BodyError, Endpoints, StreamedBody};
 pub use clusterkit_http::transport;
 pub use clusterkit_raft::{Execution, disk, engine, storage};
 pub use clusterkit_tls::{Token, TokenError};

@@ -91,6 +91,7 @@ const MIGRATED: &str = "after_its_migration";
 /// The tests that need etcd are those of modules with this name, and the integration tests of this package.
 const ETCD_MODULE: &str = "etcd::";
 const ETCD_PACKAGE: &str = "clusterkit-etcd";
+const NGINX_TEST: &str = "nginx::the_dashboard";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
 impl Step {
@@ -288,6 +289,10 @@ fn tests() -> anyhow::Result<()> {
     let mut skips = format!("-- --skip {OUTSIDE} --skip {MIGRATED}");
     if !has_etcd {
         skips += &format!(" --skip {ETCD_MODULE}");
+    }
+    if let Err(skipped) = needs("nginx -v") {
+        println!("skipping {NGINX_TEST}: {skipped}");
+        skips += &format!(" --skip {NGINX_TEST}");
     }
     if needs("cargo nextest --version").is_ok() {
         // Many tests wait for timeouts, so one test per core would leave cores idle.

@@ -15,7 +15,7 @@ const OURS: [(&str, &str); 3] = [
 const OTHERS: &str = r#"
 async-trait = "0.1"
 bytes = "1"
-axum = { version = "0.8", default-features = false, features = ["http1", "json", "tokio"] }
+axum = { version = "0.8", default-features = false, features = ["http1", "json", "tokio", "ws"] }
 clap = { version = "4", default-features = false, features = ["std", "derive"] }
 serde = { version = "1", features = ["derive"] }
 tokio = { version = "1", features = ["macros", "net", "rt-multi-thread"] }

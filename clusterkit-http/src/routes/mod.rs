@@ -107,6 +107,8 @@ pub struct ClusterApi {
     errors: AtomicU64,
     durations: Durations,
     rendered: Arc<Rendered>,
+    /// Further origins whose pages may change the cluster.
+    origins: Vec<String>,
     /// Whether the gRPC services for clients are served.
     #[cfg(feature = "grpc")]
     serves_grpc: bool,
@@ -146,6 +148,7 @@ impl ClusterApi {
             errors: AtomicU64::new(0),
             durations: Durations::of_requests(),
             rendered: Arc::default(),
+            origins: Vec::new(),
             #[cfg(feature = "grpc")]
             serves_grpc: false,
             #[cfg(feature = "grpc")]
@@ -274,7 +277,7 @@ impl ClusterApi {
             Endpoint::Join => self.join(request).await,
             Endpoint::Topology => self.topology(request),
             Endpoint::Status => self.status(),
-            Endpoint::Ui(file) => Ok(file.response()),
+            Endpoint::Ui(file) => Ok(file.response(request)),
             Endpoint::Watch => self.watch(request).await,
             Endpoint::Events => self.events(request),
             Endpoint::Members => self.members(),

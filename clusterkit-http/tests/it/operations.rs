@@ -278,10 +278,7 @@ async fn the_status_reports_cluster_health_and_quorum_loss() {
 async fn the_dashboard_has_every_file_that_it_names_and_runs_nothing_of_other_sites() {
     let served = Cluster::default().serve().await;
     let home = send(&served, HttpRequest::get("/")).await;
-    assert_eq!(
-        (home.status(), home.header("location")),
-        (307, Some("/ui/"))
-    );
+    assert_eq!((home.status(), home.header("location")), (307, Some("ui/")));
     let mut open = vec![String::from("/ui/")];
     let mut seen = std::collections::BTreeSet::new();
     while let Some(path) = open.pop() {

@@ -40,6 +40,17 @@ impl fmt::Debug for Owned {
 }
 
 impl Owned {
+    #[cfg(feature = "tower")]
+    pub(crate) const fn new(inner: Arc<Inner>, token: OwnershipToken) -> Self {
+        Self { inner, token }
+    }
+
+    /// Waits until work under this ownership may not continue.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn lost(&self) {
+        self.inner.ownership.lost(&self.token).await;
+    }
+
     /// Returns the partition.
     #[must_use]
     pub const fn partition(&self) -> PartitionId {

@@ -78,8 +78,8 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 ///   retries, for up to 5 s.
 /// - A request without a key runs where it arrives, without an [`OwnedKey`].
 ///
-/// With axum, turn on the feature `axum`. Without it, the layer cannot see a prefix that `nest` has removed on the
-/// application's own port.
+/// On the cluster port, the layer works under axum's `nest`. On the application's own port, see `keep_prefix` (feature
+/// `axum`).
 ///
 /// # Examples
 /// A counter for each name, on one port with the cluster. Any node accepts any request.
@@ -124,6 +124,8 @@ pub struct OwnerLayer {
     key: Arc<KeyOf>,
     service: Option<Arc<str>>,
     redirects: bool,
+    /// Whether the owner serves forwarded requests with the router of the application's own port.
+    keeps_prefix: bool,
     proxy: Proxy,
     streams: Arc<Streams>,
 }
@@ -162,6 +164,7 @@ impl OwnerLayer {
             key: Arc::new(key),
             service: None,
             redirects: false,
+            keeps_prefix: false,
             proxy: Proxy::new(network, streams.slots.clone()),
             streams,
         }
@@ -173,7 +176,7 @@ impl OwnerLayer {
     /// `UNAVAILABLE` and names the owner. A secured cluster does not encrypt these requests.
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
-        self.service = Some(Arc::from(name));
+        (self.service, self.keeps_prefix) = (Some(Arc::from(name)), true);
         let network = Arc::clone(&self.node.inner().settings.open_network);
         self.proxy = Proxy::new(network, self.streams.slots.clone());
         self
@@ -185,6 +188,16 @@ impl OwnerLayer {
     #[must_use]
     pub const fn redirect(mut self) -> Self {
         self.redirects = true;
+        self
+    }
+
+    /// Forwards a request from the application's own port with the prefix that axum's `nest` has removed: for applications
+    /// that serve the same router on the cluster port. By default, the cluster port gets the path that this layer sees.
+    /// [`service`](Self::service) implies it.
+    #[cfg(feature = "axum")]
+    #[must_use]
+    pub const fn keep_prefix(mut self) -> Self {
+        self.keeps_prefix = true;
         self
     }
 
@@ -258,7 +271,9 @@ impl OwnerLayer {
         let refuse = |code, message: &dyn fmt::Display| {
             self.refuse(is_grpc, code, message).map(Either::Right)
         };
-        restore_prefix(&mut head);
+        let received = head.extensions.remove().map(|ReceivedUri(uri)| uri);
+        let received = received.or_else(|| original_uri(&head).filter(|_| self.keeps_prefix));
+        restore_prefix(&mut head, received);
         if self.redirects
             && !is_grpc
             && !proxy::can_upgrade(&head)
@@ -375,11 +390,7 @@ impl OwnerLayer {
 
 /// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
 /// changes of the target stay, because a middleware may have changed the body with it.
-fn restore_prefix(head: &mut Parts) {
-    let received = head.extensions.remove().map(|ReceivedUri(uri)| uri);
-    #[cfg(feature = "axum")]
-    let received =
-        received.or_else(|| (head.extensions.remove()).map(|axum::extract::OriginalUri(uri)| uri));
+fn restore_prefix(head: &mut Parts, received: Option<Uri>) {
     let path = head.uri.path();
     let has_prefix = |it: &Uri| it.path() != path && (path == "/" || it.path().ends_with(path));
     let Some(received) = received.filter(has_prefix) else {
@@ -392,6 +403,18 @@ fn restore_prefix(head: &mut Parts) {
     if let Ok(uri) = Uri::from_parts(parts) {
         head.uri = uri;
     }
+}
+
+/// Returns the target with which a request has reached an axum router.
+#[cfg(feature = "axum")]
+fn original_uri(head: &Parts) -> Option<Uri> {
+    let original = head.extensions.get::<axum::extract::OriginalUri>();
+    original.map(|it| it.0.clone())
+}
+
+#[cfg(not(feature = "axum"))]
+const fn original_uri(_: &Parts) -> Option<Uri> {
+    None
 }
 
 /// Returns the address of the client of an axum server that provides it.

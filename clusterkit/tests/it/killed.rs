@@ -3,7 +3,7 @@
 //! The killed process runs this same test program. Its environment tells it to be the node.
 
 #[path = "../../../tests/child_process.rs"]
-mod child_process;
+pub(crate) mod child_process;
 
 use std::fs::{self, OpenOptions};
 use std::future::pending;

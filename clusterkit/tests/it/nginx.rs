@@ -1,4 +1,4 @@
-//! The dashboard and the event streams under a path prefix of a real nginx. Without nginx in `PATH`, the test is skipped.
+//! The dashboard and the event streams under a path prefix of a real nginx, from `PATH`.
 
 use std::net::TcpStream;
 use std::process::Command;
@@ -12,10 +12,6 @@ use crate::support::{LIMIT, options, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_dashboard_and_event_streams_work_under_a_prefix() {
-    if Command::new("nginx").arg("-v").output().is_err() {
-        eprintln!("skipped: nginx is not in PATH");
-        return;
-    }
     let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::any());
     let options = options("node-1", &dir.path().join("data"));
     let options = options.allow_origin(" HTTPS://Ops.example.com:443/cluster/ui/");

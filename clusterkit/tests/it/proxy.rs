@@ -179,7 +179,7 @@ fn destination(address: &str) -> Destination<'_> {
 }
 
 fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
-    let layer = OwnerLayer::by_segment(node, 0);
+    let layer = OwnerLayer::by_segment(node, 0).keep_prefix();
     let small = post(|_: Bytes| async {}).layer(DefaultBodyLimit::max(1_000));
     let routes = Router::new()
         .route("/{key}/echo", any(echo))

@@ -5,15 +5,46 @@ use std::sync::Arc;
 
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::security::Grant;
+use clusterkit_http::input;
 use clusterkit_raft::disk::{Directory, OsDirectory};
 use clusterkit_raft::storage::{Identity, RedbStorage, Storage, StorageError};
 use clusterkit_tls::Token;
 
 use super::Options;
-use super::settings::Protection;
+use super::settings::{Protection, Reception};
 
 /// The name under which the storage has the keys of a secured node.
 pub(crate) const KEYS: &str = "keys";
+
+impl Reception {
+    /// Returns these options with each origin spelled as browsers send it.
+    pub(super) fn validated(&self) -> Result<Self, ConfigError> {
+        let origins = self.origins.iter().map(|given| {
+            let limit = "http:// or https:// and a host, such as https://ops.example.com";
+            origin(given).ok_or_else(|| ConfigError::new("allow_origin", given, limit))
+        });
+        let origins = origins.collect::<Result<_, _>>()?;
+        Ok(Self {
+            origins,
+            ..self.clone()
+        })
+    }
+}
+
+/// Returns the origin of `url`: without its path and its default port.
+fn origin(url: &str) -> Option<String> {
+    let url = input::clean(url).to_ascii_lowercase();
+    let (scheme, rest) = url.split_once("://")?;
+    let default_port = match scheme {
+        "http" => ":80",
+        "https" => ":443",
+        _ => return None,
+    };
+    let site = rest.split('/').next()?;
+    let site = site.strip_suffix(default_port).unwrap_or(site);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
+    (!site.is_empty() && site.chars().all(is_allowed)).then(|| format!("{scheme}://{site}"))
+}
 
 impl Options {
     /// Secures the cluster that this node bootstraps: members and clients authenticate, and all traffic uses TLS.
@@ -64,6 +95,13 @@ impl Options {
     #[cfg(feature = "grpc")]
     pub fn grpc(mut self, on: bool) -> Self {
         self.reception.grpc = on;
+        self
+    }
+
+    /// Lets web pages of `origin`, such as `https://ops.example.com`, change the cluster: for the dashboard behind a
+    /// reverse proxy. By default, only pages from the node's own address may. Call it once for each origin.
+    pub fn allow_origin(mut self, origin: impl Into<String>) -> Self {
+        self.reception.origins.push(origin.into());
         self
     }
 

@@ -102,6 +102,8 @@ pub(crate) struct Reception {
     pub(crate) open_reads: bool,
     /// Whether the health and the metrics can also be read without encryption.
     pub(crate) plain_reads: bool,
+    /// Further origins whose pages may change the cluster.
+    pub(crate) origins: Vec<String>,
     /// The files with the certificate for clients, and its key.
     pub(crate) certificate: Option<(PathBuf, PathBuf)>,
     /// Whether the gRPC services for clients are served.

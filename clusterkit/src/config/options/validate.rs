@@ -146,7 +146,7 @@ impl Options {
             environment,
             protection,
             is_secured,
-            reception: self.reception.clone(),
+            reception: self.reception.validated()?,
         })
     }
 }

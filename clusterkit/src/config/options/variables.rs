@@ -215,6 +215,8 @@ variables! {
         |it, value| Options { is_guarded: value.is_true()?, ..it };
     "CLUSTERKIT_CERTIFICATE" "FILE,FILE" "Certificate for browsers and other clients of a secured node, and its key, in PEM",
         |it, value| value.pair().map(|(certificate, key)| it.certificate(certificate, key))?;
+    "CLUSTERKIT_ALLOWED_ORIGINS" "URL,.." "Origins under which a reverse proxy serves the dashboard",
+        |it, value| input::words(value.text).fold(it, Options::allow_origin);
     "CLUSTERKIT_OPEN_READS" "true|false" "Whether the state of a secured cluster can be read without a token",
         |it, value| if value.is_true()? { it.open_reads() } else { it };
     "CLUSTERKIT_PLAIN_READS" "true|false" "Whether the health and the metrics of a secured node can be read over plain HTTP",
