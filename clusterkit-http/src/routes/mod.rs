@@ -491,6 +491,16 @@ async fn abort_on_shutdown(request: &Request, is_application: bool, only_reads: 
 impl Handler for ClusterApi {
     fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
         let application = self.application(head.path());
+        // A forwarding node presents its own certificate, which grants far more than its client may do.
+        if application.is_none()
+            && head.header(headers::FORWARDED).is_some()
+            && matches!(head.caller().proof, crate::net::Proof::Key(_))
+        {
+            let message = "the cluster's paths take no requests that a node has forwarded";
+            let problem = Problem::new(ProblemCode::Forbidden, message);
+            self.count(problem.status());
+            return Err(Box::new(to_response(&problem)));
+        }
         let admitted = match &application {
             Some(_) => self.check_access(head, None).map(|()| 0),
             None => self.admit(head),

@@ -613,3 +613,30 @@ async fn an_upgraded_connection_keeps_its_slot_until_the_server_stops() {
     assert!(server.shutdown(LIMIT).await, "the limit was not needed");
     assert_eq!(socket.rest().await, "");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
+    let mut cluster = Nodes::none();
+    let first = |options: Options| options.partitions(8).secure();
+    cluster.add("node-1", first).await.unwrap();
+    let token = cluster.nodes[0].join_token().unwrap();
+    let second = |options: Options| options.token(&token);
+    cluster.add("node-2", second).await.unwrap();
+    cluster.settled().await;
+    let partition = cluster.nodes[0].partition(b"data");
+    let other = cluster.nodes.iter().find(|it| !it.is_primary(partition));
+    let other = other.unwrap();
+    // The layer also wraps the router's fallback, so it forwards every path.
+    let app = Router::new().layer(OwnerLayer::by_segment(other, 1));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let mut servers = JoinSet::new();
+    servers.spawn(axum::serve(listener, app).into_future());
+
+    let client = HttpClient::default();
+    let read = HttpRequest::get("/v1/data").within(LIMIT);
+    let refused = client.send(&address, read).await.unwrap();
+    assert_eq!(refused.status(), 403);
+    assert!(refused.problem().unwrap().message.contains("forwarded"));
+    cluster.stop().await;
+}
