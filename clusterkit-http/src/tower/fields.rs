@@ -11,8 +11,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, TE, TRAILER, TRANSFER_ENCODING,
-    UPGRADE,
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, FORWARDED, HeaderMap, HeaderName, HeaderValue, TE,
+    TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
 
@@ -26,7 +26,10 @@ const PACKED: &str = "x-clusterkit-trailers";
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
     let named = tokens(headers, &CONNECTION).filter_map(|it| HeaderName::try_from(it).ok());
     for name in named.collect::<Vec<_>>() {
-        if name != UPGRADE {
+        // A client must not shed its credentials, or what proxies in front have recorded about it.
+        let is_protected = [UPGRADE, AUTHORIZATION, FORWARDED].contains(&name)
+            || name.as_str().starts_with("x-forwarded-");
+        if !is_protected {
             headers.remove(name);
         }
     }
