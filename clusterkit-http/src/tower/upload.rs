@@ -121,7 +121,8 @@ impl Upload {
     }
 
     pub(super) fn can_replay(&self) -> bool {
-        self.recorder().is_none_or(|it| it.data.is_some())
+        self.recorder()
+            .is_none_or(|it| it.data.is_some() && it.failure.is_none())
     }
 
     /// Returns why the body could not be read.

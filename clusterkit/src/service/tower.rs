@@ -313,7 +313,10 @@ impl OwnerLayer {
                 () = sleep(RETRY_PAUSE) => {}
             }
         }
-        self.misdirected(partition, is_grpc).map(Either::Right)
+        match request.failure() {
+            Some(problem) => refuse(problem.code, &problem.message),
+            None => self.misdirected(partition, is_grpc).map(Either::Right),
+        }
     }
 
     /// Returns the body of a response from `process`, and relays an upgraded connection.
