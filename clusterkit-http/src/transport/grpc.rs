@@ -197,7 +197,10 @@ impl GrpcTransport {
         };
         let probe = self.call(&mut connection, to, RpcKind::Identify, Bytes::new());
         // A refusal with one of our codes also comes from the service.
-        let is_served = probe.await.is_ok_and(|response| {
+        // Without the service, the probe reaches the application, which may forward it and wait for an owner.
+        let limit = self.limits.connect_timeout.saturating_mul(OPEN_STEPS - 1);
+        let probed = timeout(limit, probe).await.ok().and_then(Result::ok);
+        let is_served = probed.is_some_and(|response| {
             response.header(GRPC_STATUS) == Some("0")
                 || status::problem(&response.headers).is_some()
         });
