@@ -99,10 +99,11 @@ impl<S: Store> Engine<S> {
         {
             first.remove();
         }
-        let has_failed = || {
-            self.store_failure.get().is_some()
-                || self.disk.as_ref().is_some_and(|it| it.failure().is_some())
-        };
+        // Nothing is applied any more, so a read could miss an acknowledged write.
+        let has_store_failed = self.store_failure.get().is_some();
+        local.is_restoring |= has_store_failed;
+        let has_failed =
+            || has_store_failed || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
             local.in_flight.clear();
         }

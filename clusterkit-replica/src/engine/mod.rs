@@ -511,9 +511,7 @@ impl<A> LocalPartition<A> {
     pub(crate) fn read_index(&self) -> Option<Position> {
         let applied = self.replica.applied();
         let seq = applied.seq.max(self.last_abandoned());
-        self.replica
-            .is_established()
-            .then_some(Position { seq, ..applied })
+        (self.replica.is_established() && !self.is_restoring).then_some(Position { seq, ..applied })
     }
 
     /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.
