@@ -21,6 +21,8 @@ pub(crate) struct Assignment {
     pub(super) promotable: Vec<RaftId>,
     /// The joining nodes and the members that catch up, each with its stage.
     pub(super) catching_up: BTreeMap<RaftId, StageId>,
+    /// Whether this node is one of them.
+    pub(super) is_catching_up: bool,
     /// The number of members, in sync or not.
     pub(crate) members: usize,
     /// The size of the ISR.
@@ -50,6 +52,7 @@ impl Assignment {
             is_primary: partition.primary == Some(me),
             is_assigned: partition.is_member(me) || catching_up.contains_key(&me),
             promotable: promotable.filter(|node| *node != me).collect(),
+            is_catching_up: catching_up.contains_key(&me),
             catching_up,
             members: partition.members().count(),
             in_sync: partition.in_sync().count(),

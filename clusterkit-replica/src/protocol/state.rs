@@ -183,7 +183,8 @@ impl ReplicaState {
 
     /// Drops the completed entries except for a tail, unless this is the primary: see [`Self::trim`].
     pub(crate) fn trim_as_follower(&mut self) {
-        if self.primary.is_none() {
+        // After a lost response, the primary sends committed entries again to a replica that catches up.
+        if self.primary.is_none() && !self.assignment.is_catching_up {
             self.log.trim(self.completed_seq(), self.replicas_on_node);
         }
     }

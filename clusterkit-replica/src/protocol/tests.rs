@@ -27,6 +27,7 @@ fn assignment(
         catching_up: catching_up
             .map(|&(node, stage)| (RaftId(node), StageId(stage)))
             .collect(),
+        is_catching_up: false,
         members: 3,
         in_sync: promotable.len() + 1,
         is_below_minimum: false,
@@ -467,4 +468,27 @@ fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
     assert!(other.is_admitted(stage, Epoch(2)));
     primary.set_assignment(assignment(2, true, &[2], &[]), WALL);
     assert!(apply(&mut primary).is_empty() && primary.is_established());
+}
+
+#[test]
+fn a_replica_that_catches_up_accepts_committed_entries_again() {
+    let mut primary = replica(assignment(1, true, &[2], &[]));
+    let mut second = replica(assignment(1, false, &[], &[]));
+    assert!(send(&mut primary, &mut second, 2));
+    for _ in 0..4 {
+        write(&mut primary, &[7; 100_000]);
+    }
+    let mut append = primary.next_append(P, RaftId(2), 1 << 20).unwrap();
+    append.commit = primary.last().seq;
+    second.set_assignment(
+        Assignment {
+            is_catching_up: true,
+            ..assignment(1, false, &[], &[])
+        },
+        WALL,
+    );
+    let first = second.handle_append(append.clone());
+    assert_eq!(apply(&mut second).len(), 4);
+    second.trim_as_follower();
+    assert_eq!(second.handle_append(append), first);
 }
