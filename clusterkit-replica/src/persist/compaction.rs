@@ -130,6 +130,15 @@ impl<S: Store> Engine<S> {
         if let Some(start) = self.start_at_kept(partition, usize::MAX) {
             return Ok(Some(start));
         }
+        // A no-op may have pushed `kept` out of the log, and the next operation brings it back. Until then, a snapshot of
+        // such a store could be larger than memory.
+        if self.store.keeps_snapshots() {
+            let kept = self.between_operations(partition, |_| (), |()| self.store.kept(partition));
+            let is_behind = self.peek(partition, |it| it.replica.last() > it.replica.applied());
+            if kept.flatten().is_some() && is_behind == Some(true) {
+                return Err("the position of the store is not in the log yet".into());
+            }
+        }
         let retain = |local: &mut LocalPartition<_>| {
             let applied = local.replica.applied();
             local.replica.retain_log_after(Some(applied.seq));
