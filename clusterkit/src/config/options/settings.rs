@@ -140,7 +140,7 @@ impl Settings {
         Arc::clone(&self.environment.network)
     }
 
-    /// Returns whether the node takes part only in a secured cluster: because of [`Options::secure`] or [`Options::token`], or
+    /// Returns whether the node takes part only in a secured cluster: because of `Options::secure` or `Options::token`, or
     /// because its data directory belongs to one. A directory that cannot be read counts as secured.
     #[must_use]
     pub const fn is_secured(&self) -> bool {
