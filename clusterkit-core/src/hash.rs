@@ -35,8 +35,6 @@ pub const PARTITION_FORMAT: &str = "partition-%d";
 /// The names on the wire, in text and in options are those of [`HashAlgorithm::as_str`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
-// A lookup branches on a plain tag, and need not decode a niche of `CustomHash` first.
-#[repr(u8)]
 pub enum HashAlgorithm {
     /// XXH3 with 64 bits and seed 0, reduced by multiply-shift. The default.
     #[default]

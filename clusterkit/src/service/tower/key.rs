@@ -26,7 +26,10 @@ static NODES: Mutex<Vec<Arc<Streams>>> = Mutex::new(Vec::new());
 ///
 /// It is an extension of the request. With the feature `axum`, a handler can take it as an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnedKey {
+pub struct OwnedKey(Held);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Held {
     token: OwnershipToken,
     /// [`Streams::number`] of the node.
     node: u64,
@@ -36,14 +39,14 @@ impl OwnedKey {
     /// Returns the partition of the key.
     #[must_use]
     pub const fn partition(&self) -> PartitionId {
-        self.token.partition()
+        self.0.token.partition()
     }
 
     /// Returns the epoch of the ownership. Storage that several nodes can write to refuses a write with a lower epoch
     /// than it has seen.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
-        self.token.epoch()
+        self.0.token.epoch()
     }
 
     /// Waits until another node wants to take over the partition, this node begins to shut down, or the ownership is
@@ -74,8 +77,8 @@ impl OwnedKey {
 
     fn owned(self) -> Option<Owned> {
         let nodes = lock(&NODES);
-        let node = nodes.iter().find(|it| it.number == self.node)?;
-        Some(Owned::new(node.inner.upgrade()?, self.token))
+        let node = nodes.iter().find(|it| it.number == self.0.node)?;
+        Some(Owned::new(node.inner.upgrade()?, self.0.token))
     }
 }
 
@@ -124,7 +127,7 @@ impl Streams {
 
     pub(super) const fn key(&self, token: OwnershipToken) -> OwnedKey {
         let node = self.number;
-        OwnedKey { token, node }
+        OwnedKey(Held { token, node })
     }
 
     /// Runs `tunnel` until it or `end` completes.
