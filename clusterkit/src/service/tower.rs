@@ -3,6 +3,8 @@
 
 mod body;
 mod key;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -126,6 +128,8 @@ pub struct OwnerLayer {
     redirects: bool,
     /// Whether the owner serves forwarded requests with the router of the application's own port.
     keeps_prefix: bool,
+    /// Whether a panic unwinds in this build.
+    unwinds: bool,
     proxy: Proxy,
     streams: Arc<Streams>,
 }
@@ -165,6 +169,7 @@ impl OwnerLayer {
             service: None,
             redirects: false,
             keeps_prefix: false,
+            unwinds: cfg!(panic = "unwind"),
             proxy: Proxy::new(network, streams.slots.clone()),
             streams,
         }
@@ -487,6 +492,8 @@ where
             };
             let partition = layer.node.partition(&key);
             let is_grpc = is_grpc(&head.headers);
+            // Whether the client can tell an aborted response of unknown length from a complete one.
+            let can_abort = layer.unwinds || is_grpc || body::is_axum::<S, B>();
             let node = layer.node.inner();
             let mut waiting = Some((head, body));
             let guarded = layer.node.guard(partition, async |token| {
@@ -513,8 +520,8 @@ where
                     let body = response.body();
                     let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
                     // A handover must not complete between the guard and the stream.
-                    let running =
-                        (is_upgraded || is_stream).then(|| node.ownership.guards.begin(&token));
+                    let running = (is_upgraded || (is_stream && can_abort))
+                        .then(|| node.ownership.guards.begin(&token));
                     (
                         response,
                         tunnel.filter(|_| is_upgraded),
@@ -555,7 +562,15 @@ where
                     layer.misdirected(partition, is_grpc).map(Either::Right)
                 }
                 (_, Some((head, body))) => {
-                    Box::pin(layer.forward(partition, head, proxy::streamed(body))).await
+                    let forwarding = layer.forward(partition, head, proxy::streamed(body));
+                    let response = Box::pin(forwarding).await;
+                    match can_abort {
+                        true => response,
+                        false => Box::pin(body::buffer(response)).await.unwrap_or_else(|it| {
+                            let refusal = layer.refuse(false, ProblemCode::OutcomeUnknown, &it);
+                            refusal.map(Either::Right)
+                        }),
+                    }
                 }
             };
             Ok(response.map(|it| match it {

@@ -1,12 +1,21 @@
 //! Puts a stream into the response type of [`ByOwner`](super::ByOwner): the body of the inner service, or a body without
 //! errors.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use clusterkit_http::tower::proxy::{streamed, without_errors};
 use clusterkit_http::tower::{Body, BodyError, StreamedBody, WholeBody};
 use http::{Request, Response};
-use http_body_util::Either;
+use http_body_util::{BodyExt, Either, Limited};
+use tokio::time::timeout;
 use tower_service::Service;
+
+/// The limits of a response that is buffered instead of streamed.
+const BUFFER_MAX_BYTES: usize = 16 << 20;
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Forwarded = Response<Either<StreamedBody, WholeBody>>;
 
 /// A response. `ByOwner` does not require that its body is `'static`. Named through the service, as [`BodyOf`], the
 /// compiler knows that it is.
@@ -26,6 +35,41 @@ where
     B: 'static,
 {
     streamed(body)
+}
+
+/// Returns whether the service responds with axum's body, which can carry any stream and its errors.
+pub(super) fn is_axum<S, B>() -> bool
+where
+    S: Service<Request<B>, Response: HasBody> + 'static,
+    B: 'static,
+{
+    #[cfg(feature = "axum")]
+    if std::any::TypeId::of::<BodyOf<S, B>>() == std::any::TypeId::of::<axum_core::body::Body>() {
+        return true;
+    }
+    false
+}
+
+/// Waits for the end of a response of unknown length, so that a failure can still become a status.
+pub(super) async fn buffer(response: Forwarded) -> Result<Forwarded, String> {
+    let (head, body) = response.into_parts();
+    let body = match body {
+        Either::Left(stream) if stream.size_hint().exact().is_none() => {
+            let whole = timeout(
+                BUFFER_TIMEOUT,
+                Limited::new(stream, BUFFER_MAX_BYTES).collect(),
+            );
+            let failed = |cause: BodyError| {
+                format!(
+                    "the owner's response did not end within 16 MiB and 30 s, the limits without streaming: {cause}"
+                )
+            };
+            let whole = whole.await.map_err(|it| failed(it.into()))?;
+            Either::Right(whole.map_err(failed)?.boxed_unsync())
+        }
+        body => body,
+    };
+    Ok(Response::from_parts(head, body))
 }
 
 /// Returns `body` in a form whose receiver notices an error.
