@@ -7,7 +7,7 @@
 mod external;
 mod membership;
 mod outcome;
-mod reminder;
+mod retries;
 mod settle;
 
 use std::sync::Arc;

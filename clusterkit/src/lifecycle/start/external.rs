@@ -9,14 +9,16 @@ use std::time::Duration;
 
 use clusterkit_core::command::Command;
 use clusterkit_core::id::{ClusterId, RaftId};
+use clusterkit_core::member::RETURN_LIMIT;
 use clusterkit_core::member::joining::{KNOWN_MAX, Next};
-use clusterkit_core::member::{RETURN_LIMIT, ROUND_PAUSE};
 use clusterkit_core::text::describe;
 use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
-use super::membership::{check_feature_level, found_ca, record_ca, start_driver, take_part};
+use super::membership::{
+    attach_control, check_feature_level, control_error, create_ca, record_ca, start_driver,
+};
 use super::outcome::Aborted;
-use super::reminder::Reminder;
+use super::retries::Retries;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member, save};
@@ -154,7 +156,7 @@ impl<'a> Entering<'a> {
     async fn bootstrap(&self) -> Result<Task<()>, Aborted> {
         let (inner, me) = (self.inner, RaftId::BOOTSTRAP);
         let cluster = ClusterId::from_bytes(inner.settings.environment.entropy.id());
-        found_ca(inner, cluster)?;
+        create_ca(inner, cluster)?;
         // Recorded first: after a crash, the next process finds out from the log whether this one was first.
         record_member(&inner.local, cluster, me)?;
         let bootstrap = Command::Bootstrap {
@@ -197,10 +199,7 @@ impl<'a> Entering<'a> {
             Err(JoinError::Timeout { attempts, .. }) if is_secured => attempts,
             Err(JoinError::Timeout { attempts, .. }) => {
                 match self.log.adopt(inner.local.spec.clone()).await {
-                    Ok(Some(me)) => {
-                        tracing::warn!("no member responds: this node has taken the cluster over");
-                        return Ok(me);
-                    }
+                    Ok(Some(me)) => return Ok(me),
                     Ok(None) => attempts,
                     Err(error) => [attempts, vec![describe(&error)]].concat(),
                 }
@@ -222,7 +221,7 @@ impl<'a> Entering<'a> {
         self.state.set_member(me);
         self.log.belongs(me);
         let (log, state) = (Arc::clone(&self.log), Arc::clone(&self.state));
-        take_part(self.inner, cluster, Control::External { log, state, me });
+        attach_control(self.inner, cluster, Control::External { log, state, me });
         Ok(())
     }
 }
@@ -250,41 +249,4 @@ fn context(inner: &Inner) -> EngineContext {
         context.state.set_key_hasher(own);
     }
     context
-}
-
-fn control_error(source: impl std::error::Error + Send + Sync + 'static) -> StartError {
-    StartError::Control {
-        source: Box::new(source),
-    }
-}
-
-/// The pauses between attempts, until the join timeout.
-struct Retries<'a> {
-    inner: &'a Inner,
-    reminder: Reminder,
-    backoff: Duration,
-}
-
-impl<'a> Retries<'a> {
-    fn new(inner: &'a Inner) -> Self {
-        Self {
-            inner,
-            reminder: Reminder::default(),
-            backoff: ROUND_PAUSE.0,
-        }
-    }
-
-    /// Reports `why` the node waits, and pauses. Returns false instead if the join timeout has expired. A node that
-    /// expects others has none.
-    async fn pause(&mut self, why: &str) -> bool {
-        let settings = &self.inner.settings;
-        let deadline = self.inner.local.started + settings.join_timeout;
-        if settings.expect <= 1 && self.inner.clock.now() >= deadline {
-            return false;
-        }
-        self.reminder.waits(self.inner, why);
-        tokio::time::sleep(self.backoff).await;
-        self.backoff = (self.backoff * 2).min(ROUND_PAUSE.1);
-        true
-    }
 }

@@ -4,6 +4,7 @@
 //! log and starting the driver; `settle.rs` continues from there.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,16 +12,14 @@ use clusterkit_core::command::Rejected;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::member::joining::Next;
-use clusterkit_core::member::{
-    IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT, ROUND_PAUSE,
-};
+use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT};
 use clusterkit_core::state::ClusterState;
 use clusterkit_raft::transport::Transport;
 use clusterkit_raft::{RaftControlPlane, RaftOptions, Rejoin, is_recovery_ordered, recover};
 use tokio::sync::mpsc;
 
 use super::outcome::{Aborted, abandon};
-use super::reminder::Reminder;
+use super::retries::Retries;
 use crate::config::address::HostPort;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
@@ -146,18 +145,11 @@ pub(super) async fn bootstrap_or_join(
             node: settings.id.clone(),
         }));
     }
-    let begun = inner.clock.now();
-    let mut reminder = Reminder::default();
-    let mut backoff = ROUND_PAUSE.0;
+    let mut retries = Retries::new(inner);
     let (mut admission, mut unverified) = (None, None::<String>);
     loop {
-        // A node that expects others waits for them without a timeout.
-        let left = match settings.expect {
-            0 | 1 => (begun + settings.join_timeout).saturating_since(inner.clock.now()),
-            _ => Duration::MAX,
-        };
         // The last round, too, should yield the reason for the failure, and not just a timeout.
-        let round = left.max(ROUND_TIMEOUT_MIN);
+        let round = retries.left().max(ROUND_TIMEOUT_MIN);
         let unreachable = inner
             .discovery
             .greet_all(IDENTIFY_LIMIT.min(round), &BTreeSet::new())
@@ -168,7 +160,7 @@ pub(super) async fn bootstrap_or_join(
             Next::Form => {
                 steps.ended("looking for a cluster");
                 let cluster = ClusterId::from_bytes(settings.environment.entropy.id());
-                found_ca(inner, cluster)?;
+                create_ca(inner, cluster)?;
                 record_member(&inner.local, cluster, RaftId::BOOTSTRAP)?;
                 open_control(inner, cluster, RaftId::BOOTSTRAP).await?;
                 bootstrap(inner).await?;
@@ -210,9 +202,7 @@ pub(super) async fn bootstrap_or_join(
             Next::Wait(why) => why,
             next => format!("{next:?}"),
         };
-        reminder.waits(inner, &why);
-        tokio::time::sleep(backoff.min(left)).await;
-        if left <= backoff {
+        if !retries.pause(&why).await {
             if let Some(reason) = unverified {
                 return Err(StartError::Join(JoinError::Unverified { reason }).into());
             }
@@ -224,7 +214,6 @@ pub(super) async fn bootstrap_or_join(
                 attempts,
             })));
         }
-        backoff = (backoff * 2).min(ROUND_PAUSE.1);
     }
 }
 
@@ -294,15 +283,13 @@ async fn open_control(
     options.wall_clock = Arc::new(WallOf(Arc::clone(&inner.clock)));
     let transport: Arc<dyn Transport> = Arc::<Routes>::clone(&inner.transport);
     let opened = RaftControlPlane::open(Arc::clone(&inner.local.storage), transport, options).await;
-    let control = opened.map_err(|source| StartError::Control {
-        source: Box::new(source),
-    })?;
-    take_part(inner, cluster, Control::Raft(Arc::new(control)));
+    let control = opened.map_err(control_error)?;
+    attach_control(inner, cluster, Control::Raft(Arc::new(control)));
     Ok(())
 }
 
 /// Gives the open control plane to the parts of the node.
-pub(super) fn take_part(inner: &Inner, cluster: ClusterId, control: Control) {
+pub(super) fn attach_control(inner: &Inner, cluster: ClusterId, control: Control) {
     let me = control.raft_id();
     if let Some(credentials) = &inner.security.credentials {
         credentials.follow(control.plane());
@@ -312,12 +299,12 @@ pub(super) fn take_part(inner: &Inner, cluster: ClusterId, control: Control) {
 }
 
 /// Creates the CA of the new `cluster`, if it is secured.
-pub(super) fn found_ca(inner: &Inner, cluster: ClusterId) -> Result<(), StartError> {
+pub(super) fn create_ca(inner: &Inner, cluster: ClusterId) -> Result<(), StartError> {
     if let Some(credentials) = &inner.security.credentials {
         let address = HostPort::parse("address", &inner.local.spec.address);
         let host = address.map_or_else(|_| String::from("localhost"), |it| it.host);
-        let founded = credentials.bootstrap(cluster, &[&host, "localhost"]);
-        founded.map_err(|source| StartError::Keys {
+        let created = credentials.bootstrap(cluster, &[&host, "localhost"]);
+        created.map_err(|source| StartError::Keys {
             source: Box::new(source),
         })?;
         inner.transport.reconnect();
@@ -333,16 +320,18 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
         .expect("invariant: `open_control` has opened Raft")
         .initialize(config, inner.local.spec.clone(), inner.clock.wall())
         .await;
-    formed.map_err(|source| StartError::Control {
-        source: Box::new(source),
-    })?;
+    formed.map_err(control_error)?;
     record_ca(inner).await
 }
 
 /// Records the CA and the first token in the log of a new cluster, if it is secured.
 pub(super) async fn record_ca(inner: &Inner) -> Result<(), StartError> {
-    let secured = inner.security.record_bootstrap().await;
-    secured.map_err(|reason| StartError::Control {
-        source: reason.into(),
-    })
+    let recorded = inner.security.record_bootstrap().await;
+    recorded.map_err(control_error)
+}
+
+pub(super) fn control_error(source: impl Into<Box<dyn Error + Send + Sync>>) -> StartError {
+    StartError::Control {
+        source: source.into(),
+    }
 }

@@ -8,7 +8,7 @@ use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};
 
 use super::outcome::{Aborted, abandon};
-use super::reminder::Reminder;
+use super::retries::Retries;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::save;
 use crate::lifecycle::join::{check_key_hasher, is_transient, refused};
@@ -80,7 +80,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
 /// Waits until the new cluster is final, which means that its nodes will not abandon it for another
 /// one. Returns at once unless a number of nodes is expected.
 async fn agree(inner: &Inner) -> Result<(), Aborted> {
-    let mut reminder = Reminder::default();
+    let mut retries = Retries::new(inner);
     let mut backoff = ROUND_PAUSE.0;
     while !inner.local.identity().settled {
         let is_alone = || {
@@ -106,7 +106,7 @@ async fn agree(inner: &Inner) -> Result<(), Aborted> {
                 }
                 inner.member.tell(Input::Admits(true)).await;
             }
-            Next::Wait(why) => reminder.waits(inner, &why),
+            Next::Wait(why) => retries.report(&why),
             next => tracing::debug!(?next, "waiting for the cluster to settle"),
         }
         tokio::time::sleep(backoff).await;
