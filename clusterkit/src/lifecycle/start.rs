@@ -108,7 +108,6 @@ async fn open(
             .check(&*storage, &settings.id, None)
             .map_err(at_storage)?;
     }
-    claim_for_control_plane(&*storage, identity.as_ref(), settings.control_plane_name())?;
     let credentials = Credentials::of(&settings, &storage, identity.as_ref())?;
     external_cert::load(&settings, credentials.as_deref()).map_err(StartError::Config)?;
     if let Some(credentials) = &credentials {
@@ -122,6 +121,7 @@ async fn open(
     let disk = identity.as_ref().map(|identity| identity.disk);
     let server = bind::bind(&settings, &*storage, disk).await?;
     let server = bind::add_peer_port(server, &settings, credentials.is_some()).await;
+    claim_for_control_plane(&*storage, identity.as_ref(), settings.control_plane_name())?;
     let mut identity = identity
         .unwrap_or_else(|| Identity::new(settings.id.clone(), DiskId::from_bytes(entropy.id())));
     let last = identity.active;
