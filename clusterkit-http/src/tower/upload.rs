@@ -245,3 +245,22 @@ fn problem(error: &io::Error) -> Problem {
 fn lock(recorder: &Mutex<Recorder>) -> MutexGuard<'_, Recorder> {
     recorder.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_upload_that_has_broken_is_not_sent_again() {
+        let beginning = Ok(Frame::data(Bytes::from(vec![7; 100_000])));
+        let frames = stream::iter([beginning, Err(io::Error::other("the client has gone"))]);
+        let upload = Upload::begin(StreamBody::new(frames).boxed_unsync()).await;
+        let upload = upload.unwrap();
+        assert!(upload.can_replay());
+        upload.replay().unwrap().collect().await.unwrap_err();
+        assert!(!upload.can_replay() && upload.failure().is_some());
+    }
+}
