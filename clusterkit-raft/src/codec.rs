@@ -8,7 +8,7 @@
 
 use std::error::Error;
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 /// The version byte in front of every frame.
@@ -96,18 +96,19 @@ pub fn encode<T: Serialize + ?Sized>(what: &'static str, value: &T) -> Result<Ve
 /// [`CodecError`] if `bytes` is not a valid record. Never panics, for any input.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     let mut rest = body(what, bytes, RECORD)?;
-    // This decoder copies no field names, but it cannot tell how many bytes are left. The one below explains an error.
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest);
-    if let Ok(value) = T::deserialize(&mut decoder)
-        && let Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) = bool::deserialize(&mut decoder)
-    {
-        return Ok(value);
-    }
-    let value = rmp_serde::from_read(&mut rest).map_err(|error| CodecError::Malformed {
+    let malformed = |error: rmp_serde::decode::Error| CodecError::Malformed {
         what,
         length: bytes.len(),
         source: Box::new(error),
-    })?;
+    };
+    // This decoder copies no field names, but it cannot tell how many bytes are left.
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest);
+    let value = T::deserialize(&mut decoder).map_err(malformed)?;
+    if let Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) = bool::deserialize(&mut decoder) {
+        return Ok(value);
+    }
+    // This one counts them. With `T` in place of `IgnoredAny`, binaries would have the code to decode each type twice.
+    let IgnoredAny = rmp_serde::from_read(&mut rest).map_err(malformed)?;
     whole(what, rest.len(), value)
 }
 
