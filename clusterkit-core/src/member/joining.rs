@@ -21,6 +21,7 @@
 //! So no cluster is bootstrapped while enough seeds are unreachable to have bootstrapped one.
 
 mod greeting;
+mod round;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -148,6 +149,14 @@ pub struct ClusterSearch {
     looked_at: BTreeSet<Arc<str>>,
     /// Addresses of other nodes that were known before this search.
     known: Vec<Arc<str>>,
+    /// Whether the node is about to join its first cluster, or has just joined it. Only then may a round be partial.
+    is_new: bool,
+    /// The number of rounds so far.
+    rounds: usize,
+    /// Whether this round is partial: see `round.rs`.
+    is_partial: bool,
+    /// The founders that other nodes have named, and that a round has contacted.
+    founders_asked: BTreeSet<Arc<str>>,
 }
 
 /// Another node, with its last greeting.
@@ -200,6 +209,10 @@ impl ClusterSearch {
             was_later: false,
             looked_at: BTreeSet::new(),
             known: Vec::new(),
+            is_new: cluster.is_none(),
+            rounds: 0,
+            is_partial: false,
+            founders_asked: BTreeSet::new(),
         }
     }
 
@@ -211,8 +224,9 @@ impl ClusterSearch {
         self
     }
 
-    /// Makes a member contact the addresses `known`, too, from the next round on.
+    /// Makes a member contact the addresses `known`, too, from the next round on. Its rounds are then full.
     pub fn look_at(&mut self, known: Vec<Arc<str>>) {
+        self.is_new = false;
         self.known = known;
     }
 
@@ -256,42 +270,6 @@ impl ClusterSearch {
         self.takes_part = true;
     }
 
-    /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of the
-    /// seeds. `may_be_more`: whether one of them is a host name that may resolve to more nodes
-    /// later.
-    pub fn begin_round(
-        &mut self,
-        seeds: &[Arc<str>],
-        may_be_more: bool,
-        now: Instant,
-    ) -> Vec<Arc<str>> {
-        (self.may_be_more, self.asked_at) = (may_be_more, now);
-        (self.refusal, self.other_name) = (None, None);
-        let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
-        self.seeds = seeds.iter().map(known).collect();
-        let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect();
-        for met in self
-            .met
-            .values()
-            .filter(|met| now.saturating_since(met.heard_at) < HOLD)
-        {
-            targets.insert(Arc::clone(&met.greeting.from.address));
-            let others = met
-                .greeting
-                .knows
-                .iter()
-                .map(|peer| Arc::clone(&peer.address));
-            targets.extend(others);
-        }
-        targets.extend(self.known.iter().cloned());
-        if let Some(peer) = &self.elsewhere {
-            targets.insert(Arc::clone(&peer.address));
-            self.looked_at.insert(Arc::clone(&peer.address));
-        }
-        targets.retain(|address| !self.own.contains(address));
-        targets.into_iter().collect()
-    }
-
     /// Returns the greeting for the node at the address `to`, or with `None` the response to a
     /// request.
     pub fn greet(&mut self, to: Option<&str>, now: Instant) -> Greeting {
@@ -320,6 +298,11 @@ impl ClusterSearch {
             .met
             .values()
             .filter(|met| !self.takes_part && now.saturating_since(met.heard_at) < SEEN);
+        // The backed node comes first, so that a truncated list still names it.
+        let backed = self.backs.map(|(disk, _)| disk);
+        let is_backed = |met: &&Met| Some(met.greeting.from.disk) == backed;
+        let first = met.clone().find(is_backed);
+        let met = first.into_iter().chain(met.filter(|met| !is_backed(met)));
         Greeting {
             from: self.me.clone(),
             number: self.greetings,
@@ -522,6 +505,9 @@ impl ClusterSearch {
                 |it| format!("node `{}` at {}", it.node, it.address),
             );
             return Next::Wait(format!("waiting for {name} to bootstrap the cluster"));
+        }
+        if self.is_partial {
+            return Next::Wait("not all known nodes have been contacted yet".into());
         }
         if !self.may_form() {
             return Next::Wait(

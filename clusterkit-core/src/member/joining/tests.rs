@@ -3,6 +3,7 @@
 
 extern crate std;
 
+mod large;
 mod outdated;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,118 @@
+//! Chooses the nodes that one round of discovery contacts.
+//!
+//! A full round contacts all seeds, and every node that other nodes have named. If all nodes did that, forming a
+//! cluster would take a quadratic number of greetings. But only the founder has to find and count the others. So a
+//! new node with a *guide*, which is the founder or a member, makes a partial round: it contacts the guide, a few
+//! seeds, and the founders that other nodes name. While its guide is silent, it makes full rounds.
+//!
+//! Invariant: no node bootstraps a cluster after a partial round.
+
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::{ClusterSearch, HOLD, MET_MAX, Met, Peer, SEEN, SearchState};
+use crate::id::RaftId;
+use crate::time::Instant;
+
+/// The number of seeds that every partial round contacts. A round with no more nodes than this is always full.
+const FANOUT: usize = 5;
+
+impl ClusterSearch {
+    /// Begins a round and returns the addresses to contact. `seeds` are the current addresses of the
+    /// seeds. `may_be_more`: whether one of them is a host name that may resolve to more nodes
+    /// later.
+    pub fn begin_round(
+        &mut self,
+        seeds: &[Arc<str>],
+        may_be_more: bool,
+        now: Instant,
+    ) -> Vec<Arc<str>> {
+        (self.may_be_more, self.asked_at) = (may_be_more, now);
+        (self.refusal, self.other_name) = (None, None);
+        let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
+        self.seeds = seeds.iter().map(known).collect();
+        let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect();
+        let met = self.met.values();
+        for met in met.filter(|met| now.saturating_since(met.heard_at) < HOLD) {
+            let peers = met.greeting.knows.iter().chain([&met.greeting.from]);
+            targets.extend(peers.map(|peer| Arc::clone(&peer.address)));
+        }
+        let may_be_partial = self.is_new && targets.len() > FANOUT;
+        let partial = may_be_partial.then(|| self.partial_round(now)).flatten();
+        self.is_partial = partial.is_some();
+        self.rounds += 1;
+        let mut targets = partial.unwrap_or(targets);
+        targets.extend(self.known.iter().cloned());
+        if let Some(peer) = &self.elsewhere {
+            targets.insert(Arc::clone(&peer.address));
+            self.looked_at.insert(Arc::clone(&peer.address));
+        }
+        targets.retain(|address| !self.own.contains(address));
+        targets.into_iter().collect()
+    }
+
+    /// Returns the addresses of a partial round, or `None` if the round must be full.
+    fn partial_round(&mut self, now: Instant) -> Option<BTreeSet<Arc<str>>> {
+        if self.forms {
+            return None;
+        }
+        let named = self.recently_met(now).filter_map(Met::founder);
+        let named = named.filter(|peer| peer.disk != self.me.disk);
+        let mut targets: BTreeSet<_> = named.map(|peer| Arc::clone(&peer.address)).collect();
+        // The first seeds, or a founder that was not asked yet, may turn out to be a guide.
+        let mut may_find_guide = self.rounds == 0;
+        for address in &targets {
+            let has_room = self.founders_asked.len() < MET_MAX;
+            may_find_guide |= has_room && self.founders_asked.insert(Arc::clone(address));
+        }
+        match self.guide(now) {
+            Some(guide) => drop(targets.insert(Arc::clone(&guide.address))),
+            None if may_find_guide => {}
+            None => return None,
+        }
+        // The other seeds take turns: one of them may know no other node.
+        let in_turn = self.rounds.checked_rem(self.seeds.len());
+        let in_turn = in_turn.and_then(|at| self.seeds.keys().nth(at));
+        targets.extend(self.seeds.keys().take(FANOUT).chain(in_turn).cloned());
+        Some(targets)
+    }
+
+    /// Returns a node that was heard recently, and that finds the other nodes on behalf of this one.
+    fn guide(&self, now: Instant) -> Option<&Peer> {
+        let backed = (!self.takes_part).then(|| self.founder(now));
+        let guides = |met: &&Met| {
+            let from = &met.greeting.from;
+            match met.greeting.standing {
+                SearchState::Member { settled } if self.takes_part => {
+                    met.greeting.cluster == self.cluster
+                        && (self.settled || settled || from.raft_id == Some(RaftId::BOOTSTRAP))
+                }
+                SearchState::Member { .. } => true,
+                SearchState::Looking { .. } => Some(from.disk) == backed,
+                SearchState::Returning => false,
+            }
+        };
+        let guide = self.recently_met(now).find(guides);
+        guide.map(|met| &met.greeting.from)
+    }
+
+    fn recently_met(&self, now: Instant) -> impl Iterator<Item = &Met> {
+        let met = self.met.values();
+        met.filter(move |met| now.saturating_since(met.heard_at) < SEEN)
+    }
+}
+
+impl Met {
+    /// Returns the other node that this one backs, or that has bootstrapped its cluster, while that is not settled.
+    fn founder(&self) -> Option<&Peer> {
+        let mut known = self.greeting.knows.iter();
+        match self.greeting.standing {
+            SearchState::Looking { backs, .. } => known.find(|peer| peer.disk == backs),
+            SearchState::Member { settled: false } => {
+                known.find(|peer| peer.raft_id == Some(RaftId::BOOTSTRAP))
+            }
+            SearchState::Member { settled: true } | SearchState::Returning => None,
+        }
+    }
+}
