@@ -13,6 +13,7 @@
 //! remaining events about it. Invariant: until these calls have ended, the cursor stays before the first dropped event.
 
 mod call;
+mod io;
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -28,6 +29,7 @@ use crate::state::{ClusterState, Dropped};
 use crate::time::{Instant, UnixMillis};
 
 pub use call::{Answers, Change, DueCall, EventsMissed, HookAnswer, HookKind};
+pub use io::{End, Figures, Limits};
 
 /// The maximum number of acknowledgements of all kinds in one [`Answers`].
 const ANSWERS_MAX: usize = 4_096;
@@ -41,36 +43,9 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// A stage in which the cluster waits for an acknowledgement from this node.
 pub type OpenStage = (PartitionId, StageId);
 
-/// The limits of the hooks of one node.
-#[derive(Clone, Copy, Debug)]
-#[allow(clippy::exhaustive_structs, reason = "two limits")]
-pub struct Limits {
-    /// How many hooks run concurrently.
-    pub at_once: usize,
-    /// How many events wait for their hooks; further ones stay in the replicated state.
-    pub queue: usize,
-}
-
 /// Identifies a call, to report its outcome with [`HookOrder::ended`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(Lane, u64);
-
-/// The outcome of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "the driver reports every end")]
-pub enum End {
-    /// The hook returned `Ok`.
-    Done,
-    /// The replica has caught up, and the primary of this epoch has admitted it.
-    Admitted(Epoch),
-    /// The hook has returned, and the application acknowledges later. The driver reports that as a second outcome of
-    /// the same call.
-    Later,
-    /// The hook failed.
-    Failed,
-    /// The driver has dropped the call, as requested by [`HookOutput::Cancel`].
-    Cancelled,
-}
 
 /// An action for the driver.
 #[derive(Clone, Debug)]
@@ -104,26 +79,6 @@ pub enum HookNote {
     Forgotten(EventSeq, HookKind),
     /// Events about nodes were dropped before their hooks could be called.
     Missed(EventsMissed),
-}
-
-/// Statistics of the hooks. Counters start with the process.
-#[doc(alias = "metrics", alias = "stats")]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(
-    clippy::exhaustive_structs,
-    reason = "the driver publishes every figure"
-)]
-pub struct Figures {
-    /// Events that wait for their hook, or whose hook runs.
-    pub queued: u64,
-    /// Hooks that run.
-    pub running: u64,
-    /// Stages that ended before their hook did.
-    pub superseded: u64,
-    /// Events in the ranges of [`EventsMissed`].
-    pub missed: u64,
-    /// Partitions whose hooks were called with the current state, because their events were dropped.
-    pub recalled: u64,
 }
 
 /// A sequence of events whose hooks are called one after the other.
@@ -210,9 +165,8 @@ pub struct HookOrder {
     taken: EventSeq,
     /// The events that are delivered again if this process ends now, each with the number of reasons.
     holding: BTreeMap<EventSeq, usize>,
-    /// Changes of partitions that wait for room, each with its event. Invariant: they belong to the last event
-    /// taken.
-    changes: VecDeque<(EventSeq, UnixMillis, PartitionChanged)>,
+    /// The last event taken while some of its partition changes wait for room, and the position of the first of them.
+    changes: Option<(Arc<Event>, usize)>,
     /// Events about nodes and the cluster that the state has dropped, and that wait for room here.
     others: VecDeque<Arc<Event>>,
     /// The partitions to recall, each with the first event that may have been dropped.
@@ -245,7 +199,7 @@ impl HookOrder {
             calls: 0,
             taken: cursor,
             holding: BTreeMap::new(),
-            changes: VecDeque::new(),
+            changes: None,
             others: VecDeque::new(),
             recall: BTreeMap::new(),
             rejoins: Vec::new(),
@@ -462,15 +416,12 @@ impl HookOrder {
         }
         if self.others.is_empty() && self.taken < state.last_event() {
             for event in state.events_after(self.taken).0 {
-                if !self.has_room() || !self.changes.is_empty() {
+                if !self.has_room() || self.changes.is_some() {
                     break;
                 }
                 self.taken = event.seq;
-                for change in event.kind.changes() {
-                    self.hold(event.seq);
-                    self.changes
-                        .push_back((event.seq, event.at, change.clone()));
-                }
+                self.hold(event.seq);
+                self.changes = Some((Arc::clone(&event), 0));
                 self.take_changes(&state);
                 self.take_event(&event, &state);
             }
@@ -490,12 +441,17 @@ impl HookOrder {
 
     /// Takes the waiting changes while there is room.
     fn take_changes(&mut self, state: &ClusterState) {
-        while self.has_room()
-            && let Some((seq, at, change)) = self.changes.pop_front()
-        {
-            self.take_change(seq, at, &change, state);
-            self.release(seq);
+        let Some((event, first)) = self.changes.take() else {
+            return;
+        };
+        for (at, change) in event.kind.changes().iter().enumerate().skip(first) {
+            if !self.has_room() {
+                self.changes = Some((Arc::clone(&event), at));
+                return;
+            }
+            self.take_change(event.seq, event.at, change, state);
         }
+        self.release(event.seq);
     }
 
     const fn has_room(&self) -> bool {
@@ -519,8 +475,12 @@ impl HookOrder {
             self.hold(event.seq);
             self.others.push_back(event);
         }
+        let has_hook = self.handles.contains(&HookKind::PartitionChange);
         for partition in dropped.partitions {
-            if !self.recall.contains_key(&partition) {
+            // Without a hook, only the stages of this node need an acknowledgement.
+            let record = self.state.partition(partition);
+            let matters = has_hook || record.is_some_and(|it| it.involves(self.me));
+            if matters && !self.recall.contains_key(&partition) {
                 self.hold(from);
                 self.recall.insert(partition, from);
             }
@@ -530,7 +490,7 @@ impl HookOrder {
     /// Recalls partitions from the state while there is room. A partition waits until all remaining events about
     /// it are taken, because they are older.
     fn recall(&mut self, state: &ClusterState) {
-        if !self.changes.is_empty() {
+        if self.changes.is_some() {
             return;
         }
         let taken = self.taken;
@@ -538,12 +498,11 @@ impl HookOrder {
             let partition = state.partition(id);
             partition.is_none_or(|partition| partition.last_event <= taken)
         };
-        let due = self.recall.iter().filter(|(id, _)| is_due(**id));
-        let due: Vec<(PartitionId, EventSeq)> = due.map(|(id, from)| (*id, *from)).collect();
-        for (id, from) in due {
-            if !self.has_room() {
-                return;
-            }
+        let mut next = PartitionId(0);
+        while self.has_room()
+            && let Some((&id, &from)) = self.recall.range(next..).find(|(id, _)| is_due(**id))
+        {
+            next = id;
             self.figures.recalled += 1;
             for change in state.present_changes(id) {
                 if change.target != self.me || !self.works_on((id, change.stage_id)) {
