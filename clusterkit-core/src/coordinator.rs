@@ -62,6 +62,10 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// copy data.
 const GATHER: Duration = Duration::from_secs(2);
 
+/// How long the first placement waits for nodes that it knows nothing about, for each 1,024 partitions, if the
+/// replication factor needs more nodes. That is a fraction of the time that moving the partitions to them would take.
+const GATHER_UNKNOWN: Duration = Duration::from_millis(64);
+
 /// The last health report of a node.
 #[derive(Clone, Debug)]
 struct Reported {
@@ -513,11 +517,17 @@ impl Coordinator {
         state: &ClusterState,
         now: Instant,
     ) -> Option<Instant> {
-        let until = *self.first_waited_at.get_or_insert(now) + GATHER;
-        let mut nodes = state.nodes();
-        let joins = nodes.any(|node| node.status == NodeStatus::Joining);
-        let waits = joins || activated(state) < self.hoped;
-        (waits && now < until).then_some(until)
+        let since = *self.first_waited_at.get_or_insert(now);
+        let (config, activated) = (state.config(), activated(state));
+        let joins = state.nodes().any(|node| node.status == NodeStatus::Joining);
+        let wait = if joins || activated < self.hoped {
+            GATHER
+        } else if self.expected <= 1 && activated < config.replication_factor as usize {
+            GATHER.min(GATHER_UNKNOWN * (config.partition_count / 1_024))
+        } else {
+            Duration::ZERO
+        };
+        Some(since + wait).filter(|&until| now < until)
     }
 }
 
