@@ -19,7 +19,10 @@ use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
 use crate::intent::Intent;
-use crate::level::{ELIGIBLE_REPLICAS, LINKS_RECORDED, OPERATORS_NAMED, STOPS_RESERVED};
+use crate::level::{
+    ACTIVATIONS_BATCHED, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, OPERATORS_NAMED,
+    STOPS_RESERVED,
+};
 use crate::node::NodeSpec;
 use crate::pause::Work;
 use crate::security::{Authority, Succession, TokenRecord};
@@ -458,6 +461,19 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
+    /// Does what [`Self::Activate`] does for several nodes, in one epoch. Ignores nodes that are not members.
+    ActivateAll {
+        /// The nodes.
+        nodes: Vec<RaftId>,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
+    /// Drops the partition changes of the newest event, if they exceed [`events_kept`](ClusterConfig::events_kept).
+    /// Otherwise they stay in memory and in snapshots until the next event.
+    CondenseEvents {
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -507,6 +523,8 @@ impl Command {
             | Self::Introduce { .. }
             | Self::EnforceMinInSync { .. }
             | Self::ExpireLinks { .. }
+            | Self::ActivateAll { .. }
+            | Self::CondenseEvents { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -565,6 +583,8 @@ impl Command {
             Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
             Self::ExpireLinks { .. } => LINKS_RECORDED,
             Self::ReserveStop { .. } => STOPS_RESERVED,
+            Self::ActivateAll { .. } => ACTIVATIONS_BATCHED,
+            Self::CondenseEvents { .. } => EVENTS_CONDENSED,
             Self::ReplaceAuthority { .. } | Self::DropAuthority { .. } | Self::Introduce { .. } => {
                 4
             }

@@ -389,6 +389,8 @@ impl Coordinator {
             self.plan(state, now, wall, &mut decision);
             self.plan_rescue(&rescue, state, (now, wall), &mut decision);
         }
+        self.deadlines
+            .condense_events(state, now, wall, &mut decision);
         decision.protected = self.protected;
         decision
     }
@@ -443,7 +445,9 @@ impl Coordinator {
         wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
-        let Some(plan) = state.plan() else { return };
+        let Some(plan) = state.shared_plan() else {
+            return;
+        };
         let is_current = state.plan_basis() == state.planned_basis();
         if !is_current && rescue.is_empty() {
             return;
@@ -459,7 +463,7 @@ impl Coordinator {
             .due(state, plan, &self.windows, may_copy, may_start);
         if !moves.is_empty() {
             decision.commands.push(Command::StartMoves {
-                plan: plan.id,
+                plan: plan.accepted().id,
                 moves,
                 at: wall,
             });
@@ -545,7 +549,7 @@ pub(crate) fn may_plan_roles(state: &ClusterState) -> bool {
     // While a node hands its roles over and no node is eligible as primary, the present primaries stay.
     let must_stay = nodes().any(|node| state.hands_over_primaries(node))
         && !nodes().any(|node| state.may_be_primary(node));
-    !state.is_paused(Work::Balance) && !must_stay && state.plan().is_none() && is_steady(state)
+    !state.is_paused(Work::Balance) && !must_stay && state.plan_id().is_none() && is_steady(state)
 }
 
 /// Returns whether every node is up and not stopping (evicted nodes do not count), every copy is in
@@ -607,7 +611,7 @@ fn migrating(
 ) -> Vec<(PartitionId, StageId)> {
     let open = state
         .partitions()
-        .unsettled()
+        .moving()
         .filter_map(|(id, partition)| match &partition.stage {
             Stage::Syncing(migration) if test(id, partition) => Some((id, migration.id)),
             Stage::Syncing(_) | Stage::Stable | Stage::Cleanup { .. } => None,

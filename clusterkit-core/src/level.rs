@@ -24,7 +24,7 @@ pub const LEVELS: &[(u32, &str)] = &[
     ),
     (
         5,
-        "the newest replica replaces a lost one, also if it is down; eligible replicas; broken links; reserved stops",
+        "the newest replica replaces a lost one, also if it is down; eligible replicas; broken links; reserved stops; batched activations; a large newest event is condensed",
     ),
 ];
 
@@ -48,6 +48,12 @@ pub(crate) const LINKS_RECORDED: u32 = 5;
 
 /// From this level on, a stop can be reserved.
 pub(crate) const STOPS_RESERVED: u32 = 5;
+
+/// From this level on, one command activates several nodes.
+pub(crate) const ACTIVATIONS_BATCHED: u32 = 5;
+
+/// From this level on, the newest event loses its partition changes if it has too many.
+pub(crate) const EVENTS_CONDENSED: u32 = 5;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

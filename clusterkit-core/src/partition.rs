@@ -190,6 +190,17 @@ impl Partition {
         }
     }
 
+    /// Returns the nodes that have a replica: the members, and the nodes that have not confirmed their release.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = RaftId> + '_ {
+        self.members().chain(self.leaving().iter().copied())
+    }
+
+    /// Returns the nodes that the partition [involves](Self::involves).
+    pub(crate) fn involved(&self) -> impl Iterator<Item = RaftId> + '_ {
+        let joining = self.joining().iter().map(|joining| joining.node);
+        self.holders().chain(joining)
+    }
+
     /// Returns the sources from which `node` can copy, the best first: its preferred source, then the other
     /// in-sync members in their order.
     #[must_use]

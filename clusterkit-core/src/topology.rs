@@ -4,6 +4,8 @@
 //! Every lookup is a few array reads without locks or allocations. Use one snapshot for several lookups
 //! whose results must be consistent.
 
+mod changes;
+
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -329,34 +331,6 @@ impl Topology {
             by_id,
             blocks,
         })
-    }
-
-    /// Returns a copy of this snapshot for `epoch` with new `nodes` and the changed `rows`. Returns `None` if
-    /// the set of nodes has changed.
-    pub(crate) fn with_rows<'a, B, J>(
-        &self,
-        epoch: Epoch,
-        nodes: Vec<Arc<Node>>,
-        rows: impl Iterator<Item = (PartitionId, RowSource<'a, B, J>)>,
-    ) -> Option<Self>
-    where
-        B: Iterator<Item = RaftId> + Clone,
-        J: Iterator<Item = RaftId>,
-    {
-        let ids = |node: &Arc<Node>| node.raft_id;
-        if !nodes.iter().map(ids).eq(self.nodes.iter().map(ids)) {
-            return None;
-        }
-        let mut next = Self {
-            epoch,
-            nodes,
-            ..self.clone()
-        };
-        for (id, row) in rows {
-            let block = Arc::make_mut(&mut next.blocks[id.index() / BLOCK]);
-            block.set(id.index() % BLOCK, row, &next.nodes).ok()?;
-        }
-        Some(next)
     }
 
     /// Returns the snapshot as seen by the member `raft_id`. `is_primary`, `is_replica` and `node_id` then

@@ -37,19 +37,13 @@ pub(crate) fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, P
     Ok(bytes.into())
 }
 
-/// Returns the total size of the keys and values of the custom data in `state`.
-pub(crate) fn data_bytes(state: &ClusterState) -> usize {
-    let entries = state.data_with_prefix("");
-    entries.map(|(key, it)| key.len() + it.value.len()).sum()
-}
-
 /// Checks that the custom data has room for a value of `value_bytes` under `key`. Returns the room before that write.
 pub(crate) fn check_quota(
     state: &ClusterState,
     key: &str,
     value_bytes: usize,
 ) -> Result<usize, Rejected> {
-    let before = data_bytes(state);
+    let before = state.data_bytes();
     let replaced = state.data(key).map_or(0, |it| key.len() + it.value.len());
     let after = before - replaced + key.len() + value_bytes;
     // Data written by a release without the quota may exceed it. Such data can still shrink.

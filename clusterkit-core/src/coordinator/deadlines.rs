@@ -1,6 +1,7 @@
 //! Deadlines of moves: a transfer that times out is cancelled and retried later, a cleanup that
 //! times out is closed without the acknowledgements of the former holders, and a primary that does not
-//! finish its work loses its role anyway. A broken link that is no longer reported expires.
+//! finish its work loses its role anyway. A broken link that is no longer reported expires, and so do the
+//! changes of a newest event that exceeds `events_kept`.
 //!
 //! The timeout of a transfer counts from its last reported progress. A transfer that keeps advancing is never
 //! cancelled, except by an operator.
@@ -19,7 +20,7 @@ use core::time::Duration;
 
 use super::decision::{BATCH, LeaderDecision};
 use crate::command::Command;
-use crate::id::{LogIndex, PartitionId, StageId};
+use crate::id::{EventSeq, LogIndex, PartitionId, StageId};
 use crate::partition::Stage;
 use crate::state::{CancelledMoves, ClusterState};
 use crate::time::{Instant, UnixMillis};
@@ -33,6 +34,9 @@ pub(crate) const RETRY_MAX: Duration = Duration::from_secs(600);
 /// How long a broken link stays in the state at least after its last report.
 const LINK_EXPIRY: Duration = Duration::from_millis(1_500);
 
+/// How long an event that exceeds `events_kept` stays complete, so that the hooks of all nodes can take it.
+const LARGE_EVENT_EXPIRY: Duration = Duration::from_secs(3);
+
 /// When this leader first saw each open stage, or last saw it advance.
 #[derive(Debug, Default)]
 pub(super) struct Deadlines {
@@ -42,6 +46,8 @@ pub(super) struct Deadlines {
     cancelled_moves: BTreeMap<PartitionId, (CancelledMoves, Instant)>,
     /// While there are broken links: a log index, and when the links expire that are not reported after it.
     links: Option<(LogIndex, Instant)>,
+    /// The last event that exceeded `events_kept`, and when its changes expire.
+    large_event: Option<(EventSeq, Instant)>,
 }
 
 /// Returns how long a move waits after it was cancelled `times` times in a row.
@@ -70,7 +76,7 @@ impl Deadlines {
         let copy = Duration::from_millis(config.copy_deadline_ms);
         let cleanup = Duration::from_millis(config.cleanup_deadline_ms);
         let (mut reverted, mut abandoned) = (Vec::new(), Vec::new());
-        for (id, partition) in state.partitions().unsettled() {
+        for (id, partition) in state.partitions().moving() {
             let mut is_over = |stage: StageId, limit: Duration| {
                 let due = self.open.get(&(id, stage)).map(|&since| since + limit);
                 match due {
@@ -147,6 +153,28 @@ impl Deadlines {
         }
     }
 
+    /// Proposes to drop the changes of the newest event once they have expired, if there are too many.
+    pub(super) fn condense_events(
+        &mut self,
+        state: &ClusterState,
+        now: Instant,
+        at: UnixMillis,
+        decision: &mut LeaderDecision,
+    ) {
+        let command = Command::CondenseEvents { at };
+        if !state.exceeds_events_kept() || command.needs_level() > state.feature_level() {
+            return;
+        }
+        let newest = state.last_event();
+        let known = self.large_event.filter(|(event, _)| *event == newest);
+        let due = known.map_or(now + LARGE_EVENT_EXPIRY, |(_, due)| due);
+        self.large_event = Some((newest, due));
+        match due <= now {
+            true => decision.commands.push(command),
+            false => decision.next = decision.next.min(due),
+        }
+    }
+
     /// Records that the copy of `partition` under `stage` advanced: its deadline counts from `now`.
     pub(super) fn advanced(&mut self, partition: PartitionId, stage: StageId, now: Instant) {
         if let Some(since) = self.open.get_mut(&(partition, stage)) {
@@ -176,7 +204,7 @@ impl Deadlines {
 
     fn watch(&mut self, state: &ClusterState, now: Instant) {
         let mut open = BTreeMap::new();
-        for (id, partition) in state.partitions().unsettled() {
+        for (id, partition) in state.partitions().moving() {
             let mut see = |stage: StageId| {
                 let since = self.open.get(&(id, stage)).copied().unwrap_or(now);
                 open.insert((id, stage), since);

@@ -2,6 +2,7 @@
 //!
 //! The detector says which nodes have missed their heartbeats. This module adds leases, limits and health reports.
 
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -11,6 +12,7 @@ use crate::command::Command;
 use crate::detector::Liveness;
 use crate::event::LeaveReason;
 use crate::id::RaftId;
+use crate::level::ACTIVATIONS_BATCHED;
 use crate::node::{Drain, Node, NodeStatus};
 use crate::pause::Work;
 use crate::state::ClusterState;
@@ -178,13 +180,14 @@ impl Coordinator {
         if self.protected || state.is_paused(Work::Repair) {
             return;
         }
-        let mut nodes = Vec::new();
+        let (mut nodes, mut urgent) = (Vec::new(), None);
         for node in state.nodes().filter(|node| !node.evicted) {
             let Some(due) = self.repair_due(state, node, wall) else {
                 continue;
             };
             // A node that stopped in good order gets the full delay, even if few copies remain.
-            let scarce = !state.is_stopping(node.raft_id) && is_scarce(state, node.raft_id);
+            let urgent = urgent.get_or_insert_with(|| members_of_scarce(state));
+            let scarce = !state.is_stopping(node.raft_id) && urgent.contains(&node.raft_id);
             if due <= now || scarce {
                 nodes.push(node.raft_id);
             } else {
@@ -276,6 +279,7 @@ impl Coordinator {
         wall: UnixMillis,
         decision: &mut LeaderDecision,
     ) {
+        let mut nodes = Vec::new();
         for node in state
             .nodes()
             .filter(|node| node.status == NodeStatus::Joining)
@@ -287,22 +291,27 @@ impl Coordinator {
                 self.applied.get(&node.raft_id).copied()
             };
             if caught_up.is_some_and(|applied| applied.0 >= node.raft_id.0) {
-                decision.commands.push(Command::Activate {
-                    node: node.raft_id,
-                    at: wall,
-                });
+                nodes.push(node.raft_id);
             }
+        }
+        let at = wall;
+        if nodes.len() > 1 && state.feature_level() >= ACTIVATIONS_BATCHED {
+            decision.commands.push(Command::ActivateAll { nodes, at });
+        } else {
+            let each = nodes.into_iter().map(|node| Command::Activate { node, at });
+            decision.commands.extend(each);
         }
     }
 }
 
-/// Returns whether a partition on the down node `node` has fewer usable in-sync replicas than
-/// `min_in_sync`, but at least one.
-fn is_scarce(state: &ClusterState, node: RaftId) -> bool {
-    let min = state.config().min_in_sync as usize;
-    state
-        .partitions()
-        .iter()
-        .filter(|partition| partition.is_member(node))
-        .any(|partition| (1..min).contains(&state.usable_replicas(partition)))
+/// Returns the members of the unsettled partitions that have fewer usable in-sync replicas than `min_in_sync`, but at
+/// least one. A partition with a member that is down is always unsettled.
+fn members_of_scarce(state: &ClusterState) -> BTreeSet<RaftId> {
+    let too_few = 1..state.config().min_in_sync as usize;
+    if too_few.is_empty() {
+        return BTreeSet::new();
+    }
+    let unsettled = state.partitions().unsettled().map(|(_, it)| it);
+    let scarce = unsettled.filter(|it| too_few.contains(&state.usable_replicas(it)));
+    scarce.flat_map(|partition| partition.members()).collect()
 }

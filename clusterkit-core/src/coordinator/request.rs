@@ -2,7 +2,7 @@
 //!
 //! `coordinator.rs` decides when a new plan is needed.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -256,10 +256,12 @@ pub(super) fn placement_node(node: &Node) -> PlacementNode {
 }
 
 fn trigger(state: &ClusterState) -> (PlanTrigger, Option<RaftId>) {
-    if state.partitions().iter().all(Partition::is_unplaced) {
+    if !state.is_placed() {
         return (PlanTrigger::Bootstrap, None);
     }
-    let holds = |node: &&Arc<Node>| state.holds_anything(node.raft_id);
+    let mut holders = BTreeSet::new();
+    holders.extend(state.partitions().iter().flat_map(Partition::involved));
+    let holds = |node: &&Arc<Node>| holders.contains(&node.raft_id);
     let find = |test: &dyn Fn(&Node) -> bool| {
         state
             .nodes()

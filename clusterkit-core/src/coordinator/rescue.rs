@@ -40,7 +40,7 @@ impl Rescue {
     /// Tells whether the plan in force gives each of the partitions enough live members.
     fn is_planned(&self, state: &ClusterState) -> bool {
         self.partitions.iter().all(|id| {
-            let row = state.plan().and_then(|plan| plan.targets.get(id));
+            let row = state.target(*id);
             row.zip(state.partition(*id))
                 .is_some_and(|(row, partition)| {
                     let is_new = |node: &&RaftId| !partition.is_member(**node);

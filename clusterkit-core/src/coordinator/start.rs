@@ -18,14 +18,15 @@ use crate::id::{PartitionId, PlanId, RaftId};
 use crate::partition::Partition;
 use crate::placement::{PlacementInput, Rows, plan_steps};
 use crate::planted;
-use crate::state::{ActivePlan, ClusterState};
+use crate::state::{ClusterState, Plan};
 
 /// The moves of one plan in the order in which they should begin.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
     /// The plan and the digest of the nodes for which the order was made.
     made_for: Option<(PlanId, u64)>,
-    order: Vec<PartitionId>,
+    /// The partitions, each with whether its move needed a transfer at that time.
+    order: Vec<(PartitionId, bool)>,
 }
 
 impl Agenda {
@@ -34,53 +35,55 @@ impl Agenda {
     pub(super) fn due(
         &mut self,
         state: &ClusterState,
-        plan: &ActivePlan,
+        plan: &Plan,
         windows: &Windows,
         may_copy: impl Fn(PartitionId) -> bool,
         may_start: impl Fn(PartitionId) -> bool,
     ) -> Vec<MoveStart> {
-        let current = Some((plan.id, nodes_digest(state)));
+        let current = Some((plan.accepted().id, nodes_digest(state)));
         if self.made_for != current {
-            self.order = order(state, plan);
+            let transfers = |id: PartitionId| {
+                let rows = plan.targets().get(&id).zip(state.partition(id));
+                rows.is_some_and(|(row, it)| row.iter().any(|&node| !it.is_member(node)))
+            };
+            let order = order(state, plan).into_iter();
+            self.order = order.map(|id| (id, transfers(id))).collect();
             self.made_for = current;
         }
-        if self.order.len() > plan.targets.len() {
-            // The state drops targets that are reached; they never come back in the same plan.
-            self.order.retain(|id| plan.targets.contains_key(id));
-        }
         // Computed only when a move can start, which is rare.
-        let mut load = None;
+        let mut load: Option<Load<'_>> = None;
         let mut moves = Vec::new();
         let held = state.paused_partitions();
         planted!(IgnorePause => let held = Vec::new());
         let held = |id: PartitionId| held.binary_search_by_key(&id, |&(held, _)| held).is_ok();
-        for &id in self.order.iter().filter(|&&id| !held(id) && may_start(id)) {
-            let (Some(row), Some(partition)) = (plan.targets.get(&id), state.partition(id)) else {
-                continue;
+        self.order.retain(|&(id, transfers)| {
+            let is_full = load.as_ref().is_some_and(Load::is_full);
+            if moves.len() == BATCH || (transfers && is_full) {
+                return true;
+            }
+            let (Some(row), Some(partition)) = (plan.targets().get(&id), state.partition(id))
+            else {
+                // The state drops targets that are reached; they never come back in the same plan.
+                return false;
             };
-            if !state.can_start_move(id, row) {
-                continue;
+            if held(id) || !may_start(id) || !state.can_start_move(id, row) {
+                return true;
             }
             let newcomers = row
                 .iter()
                 .copied()
                 .filter(|&node| !partition.is_member(node));
             let newcomers: Vec<RaftId> = newcomers.collect();
-            if !newcomers.is_empty() && !may_copy(id) {
-                continue;
+            if newcomers.is_empty() || may_copy(id) {
+                let load = load.get_or_insert_with(|| Load::new(state, windows));
+                let sources = load.take_on(state, partition, row, &newcomers);
+                moves.extend(sources.map(|sources| MoveStart {
+                    partition: id,
+                    sources,
+                }));
             }
-            let load = load.get_or_insert_with(|| Load::new(state, windows));
-            let Some(sources) = load.take_on(state, partition, row, &newcomers) else {
-                continue;
-            };
-            moves.push(MoveStart {
-                partition: id,
-                sources,
-            });
-            if moves.len() == BATCH {
-                break;
-            }
-        }
+            true
+        });
         moves
     }
 }
@@ -106,7 +109,7 @@ impl<'a> Load<'a> {
             served: BTreeMap::new(),
             per_node: config.moves_per_node,
         };
-        for (_, partition) in state.partitions().unsettled() {
+        for (_, partition) in state.partitions().moving() {
             // Joining nodes that are in sync do not copy.
             for joining in partition.joining().iter().filter(|joining| !joining.synced) {
                 let mut sources = partition.sources(joining.node).into_iter();
@@ -117,6 +120,11 @@ impl<'a> Load<'a> {
             }
         }
         load
+    }
+
+    /// Returns whether the cluster has no room for another transfer.
+    const fn is_full(&self) -> bool {
+        self.moves >= self.moves_max
     }
 
     /// Returns how many copies `node` may receive, and how many it may serve.
@@ -138,7 +146,7 @@ impl<'a> Load<'a> {
         }
         let busy = |counts: &BTreeMap<RaftId, u32>, node| counts.get(&node).copied().unwrap_or(0);
         let room = |&node: &RaftId| busy(&self.received, node) < self.limit(node);
-        if self.moves >= self.moves_max || !newcomers.iter().all(room) {
+        if self.is_full() || !newcomers.iter().all(room) {
             return None;
         }
         let mut holders: Vec<RaftId> = partition.in_sync().collect();
@@ -181,12 +189,12 @@ fn nodes_digest(state: &ClusterState) -> u64 {
 }
 
 /// Returns the partitions of `plan`, most urgent first.
-fn order(state: &ClusterState, plan: &ActivePlan) -> Vec<PartitionId> {
+fn order(state: &ClusterState, plan: &Plan) -> Vec<PartitionId> {
     let seats = Seats::of(state);
     let (mut current, mut target, mut home) = (Rows::new(), Rows::new(), Rows::new());
     for (id, partition) in state.partitions_by_id() {
         seats.push_members(&mut current, partition, |_| true);
-        match plan.targets.get(&id) {
+        match plan.targets().get(&id) {
             Some(row) => seats.push(&mut target, row.iter().copied()),
             None => target.push(current.row(id.index())),
         }
@@ -205,11 +213,12 @@ fn order(state: &ClusterState, plan: &ActivePlan) -> Vec<PartitionId> {
     let mut order: Vec<PartitionId> = Vec::new();
     for step in steps {
         let id = PartitionId(step.partition);
-        if plan.targets.contains_key(&id) && seen.insert(id) {
+        if plan.targets().get(&id).is_some() && seen.insert(id) {
             order.push(id);
         }
     }
     // A row that changes only the order of its nodes has no step and copies nothing.
-    order.extend(plan.targets.keys().filter(|&&id| !seen.contains(&id)));
+    let all = plan.targets().iter().map(|(&id, _)| id);
+    order.extend(all.filter(|id| !seen.contains(id)));
     order
 }

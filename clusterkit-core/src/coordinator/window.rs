@@ -94,7 +94,7 @@ impl Windows {
     /// Updates the windows with the copies that are under way in `state`.
     pub(super) fn observe(&mut self, state: &ClusterState, now: Instant) {
         let mut copies = BTreeMap::new();
-        for (id, partition) in state.partitions().unsettled() {
+        for (id, partition) in state.partitions().moving() {
             for joining in partition.joining().iter().filter(|joining| !joining.synced) {
                 let copy = (id, joining.stage, joining.node);
                 let known = self.copies.remove(&copy);

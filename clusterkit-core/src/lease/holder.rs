@@ -293,8 +293,8 @@ impl Lease {
     #[must_use]
     pub fn awaits_fence(&self) -> bool {
         let (me, fence) = (self.view.me, self.view.fence);
-        let mine = |partition: &Partition| partition.primary == Some(me) && partition.epoch > fence;
-        self.state.epoch() > fence && self.state.partitions().iter().any(mine)
+        let mine = |partition: &Partition| partition.primary == Some(me);
+        self.state.partitions().newer_than(fence).any(mine)
     }
 
     /// Records that the application reports its replica of `partition` as lost, with the partition's `epoch`.

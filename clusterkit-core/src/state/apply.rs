@@ -4,19 +4,18 @@
 
 use alloc::string::String;
 use alloc::sync::Arc;
-use alloc::vec;
+use alloc::vec::Vec;
 
 use super::change::Change;
-use super::{ClusterState, DataEntry};
+use super::{ClusterState, DataEntry, Partitions};
 use crate::command::{Applied, BY_MAX_BYTES, Command, Expected, Rejected};
 use crate::config::{
     ClusterConfig, ConfigChange, ConfigError, DATA_KEY_MAX_BYTES, DATA_KEYS_MAX,
     DATA_VALUE_MAX_BYTES,
 };
 use crate::event::{EventKind, LeaderChanged, NodeJoined};
-use crate::id::{ClusterId, LogIndex, RaftId};
+use crate::id::{ClusterId, LogIndex, PartitionId, RaftId};
 use crate::node::{Node, NodeSpec, NodeStatus};
-use crate::partition::Partition;
 use crate::planted;
 use crate::time::UnixMillis;
 
@@ -59,6 +58,7 @@ impl ClusterState {
             Command::Join { node, replaces, .. } => self.join(node, *replaces, &mut change)?,
             Command::Announce { node, spec, .. } => self.announce(*node, spec, &mut change)?,
             Command::Activate { node, .. } => self.activate(*node, &mut change)?,
+            Command::ActivateAll { nodes, .. } => self.activate_all(nodes, &mut change),
             Command::UpdateNode {
                 node, weight, zone, ..
             } => {
@@ -196,6 +196,7 @@ impl ClusterState {
             }
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
+            Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
             Command::ReserveStop {
                 node,
                 ttl_ms,
@@ -207,7 +208,7 @@ impl ClusterState {
             }
         }
         if !self.handovers.is_empty() {
-            self.revise_handovers(&mut change);
+            self.revise_handovers(affected(command), &mut change);
         }
         if let Some(before) = before {
             self.revise_eligible(&before, matches!(command, Command::UpdateConfig { .. }));
@@ -216,7 +217,16 @@ impl ClusterState {
             // A node with an older build may have left or been upgraded.
             self.raise_feature_level();
         }
-        Ok(change.finish(self))
+        let applied = change.finish(self);
+        let writes_data = matches!(
+            command,
+            Command::SetData { .. } | Command::DeleteData { .. }
+        );
+        if !writes_data && self.plan.is_none() && self.partitions.unsettled().next().is_none() {
+            // A cluster at rest keeps one copy of its records.
+            self.home.share_with(&self.partitions);
+        }
+        Ok(applied)
     }
 
     fn bootstrap(
@@ -235,7 +245,7 @@ impl ClusterState {
         self.cluster = Some(cluster);
         self.config = config.clone();
         self.feature_level = spec.feature_level;
-        self.partitions = vec![Partition::default(); config.partition_count as usize].into();
+        self.partitions = Partitions::unplaced(config.partition_count as usize);
         let mut change = Change::new(self, index, at, None);
         let mut node = Node::new(RaftId::BOOTSTRAP, spec.clone(), at);
         node.status = NodeStatus::Active;
@@ -280,7 +290,7 @@ impl ClusterState {
 
     fn set_data(
         &mut self,
-        key: &String,
+        key: &str,
         value: &Arc<[u8]>,
         expected: Expected,
         change: &Change,
@@ -299,7 +309,7 @@ impl ClusterState {
             )));
         }
         self.expect_data(key, expected)?;
-        if self.data.len() == DATA_KEYS_MAX && !self.data.contains_key(key) {
+        if self.data.entries().len() == DATA_KEYS_MAX && self.data(key).is_none() {
             let limit = u32::try_from(DATA_KEYS_MAX).unwrap_or(u32::MAX);
             return Err(Rejected::DataFull { limit });
         }
@@ -307,20 +317,18 @@ impl ClusterState {
             version: change.index,
             value: Arc::clone(value),
         };
-        Arc::make_mut(&mut self.data).insert(key.clone(), entry);
+        self.data.insert(key, entry);
         Ok(())
     }
 
     fn delete_data(&mut self, key: &str, expected: Expected) -> Result<(), Rejected> {
         self.expect_data(key, expected)?;
-        if self.data.contains_key(key) {
-            Arc::make_mut(&mut self.data).remove(key);
-        }
+        self.data.remove(key);
         Ok(())
     }
 
     fn expect_data(&self, key: &str, expected: Expected) -> Result<(), Rejected> {
-        let version = self.data.get(key).map(|entry| entry.version);
+        let version = self.data(key).map(|entry| entry.version);
         let holds = match expected {
             Expected::Any => true,
             Expected::Absent => version.is_none(),
@@ -337,6 +345,19 @@ impl ClusterState {
     }
 }
 
+/// Returns the only partitions that `command` affects. `None` if it may change others, a node or a setting.
+fn affected(command: &Command) -> Option<Vec<PartitionId>> {
+    Some(match command {
+        Command::SetData { .. } | Command::DeleteData { .. } => Vec::new(),
+        Command::StartMoves { moves, .. } => moves.iter().map(|it| it.partition).collect(),
+        Command::Admitted { stages, .. } => stages.iter().map(|it| it.0).collect(),
+        Command::Synced { stages, .. }
+        | Command::Switch { stages, .. }
+        | Command::Released { stages, .. } => stages.iter().map(|it| it.0).collect(),
+        _ => return None,
+    })
+}
+
 /// Returns the wall-clock time of `command`. Returns zero for commands that cause no events and therefore
 /// have no time.
 fn command_time(command: &Command) -> UnixMillis {
@@ -345,6 +366,8 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::Join { at, .. }
         | Command::Announce { at, .. }
         | Command::Activate { at, .. }
+        | Command::ActivateAll { at, .. }
+        | Command::CondenseEvents { at }
         | Command::UpdateNode { at, .. }
         | Command::MarkDown { at, .. }
         | Command::MarkUp { at, .. }

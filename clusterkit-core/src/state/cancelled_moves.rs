@@ -3,7 +3,6 @@
 //!
 //! The leader decides in [`crate::coordinator`] when a deadline has passed.
 
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::ClusterState;
@@ -70,25 +69,15 @@ impl ClusterState {
         plan: PlanId,
         change: &mut Change,
     ) -> Result<(), Rejected> {
+        if self.plan_id() != Some(plan) {
+            return Err(Rejected::StalePlan { plan });
+        }
         let work: Vec<Option<Work>> = self.work().collect();
-        let syncing = |id: PartitionId| {
-            let partition = self.partition(id);
-            partition.is_some_and(|it| matches!(it.stage, Stage::Syncing(_)))
-        };
-        let moving: Vec<PartitionId> = match &self.plan {
-            Some(active) if active.id == plan => active
-                .targets
-                .keys()
-                .copied()
-                .filter(|&id| syncing(id))
-                .collect(),
-            _ => return Err(Rejected::StalePlan { plan }),
-        };
         if let Some(active) = &mut self.plan {
             let balance = |id: PartitionId| work.get(id.index()) == Some(&Some(Work::Balance));
-            Arc::make_mut(active)
-                .targets
-                .retain(|&id, _| !balance(id) || moving.contains(&id));
+            let syncing =
+                |id: PartitionId| matches!(self.partitions[id.index()].stage, Stage::Syncing(_));
+            active.retain(|id, _| !balance(id) || syncing(id));
         }
         self.complete_plan_if_done(change);
         Ok(())

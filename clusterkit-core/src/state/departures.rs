@@ -1,5 +1,6 @@
 //! Permanent removal of a node: which nodes take over its partitions, and which data is lost.
 
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -17,7 +18,7 @@ impl ClusterState {
     pub(super) fn expel(&mut self, node: &Arc<Node>, reason: LeaveReason, change: &mut Change) {
         let raft_id = node.raft_id;
         let failed_while_joining = reason == LeaveReason::Failed && self.was_never_active(raft_id);
-        self.emit_left(raft_id, reason, change);
+        self.emit_left(&[(raft_id, reason)], change);
         self.fail_over(&[raft_id], &[], ChangeReason::NodeLeave, change);
         // A node with this status is not live, so the following steps give it no tasks.
         self.set_status(raft_id, NodeStatus::Left, change);
@@ -32,7 +33,7 @@ impl ClusterState {
                 self.cut_short(id, change);
             }
         }
-        self.absences.remove(&raft_id);
+        Arc::make_mut(&mut self.absences).remove(&raft_id);
         self.drains.remove(&raft_id);
         self.unhealthy.remove(&raft_id);
         self.outages.remove(&raft_id);
@@ -140,28 +141,31 @@ impl ClusterState {
         joining.map(|joining| joining.node)
     }
 
-    /// Emits `NodeLeft` for `node`, unless the node was never active.
-    pub(super) fn emit_left(&self, node: RaftId, reason: LeaveReason, change: &mut Change) {
-        if self.was_never_active(node) {
-            return;
+    /// Emits `NodeLeft` for each of `nodes` in the order of joining, except for those that were never active.
+    pub(super) fn emit_left(&self, nodes: &[(RaftId, LeaveReason)], change: &mut Change) {
+        let nodes = nodes.iter().filter(|it| !self.was_never_active(it.0));
+        let event = |&(node, reason): &(RaftId, LeaveReason)| {
+            let left = NodeLeft {
+                node,
+                reason,
+                partitions_owned: Vec::new(),
+                partitions_replica: Vec::new(),
+            };
+            (node, left)
+        };
+        let mut events: BTreeMap<RaftId, NodeLeft<RaftId>> = nodes.map(event).collect();
+        for (id, partition) in self.partitions_by_id() {
+            for node in partition.holders() {
+                match events.get_mut(&node) {
+                    Some(left) if partition.primary == Some(node) => left.partitions_owned.push(id),
+                    Some(left) => left.partitions_replica.push(id),
+                    None => {}
+                }
+            }
         }
-        let (owned, replica): (Vec<_>, Vec<_>) = self
-            .held(node)
-            .partition(|(_, partition)| partition.primary == Some(node));
-        let ids =
-            |list: Vec<(PartitionId, &Partition)>| list.into_iter().map(|(id, _)| id).collect();
-        change.emit(EventKind::NodeLeft(NodeLeft {
-            node,
-            reason,
-            partitions_owned: ids(owned),
-            partitions_replica: ids(replica),
-        }));
-    }
-
-    pub(super) fn held(&self, node: RaftId) -> impl Iterator<Item = (PartitionId, &Partition)> {
-        self.partitions_by_id().filter(move |(_, partition)| {
-            partition.is_member(node) || partition.leaving().contains(&node)
-        })
+        for left in events.into_values() {
+            change.emit(EventKind::NodeLeft(left));
+        }
     }
 }
 

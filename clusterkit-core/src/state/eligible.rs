@@ -8,7 +8,6 @@
 //! Invariant: an eligible replica is behind, except for the one that stands in for a lost replica while all of them are
 //! down.
 
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{ClusterState, Partitions};
@@ -38,7 +37,7 @@ impl ClusterState {
     /// Returns the members of `partition` that have every acknowledged write although they have left the ISR.
     #[must_use]
     pub fn eligible_replicas(&self, partition: PartitionId) -> &[RaftId] {
-        self.eligible.get(&partition).map_or(&[], Vec::as_slice)
+        self.eligible.get(&partition).map_or(&[], |nodes| nodes)
     }
 
     /// Updates the eligible replicas after a command. `before` has the partitions as they were.
@@ -46,7 +45,7 @@ impl ClusterState {
         let changed = self.partitions.unshared(before).map(|(id, ..)| id);
         let mut ids: Vec<PartitionId> = changed.collect();
         if is_reconfigured {
-            ids.extend(self.eligible.keys());
+            ids.extend(self.eligible.iter().map(|(id, _)| id));
         }
         for id in ids {
             let (partition, old) = (&self.partitions[id.index()], &before[id.index()]);
@@ -64,10 +63,9 @@ impl ClusterState {
                 eligible.sort_unstable();
             }
             if eligible != known {
-                let all = Arc::make_mut(&mut self.eligible);
                 match eligible.is_empty() {
-                    true => drop(all.remove(&id)),
-                    false => drop(all.insert(id, eligible)),
+                    true => drop(self.eligible.remove(&id)),
+                    false => drop(self.eligible.insert(id, eligible.into())),
                 }
             }
         }

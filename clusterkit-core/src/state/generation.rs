@@ -44,7 +44,7 @@ impl ClusterState {
     ) -> LogIndex {
         self.generation = last.0 + LEAP;
         self.epoch = Epoch(self.epoch.0 + LEAP);
-        while !self.events.is_empty() {
+        while self.events.len() > 0 {
             self.drop_oldest();
         }
         self.last_event = EventSeq(self.last_event.0 + LEAP);

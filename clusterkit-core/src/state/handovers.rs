@@ -7,7 +7,6 @@
 //! Invariant: a handover is open only while it is possible. `revise_handovers` runs after every command, so no
 //! other rule has to care about open handovers.
 
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::ClusterState;
@@ -70,7 +69,7 @@ impl ClusterState {
             asked_at,
         };
         change.emit_release(id, partition, &handover);
-        Arc::make_mut(&mut self.handovers).insert(id, handover);
+        self.handovers.insert(id, handover);
     }
 
     /// Makes `successor` the primary of `id` at once. A joining node becomes a member by the switch of its move.
@@ -81,9 +80,7 @@ impl ClusterState {
         reason: ChangeReason,
         change: &mut Change,
     ) {
-        if self.handovers.contains_key(&id) {
-            Arc::make_mut(&mut self.handovers).remove(&id);
-        }
+        self.handovers.remove(&id);
         let mut partition = self.partitions[id.index()].clone();
         if !partition.is_member(successor) {
             if let Stage::Syncing(migration) = &partition.stage {
@@ -102,8 +99,7 @@ impl ClusterState {
         }
         self.partitions[id.index()] = partition;
         change.published = true;
-        let planned = self.plan.as_ref().and_then(|plan| plan.targets.get(&id));
-        if planned.and_then(|row| row.first()) == Some(&successor) {
+        if self.target(id).and_then(|row| row.first()) == Some(&successor) {
             self.count_moved(id);
         } else {
             self.primaries_outdated = true;
@@ -130,8 +126,17 @@ impl ClusterState {
 
     /// Ends the handovers that the command has made impossible or unnecessary. If the primary is still to hand over
     /// its role, it is asked again, for another successor. Otherwise it is told that it stays the primary.
-    pub(super) fn revise_handovers(&mut self, change: &mut Change) {
-        let open = self.handovers();
+    ///
+    /// `affected` has the only partitions that the command can have changed, if they are known.
+    pub(super) fn revise_handovers(
+        &mut self,
+        affected: Option<Vec<PartitionId>>,
+        change: &mut Change,
+    ) {
+        let mut ids = affected.unwrap_or_else(|| self.handovers().map(|(id, _)| id).collect());
+        ids.sort_unstable();
+        ids.dedup();
+        let open = ids.iter().filter_map(|&id| Some((id, self.handover(id)?)));
         let ended = open.filter(|(id, handover)| !self.is_possible(*id, handover));
         let ended: Vec<_> = ended.map(|(id, handover)| (id, *handover)).collect();
         for &(
@@ -149,7 +154,7 @@ impl ClusterState {
                 let what = switched(change, Role::Primary, reason, Some(primary));
                 change.emit_partition(id, &self.partitions[id.index()], primary, what);
             }
-            Arc::make_mut(&mut self.handovers).remove(&id);
+            self.handovers.remove(&id);
         }
         if !ended.is_empty() {
             self.complete_plan_if_done(change);
@@ -178,7 +183,7 @@ impl ClusterState {
             return is_complete
                 .then(|| self.primary_after(partition, &migration.target, &migration.joining))?;
         }
-        let row = self.plan.as_ref()?.targets.get(&id)?;
+        let row = self.target(id)?;
         let needs_copies = row.iter().any(|&node| !partition.is_member(node));
         (!needs_copies && self.keeps_copies(partition, row, &[]))
             .then(|| self.primary_after(partition, row, &[]))?

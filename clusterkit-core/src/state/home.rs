@@ -21,6 +21,12 @@ impl Home {
         Self(partitions.clone())
     }
 
+    /// Shares the current records where they have the same members, so that the earlier ones are freed.
+    pub(super) fn share_with(&mut self, partitions: &Partitions) {
+        self.0
+            .share_with(partitions, |a, b| a.members().eq(b.members()));
+    }
+
     /// Returns the members of each partition, the primary first.
     pub(super) fn rows(&self) -> impl ExactSizeIterator<Item = impl Iterator<Item = RaftId>> {
         self.0.iter().map(Partition::members)

@@ -38,6 +38,7 @@ impl ClusterState {
         for (id, partition) in self.partitions_by_id() {
             self.check_partition(id, partition)?;
         }
+        self.check_targets()?;
         self.check_books()
     }
 
@@ -61,6 +62,10 @@ impl ClusterState {
             if partition != known {
                 self.check_partition(id, partition)?;
             }
+        }
+        // A plan only loses rows.
+        if !touched.is_empty() || self.plan_id() != before.plan_id() {
+            self.check_targets()?;
         }
         if !touched.is_empty() {
             for (id, partition) in self.partitions_by_id() {
@@ -87,7 +92,8 @@ impl ClusterState {
         }
         touched.extend(known.map(|(gone, _)| *gone));
         // Absences also record whether a node was ever active.
-        for (a, b) in [(self, before), (before, self)] {
+        let pairs = [(self, before), (before, self)].into_iter();
+        for (a, b) in pairs.filter(|(a, b)| !Arc::ptr_eq(&a.absences, &b.absences)) {
             let absences = a.absences.iter();
             let changed = absences.filter(|&(id, absence)| b.absences.get(id) != Some(absence));
             touched.extend(changed.map(|(id, _)| *id));
@@ -177,7 +183,16 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks everything except nodes and partitions.
+    fn check_targets(&self) -> Result<(), String> {
+        let rows = self.plan.iter().flat_map(|plan| plan.targets().iter());
+        let mut named = rows.flat_map(|(_, row)| row.iter());
+        match named.all(|node| self.nodes.contains_key(node)) {
+            true => Ok(()),
+            false => Err(String::from("the plan names a node that is not a member")),
+        }
+    }
+
+    /// Checks everything except nodes, partitions and their target rows.
     fn check_books(&self) -> Result<(), String> {
         let mut levels = self.nodes.values().map(|node| node.feature_level);
         if levels.any(|level| level < self.feature_level) {
@@ -185,14 +200,8 @@ impl ClusterState {
                 "a member has a lower feature level than the cluster",
             ));
         }
-        if let Some(plan) = &self.plan {
-            if plan.targets.is_empty() {
-                return Err(String::from("the plan in force has no target rows"));
-            }
-            let unknown = |node: &RaftId| !self.nodes.contains_key(node);
-            if plan.targets.values().flatten().any(unknown) {
-                return Err(String::from("the plan names a node that is not a member"));
-            }
+        if self.plan.iter().any(|plan| plan.targets().is_empty()) {
+            return Err(String::from("the plan in force has no target rows"));
         }
         let recorded = self.unhealthy.keys().chain(self.outages.keys());
         let mut recorded = recorded.chain(self.intents.keys()).chain(self.stops.keys());
@@ -207,7 +216,7 @@ impl ClusterState {
                 "partition {id}: this handover is impossible: {open:?}"
             ));
         }
-        for (id, eligible) in &*self.eligible {
+        for (id, eligible) in self.eligible.iter() {
             let partition = &self.partitions[id.index()];
             let are_members = eligible.iter().all(|&node| partition.is_member(node));
             if !are_members || !self.is_below_min_in_sync(partition) {
@@ -233,11 +242,8 @@ impl ClusterState {
                 "the recorded drains differ from the draining nodes",
             ));
         }
-        if self
-            .events
-            .back()
-            .is_some_and(|event| event.seq != self.last_event)
-        {
+        let newest = self.events().next_back();
+        if newest.is_some_and(|event| event.seq != self.last_event) {
             return Err(String::from("the newest event is missing"));
         }
         let changes: u32 = self.events.iter().map(|event| count(event)).sum();
@@ -333,7 +339,7 @@ mod tests {
                     was_joining: true,
                     passed_over: false,
                 };
-                state.absences.insert(RaftId::BOOTSTRAP, absence);
+                Arc::make_mut(&mut state.absences).insert(RaftId::BOOTSTRAP, absence);
             },
             |state| {
                 let node = state.nodes.last_entry().unwrap().into_mut();

@@ -4,6 +4,7 @@
 //! another node is promoted, and the failed node's replicas are marked as behind. *Revive* brings a node back:
 //! it determines the state of each of its replicas and asks the node to catch up where writes are missing.
 
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -179,6 +180,14 @@ impl ClusterState {
         Ok(())
     }
 
+    pub(super) fn activate_all(&mut self, nodes: &[RaftId], change: &mut Change) {
+        for &node in nodes {
+            // The node may have been removed since the leader decided.
+            let _ = self.activate(node, change);
+        }
+        change.node = None;
+    }
+
     pub(super) fn update_node(
         &mut self,
         raft_id: RaftId,
@@ -232,13 +241,11 @@ impl ClusterState {
             .collect();
         gone.sort_unstable();
         gone.dedup();
-        for &node in &gone {
-            let reason = match self.is_stopping(node) {
-                true => LeaveReason::Stopped,
-                false => LeaveReason::Failed,
-            };
-            self.emit_left(node, reason, change);
-        }
+        let with_reason = |&node: &RaftId| match self.is_stopping(node) {
+            true => (node, LeaveReason::Stopped),
+            false => (node, LeaveReason::Failed),
+        };
+        self.emit_left(&gone.iter().map(with_reason).collect::<Vec<_>>(), change);
         self.fail_over(&gone, promotions, ChangeReason::Failover, change);
         for id in gone {
             let never_active = self.was_never_active(id);
@@ -373,32 +380,40 @@ impl ClusterState {
         reason: ChangeReason,
         change: &mut Change,
     ) {
-        for &node in gone {
-            let copies = |partition: &Partition| partition.joining().iter().any(|j| j.node == node);
+        let absence = |&node: &RaftId| {
             let absence = Absence {
                 since: change.at,
-                held: self.held(node).map(|(id, _)| id).collect(),
-                copied: self
-                    .partitions_by_id()
-                    .filter(|(_, partition)| copies(partition))
-                    .map(|(id, _)| id)
-                    .collect(),
+                held: Vec::new(),
+                copied: Vec::new(),
                 was_joining: self.was_never_active(node),
                 passed_over: false,
             };
-            self.absences.insert(node, absence);
-        }
+            (node, absence)
+        };
+        let mut absences: BTreeMap<RaftId, Absence> = gone.iter().map(absence).collect();
+        // The first promotion for a partition applies.
+        let promotions: BTreeMap<PartitionId, RaftId> = promotions.iter().rev().copied().collect();
         for i in 0..self.partitions.len() {
-            if !gone.iter().any(|&node| self.partitions[i].involves(node)) {
+            let (id, known) = (PartitionId::from_index(i), &self.partitions[i]);
+            let gone = known.involved().filter(|node| absences.contains_key(node));
+            let mut gone: Vec<RaftId> = gone.collect();
+            if gone.is_empty() {
                 continue;
             }
-            let id = PartitionId::from_index(i);
-            let mut partition = self.partitions[i].clone();
+            gone.sort_unstable();
+            let gone = &gone[..];
+            for node in gone {
+                match absences.get_mut(node) {
+                    Some(it) if known.holders().any(|holder| holder == *node) => it.held.push(id),
+                    Some(it) => it.copied.push(id),
+                    None => {}
+                }
+            }
+            let mut partition = known.clone();
             forget_stage_of(&mut partition, gone);
             let wanted = promotions
-                .iter()
-                .find(|(promoted, _)| *promoted == id)
-                .map(|&(_, node)| node)
+                .get(&id)
+                .copied()
                 .filter(|&node| partition.is_in_sync(node))
                 .filter(|node| self.is_live(*node) && !gone.contains(node));
             let successor = wanted.or_else(|| self.successor(&partition, gone, change.at));
@@ -428,6 +443,7 @@ impl ClusterState {
             }
             self.partitions[i] = partition;
         }
+        Arc::make_mut(&mut self.absences).extend(absences);
     }
 
     /// Marks a member up, determines the state of its replicas and asks it to catch up. The `NodeRejoined`
@@ -447,7 +463,7 @@ impl ClusterState {
         node.evicted = false;
         self.nodes.insert(raft_id, Arc::new(node));
         self.set_status(raft_id, status, change);
-        let absence = self.absences.remove(&raft_id);
+        let absence = Arc::make_mut(&mut self.absences).remove(&raft_id);
         self.plan_with(absence.as_ref());
         let mut verdicts = Vec::new();
         let mut record = |partition, verdict| verdicts.push(CopyVerdict { partition, verdict });
@@ -464,7 +480,8 @@ impl ClusterState {
             let id = PartitionId::from_index(i);
             let mut partition = self.partitions[i].clone();
             self.readmit_eligible(id, &mut partition, raft_id);
-            let knew = |a: &Absence| a.held.contains(&id) || a.copied.contains(&id);
+            let has = |ids: &[PartitionId]| ids.binary_search(&id).is_ok();
+            let knew = |a: &Absence| has(&a.held) || has(&a.copied);
             if partition.is_member(raft_id) && absence.as_ref().is_some_and(knew) {
                 let behind = partition
                     .behind

@@ -7,6 +7,7 @@
 mod apply;
 mod cancelled_moves;
 mod change;
+mod data;
 mod departures;
 mod eligible;
 mod fitness;
@@ -20,10 +21,12 @@ mod members;
 mod moves;
 mod partitions;
 mod pauses;
+mod plan;
 mod recall;
 mod records;
 mod refit;
 mod security;
+mod shared;
 mod stops;
 mod stores;
 
@@ -39,7 +42,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::ClusterConfig;
 use crate::event::{ClusterHealth, Event};
 use crate::health::UnhealthyReport;
-use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, RaftId};
+use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::intent::DeclaredIntent;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
@@ -49,10 +52,13 @@ use crate::security::Security;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
+use data::Data;
 use home::Home;
 use records::Absence;
+use shared::{SharedMap, SharedQueue};
 
 pub use partitions::{Iter, Partitions};
+pub(crate) use plan::Plan;
 pub use recall::Dropped;
 pub use records::{
     ActivePlan, BrokenLink, CancelledMoves, DataEntry, DrainBegun, Handover, Outages,
@@ -72,9 +78,9 @@ pub struct ClusterState {
     config: ClusterConfig,
     nodes: BTreeMap<RaftId, Arc<Node>>,
     departed: VecDeque<Arc<Node>>,
-    absences: BTreeMap<RaftId, Absence>,
+    absences: Arc<BTreeMap<RaftId, Absence>>,
     partitions: Partitions,
-    plan: Option<Arc<ActivePlan>>,
+    plan: Option<Plan>,
     plan_basis: u64,
     /// The time written into the last plan.
     planned_at: UnixMillis,
@@ -85,15 +91,15 @@ pub struct ClusterState {
     primaries_outdated: bool,
     /// The last command that changed which nodes may become primary without changing the topology.
     eligibility_changed_at: LogIndex,
-    data: Arc<BTreeMap<String, DataEntry>>,
+    data: Data,
     /// The newest events. Invariant: without gaps, up to `last_event`.
-    events: Arc<VecDeque<Arc<Event>>>,
+    events: SharedQueue<Event>,
     /// The newest event whose partition changes were dropped, 0 if there is none.
     condensed: EventSeq,
     /// Number of partition changes in `events`.
     changes_kept: u32,
     /// Events about nodes and the cluster that were moved out of `events`.
-    older_events: Arc<VecDeque<Arc<Event>>>,
+    older_events: SharedQueue<Event>,
     /// The newest event about nodes or the cluster that was dropped completely.
     lost_event: EventSeq,
     last_event: EventSeq,
@@ -103,7 +109,7 @@ pub struct ClusterState {
     /// The paused kinds of work. Invariant: sorted, each kind at most once.
     pauses: Vec<Pause>,
     #[serde(rename = "setbacks")]
-    cancelled_moves: BTreeMap<PartitionId, CancelledMoves>,
+    cancelled_moves: SharedMap<PartitionId, CancelledMoves>,
     /// Invariant: has exactly the members that are being drained.
     drains: BTreeMap<RaftId, DrainBegun>,
     /// Invariant: has members only.
@@ -122,14 +128,14 @@ pub struct ClusterState {
     term: u64,
     /// Invariant: a handover is open only while it is possible.
     #[serde(default)]
-    handovers: Arc<BTreeMap<PartitionId, Handover>>,
+    handovers: SharedMap<PartitionId, Handover>,
     #[serde(default)]
     security: Arc<Security>,
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     enforces_min_in_sync: bool,
     /// Invariant: has only partitions that are below `min_in_sync`, each with some of its members.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    eligible: Arc<BTreeMap<PartitionId, Vec<RaftId>>>,
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    eligible: SharedMap<PartitionId, Arc<[RaftId]>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     broken_links: Vec<BrokenLink>,
 }
@@ -288,13 +294,29 @@ impl ClusterState {
     /// Tells whether the first placement has been applied.
     #[must_use]
     pub fn is_placed(&self) -> bool {
-        !self.partitions.iter().all(Partition::is_unplaced)
+        self.partitions.is_any_placed()
     }
 
-    /// Returns the active plan.
+    /// Returns the active plan. The first call after a change of the plan copies its target rows.
     #[must_use]
     pub fn plan(&self) -> Option<&ActivePlan> {
-        self.plan.as_deref()
+        self.plan.as_ref().map(Plan::public)
+    }
+
+    /// Returns the identity of the active plan.
+    #[must_use]
+    pub fn plan_id(&self) -> Option<PlanId> {
+        self.plan.as_ref().map(|plan| plan.accepted().id)
+    }
+
+    /// Returns the active plan without copying its target rows.
+    pub(crate) const fn shared_plan(&self) -> Option<&Plan> {
+        self.plan.as_ref()
+    }
+
+    /// Returns the row that `partition` has yet to reach in the active plan.
+    pub(crate) fn target(&self, partition: PartitionId) -> Option<&Arc<[RaftId]>> {
+        self.plan.as_ref()?.targets().get(&partition)
     }
 
     /// Tells whether a new plan may distribute primaries better than the last one. This is the case after a
@@ -333,7 +355,13 @@ impl ClusterState {
     /// Returns the value of custom data under `key`.
     #[must_use]
     pub fn data(&self, key: &str) -> Option<&DataEntry> {
-        self.data.get(key)
+        self.data.entries().get(key)
+    }
+
+    /// Returns the total size of the keys and values of the custom data.
+    #[must_use]
+    pub const fn data_bytes(&self) -> usize {
+        self.data.bytes()
     }
 
     /// Returns the custom data whose keys begin with `prefix`, in key order.
@@ -341,12 +369,9 @@ impl ClusterState {
         &'a self,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a DataEntry)> {
-        let from = self.data.range::<str, _>((
-            core::ops::Bound::Included(prefix),
-            core::ops::Bound::Unbounded,
-        ));
+        let from = self.data.entries().iter_after(move |key| **key < *prefix);
         from.take_while(move |(key, _)| key.starts_with(prefix))
-            .map(|(key, entry)| (key.as_str(), entry))
+            .map(|(key, entry)| (&**key, entry))
     }
 
     /// Returns the number of the newest event.
@@ -357,7 +382,7 @@ impl ClusterState {
 
     /// Returns the kept events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
-        self.events.iter().map(|event| &**event)
+        (0..self.events.len()).filter_map(|at| self.events.get(at).map(|event| &**event))
     }
 
     /// Returns the kept events after `cursor`, oldest first, and whether events after `cursor` are missing.
@@ -366,13 +391,13 @@ impl ClusterState {
     pub fn events_after(&self, cursor: EventSeq) -> (Vec<Arc<Event>>, bool) {
         let oldest = self
             .events
-            .front()
+            .get(0)
             .map_or(self.last_event.0 + 1, |event| event.seq.0);
         let next = cursor.0.saturating_add(1);
         planted!(SkipEventOnResume if cursor.0 > 0 => let next = next.saturating_add(1));
         let missed = next < oldest;
         let skip = usize::try_from(next.saturating_sub(oldest)).unwrap_or(usize::MAX);
-        (self.events.iter().skip(skip).cloned().collect(), missed)
+        (self.events.iter_from(skip).cloned().collect(), missed)
     }
 
     /// Returns a digest of all inputs of a placement except the current rows. If it differs from
@@ -406,7 +431,7 @@ impl ClusterState {
     /// Returns the number of partitions that are in the syncing stage.
     #[must_use]
     pub fn moves_in_flight(&self) -> usize {
-        let open = self.partitions.unsettled();
+        let open = self.partitions.moving();
         let moving = open.filter(|(_, partition)| matches!(partition.stage, Stage::Syncing(_)));
         moving.count()
     }
@@ -498,10 +523,7 @@ impl ClusterState {
             .filter(down)
             .map(|node| node.raft_id)
             .collect();
-        let without_primary = self
-            .partitions
-            .unsettled()
-            .any(|(_, p)| p.primary.is_none() && !p.is_unplaced());
+        let without_primary = self.partitions.is_any_unavailable();
         let total = u32::try_from(self.nodes.len()).unwrap_or(u32::MAX);
         let unhealthy = u32::try_from(unhealthy_nodes.len()).unwrap_or(u32::MAX);
         let status = if without_primary {

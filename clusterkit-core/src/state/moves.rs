@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use super::change::{Change, What};
 use super::home::Home;
 use super::members::mark_behind;
-use super::{Absence, ActivePlan, ClusterState};
+use super::{Absence, ActivePlan, ClusterState, Plan};
 use crate::command::{MoveStart, Rejected};
 use crate::config::REPLICATION_FACTOR_MAX;
 use crate::event::{
@@ -51,7 +51,7 @@ impl ClusterState {
         self.plan_basis = basis;
         self.planned_at = change.at;
         self.primaries_outdated = false;
-        for (node, absence) in &mut self.absences {
+        for (node, absence) in Arc::make_mut(&mut self.absences) {
             let waited_for = |node: &Arc<Node>| node.takes_data() && !node.status.is_live();
             absence.passed_over |= self.nodes.get(node).is_some_and(waited_for);
         }
@@ -99,7 +99,7 @@ impl ClusterState {
             partitions_to_move: plan.partitions_to_move,
             nodes_affected: plan.nodes_affected.clone(),
         }));
-        self.plan = Some(Arc::new(plan));
+        self.plan = Some(plan.into());
         Ok(())
     }
 
@@ -195,17 +195,14 @@ impl ClusterState {
         moves: &[MoveStart],
         change: &mut Change,
     ) -> Result<(), Rejected> {
-        let reason = match &self.plan {
+        let reason = match self.plan.as_ref().map(Plan::accepted) {
             Some(active) if active.id == plan => active.trigger.reason(),
             _ => return Err(Rejected::StalePlan { plan }),
         };
         // The leader may have decided these moves before the pause. Paused moves must not start.
         let held = self.paused_partitions();
         for start in moves {
-            let row = self
-                .plan
-                .as_ref()
-                .and_then(|active| active.targets.get(&start.partition).cloned());
+            let row = self.target(start.partition).cloned();
             let held = held.binary_search_by_key(&start.partition, |&(id, _)| id);
             let free = held.is_err();
             planted!(IgnorePause => let free = true);
@@ -563,8 +560,7 @@ impl ClusterState {
     /// Removes the row of `id` from the active plan and requests a new plan, because the move to `target` was
     /// cancelled. Does nothing if the plan has another row for `id`.
     pub(super) fn plan_again(&mut self, id: PartitionId, target: &[RaftId]) {
-        let planned = self.plan.as_ref().and_then(|plan| plan.targets.get(&id));
-        if planned.is_none_or(|row| *row == target) {
+        if self.target(id).is_none_or(|row| **row == *target) {
             self.drop_target(id);
             // Resetting the basis makes the leader plan again.
             self.plan_basis = 0;
@@ -598,21 +594,17 @@ impl ClusterState {
     }
 
     fn drop_target(&mut self, id: PartitionId) {
-        if let Some(plan) = &mut self.plan
-            && plan.targets.contains_key(&id)
-        {
-            Arc::make_mut(plan).targets.remove(&id);
+        if let Some(plan) = &mut self.plan {
+            plan.remove(id, false);
         }
     }
 
     /// Removes all rows that name the leaving node `node` from the active plan.
     pub(super) fn forget_rows_naming(&mut self, node: RaftId) {
         if let Some(plan) = &mut self.plan
-            && plan.targets.values().any(|row| row.contains(&node))
+            && plan.targets().iter().any(|(_, row)| row.contains(&node))
         {
-            Arc::make_mut(plan)
-                .targets
-                .retain(|_, row| !row.contains(&node));
+            plan.retain(|_, row| !row.contains(&node));
             self.plan_basis = 0;
         }
     }
@@ -621,7 +613,7 @@ impl ClusterState {
     /// can take that replica.
     pub(super) fn plan_without(&mut self, node: RaftId) {
         let Some(plan) = &self.plan else { return };
-        let mut rows = plan.targets.iter();
+        let mut rows = plan.targets().iter();
         if rows.any(|(id, row)| row.contains(&node) && !self.partitions[id.index()].is_member(node))
         {
             self.plan_basis = 0;
@@ -692,19 +684,14 @@ impl ClusterState {
     pub(super) fn count_moved(&mut self, id: PartitionId) {
         let Some(plan) = &mut self.plan else { return };
         let partition = &self.partitions[id.index()];
-        let reached = plan
-            .targets
-            .get(&id)
-            .is_some_and(|row| same_members(partition, row));
-        if reached {
-            let plan = Arc::make_mut(plan);
-            plan.targets.remove(&id);
-            plan.partitions_moved += 1;
+        let row = plan.targets().get(&id);
+        if row.is_some_and(|row| same_members(partition, row)) {
+            plan.remove(id, true);
         }
     }
 
     pub(super) fn complete_plan_if_done(&mut self, change: &mut Change) {
-        let Some(plan) = self.plan.take_if(|plan| plan.targets.is_empty()) else {
+        let Some(plan) = self.plan.take_if(|plan| plan.targets().is_empty()) else {
             return;
         };
         emit_completed(&plan, change);
@@ -720,12 +707,13 @@ impl ClusterState {
     }
 }
 
-fn emit_completed(plan: &ActivePlan, change: &mut Change) {
+fn emit_completed(plan: &Plan, change: &mut Change) {
+    let (partitions_moved, plan) = (plan.moved(), plan.accepted());
     change.emit(EventKind::RebalanceCompleted(RebalanceCompleted {
         plan: plan.id,
         trigger: plan.trigger,
         trigger_node: plan.trigger_node,
-        partitions_moved: plan.partitions_moved,
+        partitions_moved,
         nodes_affected: plan.nodes_affected.clone(),
         started_at: plan.started_at,
     }));

@@ -1,18 +1,19 @@
 //! [`Partitions`]: the records of all partitions, stored in shared chunks.
 //!
 //! The state is cloned for every command, and a command changes few partitions. Clones share the chunks; a
-//! command copies only the chunks that it changes. Iterating over unsettled partitions skips chunks in which
-//! all partitions are settled.
+//! command copies only the chunks that it changes. Each chunk caches a summary of its records, so that a search
+//! skips the chunks that cannot match.
 
 use alloc::sync::Arc;
+use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
 use core::ops::{Index, IndexMut};
-use core::sync::atomic::{AtomicU8, Ordering};
+use core::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::id::PartitionId;
+use crate::id::{Epoch, PartitionId};
 use crate::partition::{Partition, Stage};
 
 /// Number of records in a chunk, and of chunks in a group. A change copies one chunk, one group and one pointer
@@ -34,25 +35,47 @@ type Chunk = Shared<Partition>;
 #[derive(Debug)]
 struct Shared<T> {
     items: Vec<T>,
-    /// Caches whether all `items` are settled: [`UNKNOWN`], [`SETTLED`] or [`UNSETTLED`].
-    settled: AtomicU8,
+    /// The cached [`Summary`] of `items`, if `flags` has [`CACHED`].
+    flags: AtomicU8,
+    newest: AtomicU64,
 }
 
-const UNKNOWN: u8 = 0;
-const SETTLED: u8 = 1;
+/// What is true of at least one of some records.
+#[derive(Clone, Copy, Default)]
+struct Summary {
+    flags: u8,
+    /// The highest epoch.
+    newest: Epoch,
+}
+
+const CACHED: u8 = 1;
+/// It has no primary, a member that is behind, or a stage other than stable.
 const UNSETTLED: u8 = 2;
+/// Its stage is not stable.
+const MOVING: u8 = 4;
+/// It has members.
+const PLACED: u8 = 8;
+/// It has members, but no primary.
+const UNAVAILABLE: u8 = 16;
+
+impl Summary {
+    const fn has(self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+}
 
 impl<T> Shared<T> {
     const fn new(items: Vec<T>) -> Self {
         Self {
             items,
-            settled: AtomicU8::new(UNKNOWN),
+            flags: AtomicU8::new(0),
+            newest: AtomicU64::new(0),
         }
     }
 
-    /// Returns the item at `at`, which may become unsettled.
+    /// Returns the item at `at`, and invalidates the summary.
     fn change(&mut self, at: usize) -> &mut T {
-        *self.settled.get_mut() = UNKNOWN;
+        *self.flags.get_mut() = 0;
         &mut self.items[at]
     }
 }
@@ -63,33 +86,53 @@ impl<T: Clone> Clone for Shared<T> {
     }
 }
 
-trait Settle {
-    fn is_settled(&self) -> bool;
+trait Summarize {
+    fn summary(&self) -> Summary;
 }
 
-impl<T: Settle> Settle for Arc<Shared<T>> {
-    fn is_settled(&self) -> bool {
-        // Concurrent callers compute the same value, so relaxed ordering is enough.
-        match self.settled.load(Ordering::Relaxed) {
-            UNKNOWN => {
-                let settled = self.items.iter().all(T::is_settled);
-                let known = if settled { SETTLED } else { UNSETTLED };
-                self.settled.store(known, Ordering::Relaxed);
-                settled
-            }
-            known => known == SETTLED,
+impl<T: Summarize> Summarize for Arc<Shared<T>> {
+    fn summary(&self) -> Summary {
+        let flags = self.flags.load(Ordering::Acquire);
+        if flags & CACHED != 0 {
+            let newest = Epoch(self.newest.load(Ordering::Relaxed));
+            return Summary { flags, newest };
+        }
+        // Concurrent callers compute the same value.
+        let mut all = Summary::default();
+        for one in self.items.iter().map(T::summary) {
+            all.flags |= one.flags;
+            all.newest = all.newest.max(one.newest);
+        }
+        self.newest.store(all.newest.0, Ordering::Relaxed);
+        self.flags.store(all.flags | CACHED, Ordering::Release);
+        all
+    }
+}
+
+impl Summarize for Partition {
+    fn summary(&self) -> Summary {
+        let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
+        let (moves, has_primary) = (!matches!(self.stage, Stage::Stable), self.primary.is_some());
+        Summary {
+            flags: flag(UNSETTLED, moves || !has_primary || !self.behind.is_empty())
+                | flag(MOVING, moves)
+                | flag(PLACED, !self.is_unplaced())
+                | flag(UNAVAILABLE, !self.is_unplaced() && !has_primary),
+            newest: self.epoch,
         }
     }
 }
 
-impl Settle for Partition {
-    /// Tells whether the partition has a primary, all members are in sync, and its stage is stable.
-    fn is_settled(&self) -> bool {
-        self.primary.is_some() && self.behind.is_empty() && matches!(self.stage, Stage::Stable)
-    }
-}
-
 impl Partitions {
+    /// Returns `len` unplaced partitions. Their chunks are one allocation until they change.
+    pub(super) fn unplaced(len: usize) -> Self {
+        let chunk = |len| Arc::new(Shared::new(vec![Partition::UNPLACED; len]));
+        let mut chunks = vec![chunk(WIDTH); len / WIDTH];
+        chunks.extend((!len.is_multiple_of(WIDTH)).then(|| chunk(len % WIDTH)));
+        let groups = Arc::new(share(chunks));
+        Self { groups, len }
+    }
+
     /// Returns the number of partitions.
     #[must_use]
     pub const fn len(&self) -> usize {
@@ -127,12 +170,58 @@ impl Partitions {
     /// Returns the unsettled partitions in order: those without a primary, with a member that is behind, or
     /// with a stage other than stable.
     pub fn unsettled(&self) -> impl Iterator<Item = (PartitionId, &Partition)> {
-        let groups = number(0, &self.groups).filter(|(_, group)| !group.is_settled());
+        self.select(|summary| summary.has(UNSETTLED))
+    }
+
+    /// Returns in order the partitions whose stage is not stable.
+    pub(crate) fn moving(&self) -> impl Iterator<Item = (PartitionId, &Partition)> {
+        self.select(|summary| summary.has(MOVING))
+    }
+
+    /// Returns in order the partitions whose ownership changed after `epoch`.
+    pub(crate) fn newer_than(&self, epoch: Epoch) -> impl Iterator<Item = &Partition> {
+        let newer = self.select(move |summary| summary.newest > epoch);
+        newer.map(|(_, partition)| partition)
+    }
+
+    pub(super) fn is_any_placed(&self) -> bool {
+        self.groups.iter().any(|it| it.summary().has(PLACED))
+    }
+
+    /// Tells whether a partition has members, but no primary.
+    pub(super) fn is_any_unavailable(&self) -> bool {
+        self.groups.iter().any(|it| it.summary().has(UNAVAILABLE))
+    }
+
+    /// Returns the records that pass `test`. It must also pass for every chunk and group that has such a record.
+    fn select<F: Fn(Summary) -> bool + Copy>(
+        &self,
+        test: F,
+    ) -> impl Iterator<Item = (PartitionId, &Partition)> {
+        let groups = number(0, &self.groups).filter(move |(_, group)| test(group.summary()));
         let chunks = groups.flat_map(|(at, group)| number(at, &group.items));
-        let chunks = chunks.filter(|(_, chunk)| !chunk.is_settled());
+        let chunks = chunks.filter(move |(_, chunk)| test(chunk.summary()));
         let records = chunks.flat_map(|(at, chunk)| number(at, &chunk.items));
-        let records = records.filter(|(_, partition)| !partition.is_settled());
+        let records = records.filter(move |(_, partition)| test(partition.summary()));
         records.map(|(at, partition)| (PartitionId::from_index(at), partition))
+    }
+
+    /// Replaces each chunk by that of `other` if `is_same` holds for all of their records.
+    pub(super) fn share_with(
+        &mut self,
+        other: &Self,
+        is_same: impl Fn(&Partition, &Partition) -> bool,
+    ) {
+        let known = self.clone();
+        for (group, ours, theirs) in unshared(0, &known.groups, &other.groups) {
+            for (at, is, was) in unshared(0, &ours.items, &theirs.items) {
+                let mut records = is.items.iter().zip(&was.items);
+                if is.items.len() == was.items.len() && records.all(|(a, b)| is_same(a, b)) {
+                    let group = Arc::make_mut(&mut Arc::make_mut(&mut self.groups)[group]);
+                    *group.change(at) = Arc::clone(&theirs.items[at]);
+                }
+            }
+        }
     }
 
     /// Returns in order the records that may differ from those in `before`, each with its record in `before`.
@@ -269,10 +358,8 @@ impl ExactSizeIterator for Iter<'_> {}
 
 #[cfg(test)]
 mod tests {
-    use alloc::vec;
-
     use super::*;
-    use crate::id::{Epoch, RaftId};
+    use crate::id::RaftId;
 
     fn settled(count: usize) -> Partitions {
         let record = Partition {
@@ -299,6 +386,12 @@ mod tests {
             let unshared = after.unshared(&before).filter(|(_, is, was)| is != was);
             assert_eq!(ids(unshared.map(|(id, ..)| id).collect()), [last]);
             assert!(after.unshared(&before).count() <= WIDTH);
+            let newer = |epoch| after.newer_than(Epoch(epoch)).count();
+            assert_eq!((newer(6), newer(7)), (1, 0));
+            assert_eq!(
+                Partitions::unplaced(count),
+                vec![Partition::UNPLACED; count].into()
+            );
             after[last] = before[last].clone();
             assert_eq!((&after, after.unsettled().count()), (&before, 0));
         }

@@ -11,7 +11,10 @@ use alloc::vec::Vec;
 use super::ClusterState;
 use super::change::{What, changed, release};
 use super::moves::what;
-use crate::event::{ChangeReason, ChangeStage, Event, EventKind, NodeLeft, PartitionChanged, Role};
+use crate::event::{
+    ChangeReason, ChangeStage, Event, EventKind, NodeLeft, PartitionChanged, PartitionsChanged,
+    Role,
+};
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use crate::partition::{Partition, Stage};
 use crate::planted;
@@ -36,7 +39,7 @@ impl ClusterState {
     /// complete.
     #[must_use]
     pub fn dropped_after(&self, cursor: EventSeq) -> Option<Dropped> {
-        let dropped = EventSeq(self.events.front()?.seq.0 - 1);
+        let dropped = EventSeq(self.events.get(0)?.seq.0 - 1);
         let upto = dropped.max(self.condensed);
         if cursor >= upto {
             return None;
@@ -98,10 +101,10 @@ impl ClusterState {
             EventKind::NodeLeft(NodeLeft { node, .. }) => self.node(node).is_none(),
             _ => false,
         };
-        let mut kept = self.older_events.iter().chain(self.events.iter());
-        let last = kept.rfind(replaces).map(|event| event.epoch);
+        let kept = self.older_events.iter().chain(self.events.iter());
+        let last = kept.filter(replaces).last().map(|event| event.epoch);
         // Dropped events are older than all kept events about nodes.
-        let oldest = self.older_events.front().map(|event| event.epoch);
+        let oldest = self.older_events.get(0).map(|event| event.epoch);
         let lost = self.lost_event > EventSeq(0);
         let lost = lost.then(|| oldest.unwrap_or(self.epoch));
         last.max(lost).unwrap_or_default()
@@ -116,43 +119,56 @@ impl ClusterState {
                 self.partitions[change.partition.index()].last_event = event.seq;
             }
             self.changes_kept = self.changes_kept.saturating_add(count(event));
-            Arc::make_mut(&mut self.events).push_back(Arc::new(event.clone()));
-            while self.changes_kept > limit && self.condense_oldest() {}
+            self.events.push_back(Arc::new(event.clone()));
+            // Hooks have not seen the newest event yet, so it stays complete for now.
+            self.condense_events(self.events.len() - 1);
             if self.events.len() > limit as usize {
                 self.drop_oldest();
             }
         }
     }
 
-    /// Drops the partition changes of the oldest event that has any. Returns `false` if that is the newest event
-    /// of all, whose changes are kept.
-    fn condense_oldest(&mut self) -> bool {
-        let oldest = self.events.front().map_or(0, |event| event.seq.0);
-        let first = (self.condensed.0 + 1).saturating_sub(oldest);
-        let first = usize::try_from(first).unwrap_or(usize::MAX);
-        let mut older = (first..).zip(self.events.iter().skip(first));
-        let found = older.find(|(_, event)| count(event) > 0);
-        let Some((at, _)) = found.filter(|(at, _)| at + 1 < self.events.len()) else {
-            return false;
-        };
-        let event = Arc::make_mut(&mut Arc::make_mut(&mut self.events)[at]);
-        self.condensed = event.seq;
-        self.changes_kept -= count(event);
-        if let EventKind::PartitionsChanged(changed) = &mut event.kind {
-            changed.changes = Vec::new();
+    /// Tells whether the state keeps more partition changes than its limit, because the newest event has that many.
+    pub(crate) const fn exceeds_events_kept(&self) -> bool {
+        self.changes_kept > self.config.events_kept
+    }
+
+    /// Drops the partition changes of the oldest events until the limit holds, at most of the first `among` events.
+    pub(super) fn condense_events(&mut self, among: usize) {
+        while self.exceeds_events_kept() {
+            let oldest = self.events.get(0).map_or(0, |event| event.seq.0);
+            let first = (self.condensed.0 + 1).saturating_sub(oldest);
+            let first = usize::try_from(first).unwrap_or(usize::MAX);
+            let mut older = (first..among).zip(self.events.iter_from(first));
+            let found = older.find_map(|(at, event)| match &event.kind {
+                EventKind::PartitionsChanged(changed) if count(event) > 0 => {
+                    let condensed = EventKind::PartitionsChanged(PartitionsChanged {
+                        partitions: changed.partitions,
+                        changes: Vec::new(),
+                    });
+                    Some((at, count(event), event.with(condensed)))
+                }
+                _ => None,
+            });
+            drop(older);
+            let Some((at, changes, event)) = found else {
+                return;
+            };
+            self.condensed = event.seq;
+            self.changes_kept -= changes;
+            self.events.replace(at, Arc::new(event));
         }
-        true
     }
 
     pub(super) fn drop_oldest(&mut self) {
-        let Some(dropped) = Arc::make_mut(&mut self.events).pop_front() else {
+        let Some(dropped) = self.events.pop_front() else {
             return;
         };
         self.changes_kept -= count(&dropped);
         if is_about_partitions(&dropped) {
             return;
         }
-        let older = Arc::make_mut(&mut self.older_events);
+        let older = &mut self.older_events;
         older.push_back(dropped);
         let limit = self.config.events_kept.div_ceil(OLDER_EVENTS_SHARE);
         if older.len() > limit as usize

@@ -50,9 +50,9 @@ pub struct DataEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Absence {
     pub(super) since: UnixMillis,
-    /// Partitions of which the node was a member, or whose replica it had not released.
+    /// Partitions of which the node was a member, or whose replica it had not released, in order.
     pub(super) held: Vec<PartitionId>,
-    /// Partitions that the node was copying as a joining node.
+    /// Partitions that the node was copying as a joining node, in order.
     pub(super) copied: Vec<PartitionId>,
     /// Whether the node has never been active.
     pub(super) was_joining: bool,

@@ -6,6 +6,7 @@
 
 mod cluster;
 mod coordinator;
+mod cost;
 mod deadlines;
 mod explain;
 mod feature_level;

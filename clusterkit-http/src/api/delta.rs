@@ -47,7 +47,9 @@ impl TopologyDelta {
         if settings(base) != settings(next) {
             return None;
         }
-        let changed = next.partitions().filter(|&it| !is_same_row(base, next, it));
+        let changed = next
+            .unshared(base)
+            .filter(|&it| !is_same_row(base, next, it));
         let changed: Vec<PartitionId> = changed.collect();
         if changed.len() > next.partitions().len() / 2 {
             return None;
@@ -81,29 +83,37 @@ impl TopologyDelta {
                 base.epoch(),
             ));
         }
-        let mut parts = base.parts();
-        parts.epoch = self.epoch;
 
         let changed = self.nodes.iter().map(|member| Arc::new(Node::from(member)));
-        let nodes = parts.nodes.into_iter().chain(changed);
+        let nodes = base.nodes().iter().cloned().chain(changed);
         let mut nodes: BTreeMap<_, _> = nodes.map(|node| (node.raft_id, node)).collect();
         for id in &self.removed {
             nodes.remove(id);
         }
-        parts.nodes = nodes.into_values().collect();
+        let nodes: Vec<_> = nodes.into_values().collect();
 
+        let mut rows = Vec::new();
         for (partition, epoch, primary, replicas, behind, joining) in self.rows.iter().cloned() {
-            let Some(row) = parts.rows.get_mut(partition.index()) else {
+            if partition.0 >= base.partition_count() {
                 let limit = format_args!("below {}", base.partition_count());
                 return Err(ConfigError::new("partition", partition, limit));
-            };
-            *row = TopologyRow {
+            }
+            let row = TopologyRow {
                 primary,
                 replicas,
                 behind,
                 joining,
                 epoch,
             };
+            rows.push((partition, row));
+        }
+        if let Some(next) = base.updated(self.epoch, nodes.clone(), &rows) {
+            return Ok(next);
+        }
+        let mut parts = base.parts();
+        (parts.epoch, parts.nodes) = (self.epoch, nodes);
+        for (partition, row) in rows {
+            parts.rows[partition.index()] = row;
         }
         Topology::new(parts)
     }
@@ -122,7 +132,7 @@ fn ids<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> impl Iterator<Item = Ra
     nodes.into_iter().map(|node| node.raft_id)
 }
 
-/// Compares without allocating, because it runs for every partition.
+/// Compares without allocating, because it runs for whole blocks of partitions.
 fn is_same_row(a: &Topology, b: &Topology, partition: PartitionId) -> bool {
     a.partition_epoch(partition) == b.partition_epoch(partition)
         && ids(a.primary(partition)).eq(ids(b.primary(partition)))

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::command::data_bytes;
 use crate::member::shared::Local;
 
 /// A snapshot is taken when it would free this many bytes. With more custom data, it must free as much as it writes.
@@ -25,14 +24,14 @@ pub(crate) async fn compact(local: Arc<Local>) {
     let mut metrics = local.raft.metrics();
     let mut checked = (None, None);
     // The custom data in the stored snapshot, approximately.
-    let mut stored_bytes = local.view.read(|view| data_bytes(&view.state));
+    let mut stored_bytes = local.view.read(|view| view.state.data_bytes());
     loop {
         let (applied, snapshot) = {
             let metrics = metrics.borrow_watched();
             (metrics.last_applied, metrics.snapshot)
         };
         if checked != (applied, snapshot) {
-            let live_bytes = local.view.read(|view| data_bytes(&view.state));
+            let live_bytes = local.view.read(|view| view.state.data_bytes());
             let trigger = local.raft.trigger();
             if let Some(snapshot) = snapshot.filter(|_| snapshot != checked.1) {
                 stored_bytes = live_bytes;

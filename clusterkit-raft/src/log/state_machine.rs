@@ -19,7 +19,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
 use crate::codec;
-use crate::command::{self, data_bytes};
+use crate::command;
 use crate::frames;
 use crate::log::store::decode_entry;
 use crate::log::writer::Writer;
@@ -225,7 +225,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
-        let bytes = data_bytes(&self.lock().state);
+        let bytes = self.lock().state.data_bytes();
         if bytes > SNAPSHOT_DATA_MAX_BYTES && !force {
             let limit = SNAPSHOT_DATA_MAX_BYTES;
             tracing::warn!(

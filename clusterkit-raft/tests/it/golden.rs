@@ -54,7 +54,7 @@ fn spec(number: u8) -> NodeSpec {
     spec
 }
 
-/// Returns one command of every kind, with different values in its fields.
+/// Returns one command of most kinds, with different values in its fields.
 fn commands() -> Vec<Command> {
     let (node, at) = (RaftId(7), AT);
     let by = Some(Arc::from("alice"));
@@ -291,6 +291,15 @@ fn commands() -> Vec<Command> {
             at,
             by: Some(Arc::from("alice")),
         },
+    ]
+}
+
+/// Returns one command of each kind that [`commands`] lacks. They have a golden file of their own.
+fn upkeep_commands() -> Vec<Command> {
+    let (nodes, at) = (vec![RaftId(2), RaftId(7)], AT);
+    vec![
+        Command::ActivateAll { nodes, at },
+        Command::CondenseEvents { at },
     ]
 }
 
@@ -579,8 +588,9 @@ fn commands_of_every_level_are_read() {
         let named = command.asked_by(Some("bob"), 1);
         assert_eq!(named.by().map(|by| &**by), Some("bob"), "{named:?}");
     }
-    is_complete(&commands());
+    is_complete(&[commands(), upkeep_commands()].concat());
     check("command", &commands());
+    check("command-upkeep", &upkeep_commands());
 }
 
 #[test]
@@ -607,7 +617,7 @@ fn no_command_breaks_the_state() {
     let (state, _) = history();
     let next = LogIndex(state.applied().value() + 1);
     let mut applied = 0;
-    for command in commands() {
+    for command in [commands(), upkeep_commands()].concat() {
         let command = codec::encode("command", &command).unwrap();
         for command in damaged(&command) {
             let Ok(command) = codec::decode::<Command>("command", &command) else {

@@ -106,6 +106,7 @@ const WALLS: &[(&str, &[&str])] = &[
 const CORE_MAY: &[&str] = &[
     "async-trait",
     "md-5",
+    "once_cell",
     // Only for the OpenAPI document, and without the standard library.
     "schemars",
     "serde",
