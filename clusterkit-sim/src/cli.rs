@@ -27,6 +27,12 @@ pub(crate) struct Cli {
     /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
     #[arg(long, requires = "level", conflicts_with = "planted")]
     pub(crate) external_log: bool,
+    /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.
+    #[arg(long, conflicts_with_all = ["level", "planted", "twice", "hashes", "faults", "trace"])]
+    pub(crate) scale: bool,
+    /// Number of partitions in the scale run.
+    #[arg(long, requires = "scale", default_value_t = 65_536)]
+    pub(crate) partitions: u32,
     /// Run only this seed.
     #[arg(long)]
     pub(crate) seed: Option<u64>,

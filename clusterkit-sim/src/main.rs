@@ -13,6 +13,7 @@ mod cli;
 mod clock;
 mod planted;
 mod runner;
+mod scale;
 mod worker;
 
 use std::process::ExitCode;
@@ -45,6 +46,8 @@ fn main() -> ExitCode {
         }
         if cli.worker {
             worker::work(&cli).map(|()| true)
+        } else if cli.scale {
+            Ok(scale::run(&cli))
         } else if let Some(seed) = cli.seed {
             worker::show(&cli, seed)
         } else if cli.planted {

@@ -31,6 +31,12 @@ pub(crate) struct SimArgs {
     /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
     #[arg(long)]
     external_log: bool,
+    /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.
+    #[arg(long)]
+    scale: bool,
+    /// Number of partitions in the scale run [default: 65536].
+    #[arg(long)]
+    partitions: Option<u32>,
     /// Run only this seed.
     #[arg(long)]
     seed: Option<u64>,
@@ -70,12 +76,14 @@ impl SimArgs {
         option("from", self.from.map(|from| from.to_string()));
         option("level", self.level.clone());
         option("nodes", self.nodes.map(|nodes| nodes.to_string()));
+        option("partitions", self.partitions.map(|it| it.to_string()));
         option("hours", self.hours.map(|hours| hours.to_string()));
         option("seed", self.seed.map(|seed| seed.to_string()));
         option("plant", self.plant.clone());
         option("jobs", self.jobs.map(|jobs| jobs.to_string()));
         for (name, given) in [
             ("external-log", self.external_log),
+            ("scale", self.scale),
             ("trace", self.trace),
             ("faults", self.faults),
             ("planted", self.planted),

@@ -19,10 +19,13 @@
 mod faults;
 mod node;
 mod oracles;
+mod scale;
 mod world;
 
 use crate::run::{RunOptions, SeedReport};
 use crate::{Level, SeedOutcome};
+
+pub use scale::{ScalePhase, run_at_scale};
 
 /// Runs `seed` at the core level.
 #[must_use]

@@ -4,6 +4,8 @@
 //! and every joining node of its view has it. A node rejects a write if it has seen a newer epoch. A node copies only
 //! from a primary that knows the stage and is not stale.
 
+use std::collections::BTreeMap;
+
 use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::store::Label;
 
@@ -49,23 +51,21 @@ pub(crate) struct Held {
 
 #[derive(Debug)]
 pub(crate) struct App {
-    partitions: usize,
     pub(crate) truth: Vec<Truth>,
     /// By slot, then by partition.
-    held: Vec<Vec<Held>>,
+    held: Vec<BTreeMap<PartitionId, Held>>,
     /// By slot: copies of the store, made at the start of each of the last two processes.
     copies: Vec<[Option<Copy>; 2]>,
     keeps_copies: bool,
 }
 
 /// A copy of the store of one node.
-type Copy = (Label, Vec<Held>);
+type Copy = (Label, BTreeMap<PartitionId, Held>);
 
 impl App {
     /// Returns empty stores. With `keeps_copies`, old copies can be restored later.
     pub(crate) fn new(partitions: usize, keeps_copies: bool) -> Self {
         Self {
-            partitions,
             truth: vec![Truth::default(); partitions],
             held: Vec::new(),
             copies: Vec::new(),
@@ -74,7 +74,7 @@ impl App {
     }
 
     pub(crate) fn add_slot(&mut self) {
-        self.held.push(vec![Held::default(); self.partitions]);
+        self.held.push(BTreeMap::new());
         self.copies.push([None, None]);
     }
 
@@ -105,7 +105,7 @@ impl App {
     }
 
     pub(crate) fn wipe(&mut self, slot: Slot) {
-        self.held[slot as usize - 1].fill(Held::default());
+        self.held[slot as usize - 1].clear();
     }
 
     /// Replaces the store of `to` by a copy of the store of `from`.
@@ -121,7 +121,7 @@ impl App {
 
     /// Returns whether the application of `slot` serves the partition if it is primary in `epoch`.
     pub(crate) fn serves(&self, slot: Slot, id: PartitionId, epoch: Epoch) -> bool {
-        let lost = self.held[slot as usize - 1][id.index()].lost;
+        let lost = self.held(slot, id).lost;
         lost.is_none_or(|lost| epoch > lost)
     }
 
@@ -130,14 +130,19 @@ impl App {
     }
 
     pub(crate) fn held_mut(&mut self, slot: Slot, id: PartitionId) -> &mut Held {
-        &mut self.held[slot as usize - 1][id.index()]
+        self.held[slot as usize - 1].entry(id).or_default()
+    }
+
+    fn held(&self, slot: Slot, id: PartitionId) -> Held {
+        let held = self.held[slot as usize - 1].get(&id);
+        held.copied().unwrap_or_default()
     }
 
     pub(crate) fn holds(&self, slot: Slot, id: PartitionId) -> u128 {
-        self.held[slot as usize - 1][id.index()].writes
+        self.held(slot, id).writes
     }
 
     pub(crate) fn seen(&self, slot: Slot, id: PartitionId) -> Epoch {
-        self.held[slot as usize - 1][id.index()].seen
+        self.held(slot, id).seen
     }
 }

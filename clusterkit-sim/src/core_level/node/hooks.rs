@@ -3,6 +3,7 @@
 //! `clusterkit_core::hooks::HookOrder` decides which hook is called when, as in the embedded node. Simulator events
 //! stand in for the tasks of the application.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const WORK_CHECK: Duration = Duration::from_millis(5);
 impl World {
     /// Passes the state that `slot` has applied to its hooks.
     pub(crate) fn feed(&mut self, slot: Slot) -> Check {
-        let limits = self.settings.hooks;
+        let (limits, has_hooks) = (self.settings.hooks, self.settings.has_hooks);
         let process = self.process_mut(slot);
         let Some(me) = process.disk.raft_id else {
             return Ok(());
@@ -32,7 +33,7 @@ impl World {
         let (view, saved) = (Arc::clone(&process.view), process.disk.cursor);
         let hooks = process.hooks.get_or_insert_with(|| {
             let cursor = saved.unwrap_or_else(|| HookOrder::first_cursor(&view, me));
-            let handles = [HookKind::PartitionChange].into();
+            let handles = BTreeSet::from_iter(has_hooks.then_some(HookKind::PartitionChange));
             Box::new(HookOrder::new(me, cursor, handles, limits))
         });
         // The node saves its cursor at intervals, so the disk may lag behind.
@@ -74,7 +75,7 @@ impl World {
             let takes = self.hook_time(call.answer);
             self.plan(slot, takes, What::HookEnds(call));
         }
-        if has_recalled {
+        if has_recalled && self.settings.has_hooks {
             self.check_open_stages(slot)?;
         }
         self.sleep_hooks(slot, now);

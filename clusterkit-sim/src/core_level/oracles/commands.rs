@@ -21,7 +21,7 @@ use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::partition::{Partition, Stage};
 use clusterkit_core::state::ClusterState;
 
-use super::facts::Step;
+use super::facts::{Step, about};
 use super::violation::{Broken, Check, ensure};
 use crate::core_level::world::World;
 
@@ -67,13 +67,14 @@ impl World {
                     self.hear_event(&event.kind, step, &mut told)?;
                 }
                 self.forget_dead_nodes(step);
-                let plan = step.after.plan().map(|plan| plan.id);
+                let plan = step.after.plan_id();
                 ensure(plan == self.oracle.plan, "plans-are-told", || {
                     format!(
                         "the state has the plan {plan:?}, the events announced {:?}",
                         self.oracle.plan
                     )
                 })?;
+                told.sort_by_key(|change| change.partition);
                 handovers::check(step, &told)?;
                 reports::check(step)?;
                 let published = self.check_partitions(step, &told)?;
@@ -123,15 +124,7 @@ impl World {
     ) -> Result<bool, Broken> {
         let (before, after) = (step.before.partitions(), step.after.partitions());
         let mut published = before.len() != after.len();
-        if before == after {
-            return Ok(published);
-        }
-        let unplaced = Partition::UNPLACED;
-        for (id, new) in step.after.partitions_by_id() {
-            let old = step.before.partition(id).unwrap_or(&unplaced);
-            if old == new {
-                continue;
-            }
+        for (id, new, old) in step.changed() {
             published |= is_published_change(old, new);
             for node in old.in_sync().filter(|&node| new.is_behind(node)) {
                 let acknowledged = self.app.truth[id.index()].acknowledged;
@@ -151,7 +144,7 @@ impl World {
             }
             check_fence(id, old, new)?;
             self.check_copies(id, new, step.after)?;
-            told::check(id, old, new, step.after, told)?;
+            told::check(id, old, new, step.after, about(told, id))?;
             check_count(id, old, new, step)?;
         }
         Ok(published)
@@ -406,6 +399,9 @@ impl World {
 
     fn forget_dead_nodes(&mut self, step: &Step<'_>) {
         let after = step.after;
+        if step.before.nodes().eq(after.nodes()) {
+            return;
+        }
         self.oracle
             .asked
             .retain(|(node, _), _| after.is_live(*node));

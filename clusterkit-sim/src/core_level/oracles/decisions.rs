@@ -195,6 +195,10 @@ impl World {
         if process.leads.is_none() || !process.leader_history.open.is_empty() {
             return Ok(());
         }
+        // In a large world, the heartbeats between two decisions do not repeat the check.
+        if self.processes.len() >= 100 && member.decided_at() != self.time_of(slot).now {
+            return Ok(());
+        }
         let view = member.decided_on();
         for (id, partition) in view.partitions().unsettled() {
             let Stage::Syncing(migration) = &partition.stage else {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Command, Rejected};
+use clusterkit_core::event::PartitionChanged;
 use clusterkit_core::id::{DiskId, Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
+use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 
 use super::violation::{Check, ensure};
@@ -16,6 +18,20 @@ pub(crate) struct Step<'a> {
     pub(crate) command: &'a Command,
     pub(crate) outcome: &'a Result<Applied, Rejected>,
     pub(crate) after: &'a ClusterState,
+}
+
+impl Step<'_> {
+    /// Returns the records that the command has changed, each with its earlier record.
+    pub(crate) fn changed(&self) -> impl Iterator<Item = (PartitionId, &Partition, &Partition)> {
+        let unshared = self.after.partitions().unshared(self.before.partitions());
+        unshared.filter(|(_, new, old)| new != old)
+    }
+}
+
+/// Returns the changes of the partition `id` in `told`, which is sorted by partition.
+pub(crate) fn about(told: &[PartitionChanged], id: PartitionId) -> &[PartitionChanged] {
+    let rest = &told[told.partition_point(|change| change.partition < id)..];
+    &rest[..rest.partition_point(|change| change.partition == id)]
 }
 
 /// The state that the oracles keep between steps.

@@ -54,6 +54,8 @@ pub(crate) struct Settings {
     /// Number of hook calls in a thousand that fail.
     pub(crate) hooks_fail_permille: u32,
     pub(crate) hooks: Limits,
+    /// Whether the application has a hook for changes of partitions.
+    pub(crate) has_hooks: bool,
 }
 
 /// The whole state of one run.
@@ -115,7 +117,7 @@ impl World {
         (self.faults, self.trace)
     }
 
-    fn handle(&mut self, event: Event) -> Check {
+    pub(crate) fn handle(&mut self, event: Event) -> Check {
         match event {
             Event::FaultBegins(number) => self.begin_fault(number),
             Event::FaultEnds(number) => self.end_fault(number),

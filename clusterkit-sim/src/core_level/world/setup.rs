@@ -277,6 +277,7 @@ fn draw_settings(rng: &mut Rng, nodes: Slot) -> Settings {
         write_every: rng.duration(Duration::from_millis(5)..=Duration::from_millis(80)),
         copy_max: rng.duration(Duration::from_millis(20)..=Duration::from_secs(3)),
         hooks_fail_permille: [0, 50, 300][rng.index(3)],
+        has_hooks: true,
         hooks: Limits {
             at_once: [50, 50, 4][rng.index(3)],
             queue: [1_024, 1_024, 16][rng.index(3)],

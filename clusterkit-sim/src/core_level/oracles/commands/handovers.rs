@@ -5,7 +5,7 @@ use clusterkit_core::event::{ChangeStage, PartitionChanged, Role};
 use clusterkit_core::health::Health;
 use clusterkit_core::id::{PartitionId, RaftId};
 
-use crate::core_level::oracles::facts::Step;
+use crate::core_level::oracles::facts::{Step, about};
 use crate::core_level::oracles::violation::{Check, ensure};
 
 /// The level from which on planned changes wait.
@@ -14,8 +14,8 @@ const WAITS_FROM: u32 = 2;
 pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
     let (before, after) = (step.before, step.after);
     let is_told = |id: PartitionId, node: RaftId, stage: ChangeStage| {
-        let mut about = told.iter().filter(|change| change.partition == id);
-        about.any(|change| (change.target, change.stage) == (node, stage))
+        let mut told = about(told, id).iter();
+        told.any(|change| (change.target, change.stage) == (node, stage))
     };
     for (id, open) in after.handovers() {
         let known = before.handover(id);
@@ -39,7 +39,7 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
         if after.handover(id).is_some() || !stays {
             continue;
         }
-        let goes_on = told.iter().any(|change| {
+        let goes_on = about(told, id).iter().any(|change| {
             (change.partition, change.target, change.role) == (id, open.primary, Role::Primary)
         });
         ensure(goes_on, "the-concerned-are-told", || {
@@ -62,11 +62,11 @@ pub(super) fn check(step: &Step<'_>, told: &[PartitionChanged]) -> Check {
         | Command::Lagging { .. } => true,
         _ => false,
     };
-    if may_change || before.partitions() == after.partitions() {
+    if may_change {
         return Ok(());
     }
-    for (id, new) in after.partitions_by_id() {
-        let old = before.partition(id).and_then(|old| old.primary);
+    for (id, new, old) in step.changed() {
+        let old = old.primary;
         ensure(
             old.is_none() || old == new.primary,
             "work-ends-before-a-handover",
