@@ -18,6 +18,7 @@ mod etcd;
 mod handshake_flood;
 mod load;
 mod restarts;
+mod scale;
 mod scenario;
 mod secured;
 mod strangers;
@@ -164,6 +165,7 @@ impl Test {
             Scenario::RejoinOtherAddress => self.rejoin_other_address().await?,
             Scenario::Drain => self.drain().await?,
             Scenario::KillTwo => self.kill_two().await?,
+            Scenario::KillAThird => self.kill_a_third().await?,
             Scenario::LoseMajority => return self.lose_majority().await,
             Scenario::KillWhileMoving => self.kill_while_moving().await?,
             Scenario::Leave => self.leave().await?,

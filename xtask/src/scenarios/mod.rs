@@ -37,7 +37,7 @@ pub(crate) struct ClusterTestArgs {
     #[arg(long)]
     seed: Option<u64>,
     /// Number of nodes, if the scenario does not fix it. Never fewer than the scenario needs.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=200))]
     nodes: Option<u8>,
     /// Number of runs per scenario, each with the next seed.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
@@ -69,7 +69,7 @@ struct Failure {
     logs: PathBuf,
 }
 
-/// Runs the chosen scenarios, or all of them.
+/// Runs the chosen scenarios, or the default ones.
 pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     if args.list {
         for scenario in Scenario::value_variants() {
@@ -78,9 +78,10 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     let scenarios = if args.scenarios.is_empty() {
-        Scenario::value_variants()
+        let all = Scenario::value_variants().iter().copied();
+        all.filter(|scenario| scenario.is_default()).collect()
     } else {
-        &args.scenarios
+        args.scenarios.clone()
     };
     if args.pictures && !scenarios.contains(&Scenario::Dashboard) {
         bail!("--pictures needs --scenario dashboard");

@@ -23,6 +23,8 @@ pub(in crate::scenarios) enum Scenario {
     RejoinOtherAddress,
     Drain,
     KillTwo,
+    #[value(name = "kill-a-third")]
+    KillAThird,
     LoseMajority,
     KillWhileMoving,
     Leave,
@@ -108,6 +110,9 @@ impl Scenario {
             Self::RejoinOtherAddress => "kill -9 of a node, restart on its disk with new ports",
             Self::Drain => "a node is drained during writes and then leaves",
             Self::KillTwo => "kill -9 of two of five nodes at once, restart of both",
+            Self::KillAThird => {
+                "only when named: 100 nodes form a cluster, kill -9 of a third with the leader, for good"
+            }
             Self::LoseMajority => {
                 "kill -9 of three of five nodes for good: the survivors recover, and name the partitions that lose writes"
             }
@@ -311,6 +316,7 @@ impl Scenario {
             | Self::CutLeaderFromOne
             | Self::RollingRestart => (5, 5),
             Self::Zones => (6, 6),
+            Self::KillAThird => (100, 9),
             Self::Form3
             | Self::KillFollower
             | Self::KillLeader
@@ -355,6 +361,11 @@ impl Scenario {
             | Self::EtcdWrongPassword
             | Self::OtherControlPlane => (3, 3),
         }
+    }
+
+    /// Returns true if the scenario runs when none is named.
+    pub(in crate::scenarios) const fn is_default(self) -> bool {
+        !matches!(self, Self::KillAThird)
     }
 
     /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
