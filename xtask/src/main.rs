@@ -61,7 +61,7 @@ enum Task {
     Example(example::ExampleArgs),
     /// Inject faults into clusters of real processes and check that no data is lost.
     ClusterTest(scenarios::ClusterTestArgs),
-    /// Measure clusters of real processes.
+    /// Print the performance report, beside etcd and Valkey, or run one benchmark.
     Bench(bench::BenchArgs),
     /// Compute placements for your own scenarios: JSON lines in, rows out.
     Place(place::PlaceArgs),

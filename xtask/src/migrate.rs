@@ -10,11 +10,8 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use clap::Args;
 
-use crate::harness::check_out;
+use crate::harness::{FORMAT_1_RELEASE, check_out};
 use crate::workspace::{cargo, root};
-
-/// The release with format 1. `xtask/migrate/core-f3c2f78/Cargo.toml` has the path of its checkout.
-const FORMAT_1: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
 
 /// The options of `cargo xtask migrate`.
 #[derive(Args)]
@@ -58,7 +55,7 @@ pub(crate) fn run(args: &MigrateArgs) -> anyhow::Result<()> {
 /// workspace.
 pub(crate) fn converter_cargo(subcommand: &str) -> anyhow::Result<Command> {
     let root = root()?;
-    check_out(&root, FORMAT_1)?;
+    check_out(&root, FORMAT_1_RELEASE)?;
     let target = std::env::var_os("CARGO_TARGET_DIR");
     let target = target.unwrap_or_else(|| OsString::from(root.join("target")));
     let mut command = cargo();

@@ -10,13 +10,15 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Map, Value, json};
+use tokio::task::block_in_place;
 
 use super::failover::{self, Subject, load};
 use super::figures::median;
 use super::measured::Measured;
-use super::writes::records_per_second;
+use super::usage::cpu_seconds;
+use super::writes::record_writes;
 use crate::clock::{Stopwatch, human};
-use crate::harness::{Cluster, ControlPlane, Etcd, Member, NodeArgs, PeerTransport};
+use crate::harness::{Cluster, ControlPlane, Etcd, NodeArgs, PeerTransport};
 use crate::{runtime, ui};
 
 /// The baseline, then the variants that are compared with it.
@@ -140,12 +142,11 @@ async fn measure(binary: &Path, node_args: NodeArgs, lasts: Duration) -> anyhow:
 
     let mut subject = Subject::form(binary, node_args, 3, false).await?;
     subject.lines.close();
-    records_per_second(&subject, WRITERS, WARM_UP)?;
-    let mut pids = node_pids(&subject.cluster);
-    pids.extend(subject.cluster.etcd().map(Etcd::pids).unwrap_or_default());
-    let before = cpu_seconds(&pids)?;
-    let rate = records_per_second(&subject, WRITERS, lasts)?;
-    let cpu_us = (cpu_seconds(&pids)? - before) * 1e6 / (rate * lasts.as_secs_f64());
+    let mut writes = record_writes(&subject, WRITERS)?;
+    let etcd = subject.cluster.etcd().map(Etcd::pids);
+    writes.pids.extend(etcd.unwrap_or_default());
+    let sample = block_in_place(|| writes.run(WARM_UP).and_then(|_| writes.run(lasts)))?;
+    let (rate, cpu_us) = (sample.per_second, sample.server_cpu_us);
     subject.cluster.check_alive()?;
     Ok([failover_ms(true)?, failover_ms(false)?, rate, cpu_us])
 }
@@ -201,7 +202,7 @@ async fn idle(binary: &Path, args: &ControlPlaneArgs) -> anyhow::Result<Idle> {
     let what = "the new cluster to become idle";
     cluster.wait_until(what, IDLE_TIMEOUT, is_quiet).await?;
 
-    let (etcd, nodes) = (cluster.etcd()?, node_pids(cluster));
+    let (etcd, nodes) = (cluster.etcd()?, cluster.pids());
     let before = etcd.counters().await?;
     let cpu_before = [cpu_seconds(&etcd.pids())?, cpu_seconds(&nodes)?];
     let watch = Stopwatch::start();
@@ -218,17 +219,4 @@ async fn idle(binary: &Path, args: &ControlPlaneArgs) -> anyhow::Result<Idle> {
         etcd_cpu_percent: percent(0),
         nodes_cpu_percent: percent(1),
     })
-}
-
-fn node_pids(cluster: &Cluster) -> Vec<u32> {
-    cluster.members().filter_map(Member::pid).collect()
-}
-
-/// Returns the CPU time that these processes have used.
-fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
-    let of_process = |&pid: &u32| {
-        let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.try_into()?))?;
-        anyhow::Ok(Duration::from(clock.now()?).as_secs_f64())
-    };
-    pids.iter().map(of_process).sum()
 }

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 use super::failover::{Subject, check_health, load};
 use super::figures::{millis, percentile, rounded};
 use super::measured::Measured;
+use super::usage::anonymous_memory;
 use crate::clock::Stopwatch;
 use crate::harness::Cluster;
 use crate::kv::Records;
@@ -240,13 +241,4 @@ impl Bench<'_> {
             phase.memory = phase.memory.max(anonymous_memory(*pid).unwrap_or(0));
         }
     }
-}
-
-/// Returns the anonymous memory of the process `pid`, in bytes.
-pub(super) fn anonymous_memory(pid: u32) -> anyhow::Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|it| it.strip_prefix("RssAnon:"));
-    let line = line.context("the kernel does not say how much memory a process uses")?;
-    let kibibytes: u64 = line.trim().trim_end_matches(" kB").parse()?;
-    Ok(kibibytes << 10)
 }

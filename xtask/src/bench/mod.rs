@@ -1,15 +1,19 @@
 //! `cargo xtask bench`: measures clusters of real processes and prints the results.
 //!
-//! Each bench has its own module. Benches of single functions are in the crates that they measure.
+//! Without a subcommand it prints the `report`. Each other bench has its own module.
+//! Benches of single functions are in the crates that they measure.
 
-mod bare;
 mod control_plane;
 mod failover;
 mod figures;
+mod generator;
 mod measured;
 mod memory;
+mod protocol;
+mod report;
 mod settle;
 mod steady;
+mod usage;
 mod writes;
 
 use clap::{Args, Subcommand};
@@ -19,9 +23,12 @@ pub(crate) use steady::Burners;
 
 /// Options of `cargo xtask bench`.
 #[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
-    what: What,
+    what: Option<What>,
+    #[command(flatten)]
+    report: report::ReportArgs,
 }
 
 #[derive(Subcommand)]
@@ -40,9 +47,12 @@ enum What {
     Writes(writes::WritesArgs),
 }
 
-/// Runs the chosen bench.
+/// Runs the chosen bench, or prints the report.
 pub(crate) fn run(args: &BenchArgs) -> anyhow::Result<()> {
-    match &args.what {
+    let Some(what) = &args.what else {
+        return report::run(&args.report);
+    };
+    match what {
         What::ControlPlane(args) => control_plane::run(args),
         What::Failover(args) => failover::run(args),
         What::Memory(args) => memory::run(args),

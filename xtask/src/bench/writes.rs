@@ -15,20 +15,25 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::task::block_in_place;
 
-use super::bare::{self, Exchange};
 use super::failover::{Subject, load};
 use super::figures::median;
+use super::generator::{self, Operation};
 use super::measured::Measured;
-use super::memory::anonymous_memory;
+use super::protocol::{Protocol, http};
+use super::usage::anonymous_memory;
 use crate::clock::Stopwatch;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, Member};
 use crate::kv::Records;
 use crate::{runtime, ui};
 
 const NODES: usize = 3;
 /// Number of different keys in the measurements of speed.
 const KEYS: u32 = 3_000;
-const VALUE: [u8; 100] = [b'v'; 100];
+/// The value of every write.
+pub(super) const VALUE: &str = match str::from_utf8(&[b'v'; 100]) {
+    Ok(text) => text,
+    Err(_) => unreachable!(),
+};
 /// Number of records in the measurement of memory.
 const RECORDS: u32 = 20_000;
 /// Number of writers that make these records.
@@ -196,7 +201,7 @@ async fn measure(
                 let lasts = Duration::from_secs(args.seconds.into());
                 found.rates[at].push(match args.secured || load.what == What::Log {
                     true => rate(subject, *load, lasts).await?,
-                    false => block_in_place(|| bare_rate(subject, *load, lasts))?,
+                    false => block_in_place(|| prepared(subject, *load)?.run(lasts))?.per_second,
                 });
                 bar.inc(1);
             }
@@ -224,7 +229,7 @@ async fn prepare(
     let makers = (0..MAKERS).map(|maker| async move {
         for number in (u32::from(maker)..RECORDS).step_by(MAKERS.into()) {
             let key = format!("record/{number}");
-            records.put(&key, &VALUE, WRITE_TIMEOUT).await?;
+            records.put(&key, VALUE.as_bytes(), WRITE_TIMEOUT).await?;
         }
         anyhow::Ok(())
     });
@@ -266,7 +271,7 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
                 cluster.send(Method::Put, leader, &path, value).await?;
             } else {
                 let key = keys.next().context("there are keys")?;
-                records.put(key, &VALUE, WRITE_TIMEOUT).await?;
+                records.put(key, VALUE.as_bytes(), WRITE_TIMEOUT).await?;
             }
             done += 1;
         }
@@ -277,41 +282,66 @@ async fn rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<
     Ok(f64::from(done) / watch.elapsed().as_secs_f64())
 }
 
-/// Writes records to their primaries for about `lasts`, and returns the number of acknowledged writes per second.
-pub(super) fn records_per_second(
-    subject: &Subject,
-    writers: u16,
-    lasts: Duration,
-) -> anyhow::Result<f64> {
+/// Returns a load that writes records to their primaries.
+pub(super) fn record_writes(subject: &Subject, writers: u16) -> anyhow::Result<generator::Load> {
     let what = What::Records;
-    block_in_place(|| bare_rate(subject, Load { writers, what }, lasts))
+    prepared(subject, Load { writers, what })
 }
 
-/// As [`rate`], with requests that are prepared before.
-fn bare_rate(subject: &Subject, load: Load, lasts: Duration) -> anyhow::Result<f64> {
-    let (records, cluster) = (&subject.records, &subject.cluster);
-    let value = String::from_utf8_lossy(&VALUE);
-    let exchange = |key: &String| {
-        let primary = records.locate(key).1.context("a key has no primary")?;
-        let primary = vec![cluster.member(&primary)?.kv_address()];
-        Ok(match load.what {
-            What::Nothing => Exchange::new(primary, "GET /health", ""),
-            What::Earlier => {
-                let all = cluster.members().map(|member| member.kv_address());
-                let record = json!({"key": key, "value": value}).to_string();
-                Exchange::new(all.collect(), "POST /kv/set", &record)
-            }
-            _ => Exchange::new(primary, &format!("POST /kv/set?key={key}"), &value),
-        })
+/// Returns a load that writes as the clients of the Go releases do: to every node, on new connections.
+pub(super) fn go_client_writes(
+    cluster: &Cluster,
+    keys: impl Iterator<Item = String>,
+    writers: u16,
+) -> generator::Load {
+    let operation = |key| {
+        let record = json!({"key": key, "value": VALUE}).to_string();
+        Operation {
+            servers: 0..cluster.members().count(),
+            request: http("POST /kv/set", &record),
+        }
     };
-    let keys = keys(records, load.what == What::OnePartition);
-    let exchanges: anyhow::Result<Vec<_>> = keys.iter().map(exchange).collect();
-    let keeps_connections = load.what != What::Earlier;
-    bare::rate(&exchanges?, load.writers.into(), keeps_connections, lasts)
+    generator::Load {
+        keeps_connections: false,
+        ..on_all_nodes(cluster, keys.map(operation).collect(), writers)
+    }
+}
+
+/// Prepares the requests of `load` for the generator.
+fn prepared(subject: &Subject, load: Load) -> anyhow::Result<generator::Load> {
+    let (records, cluster) = (&subject.records, &subject.cluster);
+    let keys = keys(records, load.what == What::OnePartition).into_iter();
+    if load.what == What::Earlier {
+        return Ok(go_client_writes(cluster, keys, load.writers));
+    }
+    let operation = |key: String| {
+        let (_, primary) = records.locate(&key);
+        let is_primary = |member: &Member| primary.as_ref() == Some(&member.id);
+        let primary = cluster.members().position(is_primary);
+        let primary = primary.context("a key has no primary")?;
+        let request = match load.what {
+            What::Nothing => http("GET /health", ""),
+            _ => http(&format!("POST /kv/set?key={key}"), VALUE),
+        };
+        let servers = primary..primary + 1;
+        Ok(Operation { servers, request })
+    };
+    let operations: anyhow::Result<_> = keys.map(operation).collect();
+    Ok(on_all_nodes(cluster, operations?, load.writers))
+}
+
+fn on_all_nodes(cluster: &Cluster, operations: Vec<Operation>, clients: u16) -> generator::Load {
+    generator::Load {
+        protocol: Protocol::Http,
+        servers: cluster.members().map(Member::kv_address).collect(),
+        operations,
+        clients,
+        keeps_connections: true,
+        pids: cluster.pids(),
+    }
 }
 
 /// Returns the memory that each node uses, in bytes.
 fn memory(cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
-    let running = cluster.members().filter_map(|member| member.pid());
-    running.map(anonymous_memory).collect()
+    cluster.pids().into_iter().map(anonymous_memory).collect()
 }

@@ -50,6 +50,11 @@ impl Etcd {
         Ok(Self(EtcdServer::start(MEMBERS, &FLAGS)?))
     }
 
+    /// Starts an etcd with its own default timeouts.
+    pub(crate) fn start_with_defaults() -> anyhow::Result<Self> {
+        Ok(Self(EtcdServer::start(MEMBERS, &[])?))
+    }
+
     /// Starts an etcd with a quota that [`Self::fill`] reaches quickly.
     pub(crate) fn start_small() -> anyhow::Result<Self> {
         let quota = format!("--quota-backend-bytes={SMALL_QUOTA_BYTES}");
@@ -65,6 +70,17 @@ impl Etcd {
     /// Returns the client ports, on 127.0.0.1.
     pub(super) fn ports(&self) -> Vec<u16> {
         (0..MEMBERS).map(|member| self.0.port(member)).collect()
+    }
+
+    fn addresses(&self) -> Vec<String> {
+        let ports = self.ports().into_iter();
+        ports.map(|port| format!("127.0.0.1:{port}")).collect()
+    }
+
+    /// Returns the client addresses of the leader and of the other members.
+    pub(crate) fn leader_and_followers(&self) -> anyhow::Result<(String, Vec<String>)> {
+        let mut addresses = self.addresses();
+        Ok((addresses.remove(self.0.leader()?), addresses))
     }
 
     /// Returns the process ids of the running members.
@@ -85,6 +101,14 @@ impl Etcd {
     pub(crate) fn kill_leader(&mut self) -> anyhow::Result<()> {
         let leader = self.0.leader()?;
         self.0.kill(leader);
+        Ok(())
+    }
+
+    /// Kills the member with this client address with SIGKILL.
+    pub(crate) fn kill(&mut self, address: &str) -> anyhow::Result<()> {
+        let member = self.addresses().iter().position(|it| it == address);
+        self.0
+            .kill(member.with_context(|| format!("etcd has no member at {address}"))?);
         Ok(())
     }
 
@@ -156,8 +180,7 @@ impl Etcd {
     /// Reads the counters of all members.
     pub(crate) async fn counters(&self) -> anyhow::Result<Counters> {
         let (http, mut counters) = (HttpClient::default(), Counters::default());
-        for port in self.ports() {
-            let address = format!("127.0.0.1:{port}");
+        for address in self.addresses() {
             let response = http.send(&address, HttpRequest::get("/metrics")).await?;
             let response = response.require_success(&address)?;
             let metrics = String::from_utf8_lossy(response.body());

@@ -24,6 +24,7 @@ mod secured;
 mod service_proxy;
 mod shutdown;
 mod systemd;
+mod valkey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -43,20 +44,23 @@ use log_lines::LineCollector;
 pub(crate) use movement::{Mark, Movement};
 use net::Endpoint;
 pub(crate) use net::{Network, NetworkArg};
-pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Store};
+pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store};
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
-pub(crate) use old_builds::{Builds, check_out};
+pub(crate) use old_builds::{Builds, FORMAT_1_RELEASE, build_first_kv, check_out};
 use ports::Ports;
+pub(crate) use process::installed;
 use process::{Process, SpawnOptions};
 pub(crate) use prometheus::Prometheus;
 pub(crate) use secured::build_key_eraser;
 use service_proxy::ServiceProxy;
 pub(crate) use systemd::SystemdContainer;
 use tokio::sync::mpsc::Receiver;
+pub(crate) use valkey::Valkey;
 
 use crate::clock::Stopwatch;
+use crate::skipped::Skipped;
 
 /// Interval between two checks of a condition.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -159,7 +163,7 @@ impl Member {
 pub(crate) struct Cluster {
     binary: PathBuf,
     /// The command-line arguments of the binary.
-    args: Vec<&'static str>,
+    args: Vec<String>,
     directory: Directory,
     node_args: NodeArgs,
     members: BTreeMap<String, Member>,
@@ -193,7 +197,7 @@ impl Cluster {
         Ok(Self {
             etcd: on_etcd.then(Etcd::start).transpose()?,
             binary: binary.to_owned(),
-            args: node_args.args().to_vec(),
+            args: node_args.args().map(str::to_owned).to_vec(),
             directory: Directory::Temporary(directory),
             node_args,
             members: BTreeMap::new(),
@@ -216,6 +220,19 @@ impl Cluster {
     pub(crate) fn run_program(&mut self, binary: &Path) {
         self.binary = binary.to_owned();
         self.args.clear();
+    }
+
+    /// Starts nodes as children of `clusterkit run` from now on. `cli` is the path of that command.
+    pub(crate) fn run_under(&mut self, cli: &Path) -> anyhow::Result<()> {
+        if !process::has_setpriv() {
+            let reason = "setpriv is missing: without it, a node could outlive its parent";
+            bail!(Skipped(reason.to_owned()));
+        }
+        let binary = std::mem::replace(&mut self.binary, cli.to_owned());
+        let binary = binary.to_string_lossy();
+        let words = [&["run", "--"][..], &process::DIE_WITH_PARENT, &[&binary]].concat();
+        self.args.splice(..0, words.into_iter().map(str::to_owned));
+        Ok(())
     }
 
     /// Connects the members that are added from now on to `network`.
@@ -371,7 +388,7 @@ impl Cluster {
                 .map(|(name, value)| (*name, value.clone())),
         );
         let options = SpawnOptions {
-            args: &args,
+            args: &Vec::from_iter(args.iter().map(String::as_str)),
             env: &env,
             log: &member.log,
             namespace: member.endpoint.namespace.as_deref(),
@@ -504,6 +521,11 @@ impl Cluster {
             .filter(|member| member.is_up())
             .map(|m| m.id.clone())
             .collect()
+    }
+
+    /// Returns the process ids of the running members.
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.members().filter_map(Member::pid).collect()
     }
 
     /// Returns the HTTP addresses of the members that run and are not paused.

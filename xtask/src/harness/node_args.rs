@@ -121,7 +121,7 @@ impl NodeArgs {
 }
 
 impl Store {
-    fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
             Self::Disk => "disk",

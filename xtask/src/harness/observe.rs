@@ -192,6 +192,13 @@ impl Cluster {
         })
     }
 
+    /// Returns the epoch of `id`, or an error with the pending work unless the cluster has settled.
+    pub(crate) async fn settled_epoch(&self, id: &str) -> anyhow::Result<u64> {
+        let (status, document) = self.get_json(id, "/v1/settled").await?;
+        let epoch = document["epoch"].as_u64().filter(|_| status == 200);
+        epoch.with_context(|| format!("{id} responded {status} to /v1/settled: {document}"))
+    }
+
     /// Returns true if `id` reports itself as healthy.
     pub(crate) async fn is_healthy(&self, id: &str) -> anyhow::Result<bool> {
         let (_, document) = self.get_json(id, "/health/detailed").await?;

@@ -14,6 +14,8 @@ use crate::workspace::{AS_IN_TESTS, root};
 
 /// The first commit with the frozen formats: every later build reads its files and its messages.
 const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
+/// The release with format 1. `xtask/migrate/core-f3c2f78/Cargo.toml` has the path of its checkout.
+pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
 /// The oldest release from which a cluster can be upgraded node by node.
 const FORMAT_2_RELEASE: &str = "65e241e";
 
@@ -47,11 +49,22 @@ impl Builds {
     fn of(program: &str, checkout: &Path) -> anyhow::Result<Self> {
         headline("build");
         let new = build(&root()?, program, &AS_IN_TESTS)?;
-        headline(&format!("build in {}", checkout.display()));
-        let target = checkout.join("target").display().to_string();
-        let old = build(checkout, program, &["--target-dir", &target])?;
+        let old = build_in(checkout, program, &[])?;
         Ok(Self { old, new })
     }
+}
+
+/// Builds `kv` of the first release, in release mode.
+pub(crate) fn build_first_kv() -> anyhow::Result<PathBuf> {
+    let checkout = check_out(&root()?, FORMAT_1_RELEASE)?;
+    build_in(&checkout, "kv", &["--release"])
+}
+
+fn build_in(checkout: &Path, program: &str, options: &[&str]) -> anyhow::Result<PathBuf> {
+    headline(&format!("build in {}", checkout.display()));
+    let target = checkout.join("target").display().to_string();
+    let options = [options, &["--target-dir", &target]].concat();
+    build(checkout, program, &options)
 }
 
 /// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that

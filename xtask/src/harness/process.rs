@@ -19,6 +19,9 @@ use nix::unistd::Pid;
 
 use super::log_lines::{LineSender, tee};
 
+/// Before a command, these words make the kernel kill its process when the parent dies.
+pub(super) const DIE_WITH_PARENT: [&str; 4] = ["setpriv", "--pdeathsig", "KILL", "--"];
+
 /// A running process.
 #[derive(Debug)]
 pub(super) struct Process {
@@ -57,7 +60,7 @@ impl Process {
             .with_context(|| format!("cannot open {}", log.display()))?;
         let mut words: Vec<&OsStr> = Vec::new();
         if has_setpriv() {
-            words.extend(["setpriv", "--pdeathsig", "KILL", "--"].map(OsStr::new));
+            words.extend(DIE_WITH_PARENT.map(OsStr::new));
         }
         if let Some(namespace) = namespace {
             // `ip` replaces itself by the program, so the process id and the death signal stay.
@@ -113,6 +116,20 @@ impl Process {
         }
     }
 
+    /// Sends SIGKILL to the only child of the process.
+    pub(super) fn kill_child(&self) -> anyhow::Result<()> {
+        let (pid, mut children) = (self.pid(), String::new());
+        for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+            // A thread may have ended since.
+            children +=
+                &std::fs::read_to_string(thread?.path().join("children")).unwrap_or_default();
+        }
+        let child = children.trim().parse();
+        let child =
+            child.with_context(|| format!("{pid} has the children `{children}`, not one"))?;
+        Ok(kill(Pid::from_raw(child), Signal::SIGKILL)?)
+    }
+
     pub(super) fn terminate(&self) -> anyhow::Result<()> {
         self.signal(Signal::SIGTERM)
     }
@@ -145,7 +162,7 @@ impl Drop for Process {
 }
 
 /// Returns the path of an installed program. `package` is the package of Debian that has it.
-pub(super) fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf> {
+pub(crate) fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf> {
     let places = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&places).map(|place| place.join(program));
     places.find(|path| path.is_file()).with_context(|| {
@@ -153,7 +170,7 @@ pub(super) fn installed(program: &str, package: &str) -> anyhow::Result<PathBuf>
     })
 }
 
-fn has_setpriv() -> bool {
+pub(super) fn has_setpriv() -> bool {
     static FOUND: OnceLock<bool> = OnceLock::new();
     *FOUND.get_or_init(|| {
         Command::new("setpriv")

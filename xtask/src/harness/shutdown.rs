@@ -22,6 +22,13 @@ impl Cluster {
         self.take_process(id).map(drop)
     }
 
+    /// Kills the node `id` with SIGKILL, but not its parent, which [`Self::run_under`] has set.
+    pub(crate) fn kill_application(&self, id: &str) -> anyhow::Result<()> {
+        let process = self.member(id)?.process.as_ref();
+        let process = process.with_context(|| format!("{id} is not running"))?;
+        process.kill_child()
+    }
+
     /// Stops `id`, like [`Self::stop_together`].
     pub(crate) async fn stop(&mut self, id: &str, timeout: Duration) -> anyhow::Result<Duration> {
         self.stop_together(&[id.to_owned()], timeout).await

@@ -1,0 +1,53 @@
+//! The section `footprint`: what the library adds to an application's binary and to its build.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use super::programs::{Program, Programs};
+use super::row::{Missing, Outcome, Row};
+use crate::harness::installed;
+use crate::workspace::{cargo, root};
+
+pub(super) fn rows(programs: &Programs) -> Vec<Row> {
+    let mut rows = vec![Row::new("`embed`, stripped, MB", embed_size(programs)).at_most(13.0)];
+    for package in ["clusterkit", "clusterkit-replica", "clusterkit-client"] {
+        let count = crates(package).map_err(Missing::from);
+        rows.push(Row::new(format!("crates compiled for `{package}`"), count));
+    }
+    rows
+}
+
+fn embed_size(programs: &Programs) -> Outcome<f64> {
+    let strip = installed("strip", "binutils").map_err(Missing::skipped)?;
+    Ok(stripped_megabytes(&strip, programs.path(Program::Embed)?)?)
+}
+
+fn stripped_megabytes(strip: &Path, binary: &Path) -> anyhow::Result<f64> {
+    let directory = tempfile::tempdir()?;
+    let copy = directory.path().join("stripped");
+    output(Command::new(strip).arg("-o").arg(&copy).arg(binary))?;
+    Ok(std::fs::metadata(copy)?.len() as f64 / 1e6)
+}
+
+/// Counts `package` and all that its default features need on this platform, with macros and build dependencies.
+fn crates(package: &str) -> anyhow::Result<f64> {
+    let mut tree = cargo();
+    tree.args(["tree", "--locked", "--edges=normal,build", "--prefix=none"]);
+    // A configuration of cargo may add the features that other members of the workspace need.
+    tree.env("CARGO_RESOLVER_FEATURE_UNIFICATION", "selected");
+    let tree = output(tree.args(["--package", package]).current_dir(root()?))?;
+    let names = tree.lines().map(|line| line.trim_end_matches(" (*)"));
+    Ok(BTreeSet::from_iter(names).len() as f64)
+}
+
+fn output(command: &mut Command) -> anyhow::Result<String> {
+    let program = command.get_program().display().to_string();
+    let output = command.output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program}: {}", errors.trim());
+    Ok(String::from_utf8(output.stdout)?)
+}

@@ -1,0 +1,156 @@
+//! `cargo xtask bench` without a subcommand: the performance report, beside etcd and Valkey.
+//!
+//! Each section returns rows, and `row` prints them. docs/performance.md explains the method.
+
+mod failover;
+mod footprint;
+mod formation;
+mod idle;
+mod library;
+mod machine;
+mod nodes;
+mod programs;
+mod row;
+mod throughput;
+mod turns;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+use serde_json::json;
+
+use super::failover::load;
+use crate::clock::{Stopwatch, human};
+use crate::workspace::root;
+use crate::{runtime, ui};
+use machine::Machine;
+use programs::{Program, Programs};
+use row::Row;
+use turns::Turns;
+
+/// Options of the report.
+#[derive(Args)]
+pub(super) struct ReportArgs {
+    /// Measure only these sections.
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
+    only: Vec<Section>,
+    /// Build nothing, and take `kv`, `hooks`, `embed`, `measure`, `clusterkit` and `kv-f3c2f78` from this directory.
+    /// Rows whose program is missing are skipped.
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
+    /// Number of runs of each load, and of kills of each kind. A figure is their median.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=99))]
+    rounds: u8,
+    /// Seconds that one run of a load takes.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=20))]
+    seconds: u8,
+    /// Print the results as one JSON object on the last line. It is always saved as target/bench.json.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+enum Section {
+    /// Commits of the control plane, against etcd.
+    Commits,
+    /// Writes and reads of `kv`, against Valkey.
+    Kv,
+    /// Replicated writes through the library, without HTTP.
+    Library,
+    /// Writes of the Go releases' clients, against the release f3c2f78, which is built for it.
+    GoClients,
+    /// Memory, CPU and traffic of an idle cluster, against etcd.
+    Idle,
+    /// The time from `kill -9` to the first write and read, against etcd.
+    Failover,
+    /// Lookups of keys, and the planning of a rebalance.
+    Placement,
+    /// The time and the CPU to form a cluster.
+    Formation,
+    /// The size of a binary, and the number of crates.
+    Footprint,
+}
+
+impl Section {
+    const fn programs(self) -> &'static [Program] {
+        match self {
+            Self::Commits | Self::Idle => &[Program::Hooks],
+            Self::Kv => &[Program::Kv],
+            Self::Library => &[Program::Kv, Program::Measure],
+            Self::GoClients => &[Program::Kv, Program::FirstKv],
+            Self::Failover => &[Program::Kv, Program::Cli],
+            Self::Placement => &[Program::Measure],
+            Self::Formation => &[Program::Kv, Program::Hooks],
+            Self::Footprint => &[Program::Embed],
+        }
+    }
+
+    async fn measure(self, programs: &Programs, turns: &mut Turns) -> Vec<Row> {
+        match self {
+            Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
+            Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
+            Self::Library => Box::pin(library::writes(programs, turns)).await,
+            Self::GoClients => Box::pin(throughput::go_clients(programs, turns)).await,
+            Self::Idle => Box::pin(idle::rows(programs)).await,
+            Self::Failover => Box::pin(failover::rows(programs, turns.rounds)).await,
+            Self::Placement => Box::pin(library::placement(programs)).await,
+            Self::Formation => Box::pin(formation::rows(programs)).await,
+            Self::Footprint => footprint::rows(programs),
+        }
+    }
+}
+
+/// Prints the report. A failed row makes it an error; a skipped row or a missed target does not.
+pub(super) fn run(args: &ReportArgs) -> anyhow::Result<()> {
+    let mut sections = Section::value_variants().to_vec();
+    sections.retain(|section| args.only.is_empty() || args.only.contains(section));
+    let needed = sections.iter().flat_map(|section| section.programs());
+    let programs = Programs::prepare(needed.copied().collect(), args.programs.as_deref())?;
+    let machine = Machine::describe()?;
+    println!("\n{machine}\n\n{}", row::HEADER);
+
+    let watch = Stopwatch::start();
+    let mut turns = Turns::new(args.rounds, Duration::from_secs(args.seconds.into()));
+    let (mut rows, mut documents) = (Vec::new(), Vec::new());
+    for section in sections {
+        let spinner = ui::spinner(format!("measuring {section:?}"));
+        let measured = runtime::run(async { Ok(section.measure(&programs, &mut turns).await) });
+        spinner.finish_and_clear();
+        for row in measured? {
+            println!("{row}");
+            let mut document = row.document();
+            document["section"] = json!(section);
+            documents.push(document);
+            rows.push(row);
+        }
+    }
+    print!("{}{}", row::notes(&rows), turns.table());
+
+    let document = json!({
+        "machine": machine,
+        "rounds": args.rounds,
+        "seconds": args.seconds,
+        "rows": documents,
+        "loads": turns.document(),
+    });
+    let target = root()?.join("target");
+    let path = target.join("bench.json");
+    std::fs::create_dir_all(&target)
+        .and_then(|()| std::fs::write(&path, format!("{document:#}\n")))
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    let took = human(watch.elapsed());
+    println!(
+        "\n{took}; load {} at the end; saved as target/bench.json",
+        load()
+    );
+    if args.json {
+        println!("{document}");
+    }
+    let failed = rows.iter().filter(|row| row.has_failed()).count();
+    ensure!(failed == 0, "{failed} of {} rows failed", rows.len());
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! [`Nodes`]: a settled cluster for the report, and the start of its peers.
+//!
+//! The report waits for `/v1/settled`. Comparing the topologies of all nodes would cost them more than forming does.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+
+use super::row::{Missing, Outcome};
+use crate::harness::{Cluster, Etcd, Member, NodeArgs, Valkey};
+
+/// The node that the others join, and that gets the requests of a load.
+pub(super) const FIRST: &str = "node-1";
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) struct Nodes {
+    pub(super) cluster: Cluster,
+    pub(super) leader: String,
+    /// The epoch at which the cluster has settled.
+    epoch: u64,
+}
+
+impl Nodes {
+    /// Forms a cluster of three nodes.
+    pub(super) async fn three(program: Outcome<&Path>, node_args: NodeArgs) -> Outcome<Self> {
+        let cluster = Self::prepare(program?, node_args, 3)?;
+        Ok(Self::start_together(cluster).await?)
+    }
+
+    /// Returns a cluster of `count` nodes that do not run yet.
+    pub(super) fn prepare(
+        program: &Path,
+        node_args: NodeArgs,
+        count: usize,
+    ) -> anyhow::Result<Cluster> {
+        let mut cluster = Cluster::new(program, node_args)?;
+        for id in (1..=count).map(|number| format!("node-{number}")) {
+            cluster.add(&id)?;
+            // Only `kv` reads flags.
+            cluster.set_option(&id, "CLUSTERKIT_PROFILE", node_args.profile.name())?;
+            cluster.set_option(&id, "STORE", node_args.store.name())?;
+        }
+        Ok(cluster)
+    }
+
+    /// Starts all nodes at once, with three of them as seeds.
+    pub(super) async fn start_together(mut cluster: Cluster) -> anyhow::Result<Self> {
+        let seeds = Vec::from_iter(cluster.members().take(3).map(Member::address));
+        let ids = Vec::from_iter(cluster.members().map(|member| member.id.clone()));
+        for id in &ids {
+            cluster.set_option(id, "EXPECT", ids.len().to_string())?;
+            cluster.start(id, &seeds)?;
+        }
+        Self::settle(cluster).await
+    }
+
+    /// Waits until the cluster has settled with all its nodes, and they are ready.
+    pub(super) async fn settle(mut cluster: Cluster) -> anyhow::Result<Self> {
+        let (mut leader, mut epoch) = (String::new(), 0);
+        let is_settled = async |cluster: &Cluster| {
+            let (known, all) = (cluster.readiness(FIRST).await?.nodes, cluster.up().len());
+            ensure!(known == all as u64, "{known} of {all} nodes have joined");
+            epoch = cluster.settled_epoch(FIRST).await?;
+            cluster.all_ready().await?;
+            leader = cluster.leader().await?;
+            Ok(())
+        };
+        let settled = cluster.wait_until("a settled cluster", SETTLE_TIMEOUT, is_settled);
+        let settled = settled.await;
+        settled.with_context(|| format!("logs in {}", cluster.keep_directory().display()))?;
+        Ok(Self {
+            cluster,
+            leader,
+            epoch,
+        })
+    }
+
+    /// Checks that the leader, the primaries and the in-sync replicas are still the same. Otherwise a measurement has
+    /// taken another path than its row says.
+    pub(super) async fn check_unchanged(&self) -> anyhow::Result<()> {
+        let epoch = self.cluster.settled_epoch(FIRST).await?;
+        ensure!(epoch == self.epoch, "the topology changed meanwhile");
+        let leader = self.cluster.leader().await?;
+        ensure!(leader == self.leader, "the leader changed meanwhile");
+        Ok(())
+    }
+}
+
+/// Starts an etcd with its default settings.
+pub(super) fn etcd() -> Outcome<Etcd> {
+    Etcd::check_installed().map_err(Missing::skipped)?;
+    Ok(Etcd::start_with_defaults()?)
+}
+
+pub(super) async fn valkey(is_durable: bool) -> Outcome<Valkey> {
+    Valkey::program().map_err(Missing::skipped)?;
+    Ok(Valkey::start(is_durable).await?)
+}

@@ -1,0 +1,77 @@
+//! [`Programs`]: the binaries that the report measures, built in release mode or taken from a directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::ensure;
+
+use super::row::{Missing, Outcome};
+use crate::harness::{ProgramArgs, build_first_kv};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Program {
+    Kv,
+    Hooks,
+    Embed,
+    Measure,
+    Cli,
+    /// `kv` of the first release.
+    FirstKv,
+}
+
+impl Program {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Kv => "kv",
+            Self::Hooks => "hooks",
+            Self::Embed => "embed",
+            Self::Measure => "measure",
+            Self::Cli => "clusterkit",
+            Self::FirstKv => "kv-f3c2f78",
+        }
+    }
+
+    fn build(self) -> Outcome<PathBuf> {
+        Ok(match self {
+            Self::FirstKv => build_first_kv()?,
+            _ => ProgramArgs::of(true, None).prepare_program(self.name())?,
+        })
+    }
+
+    fn find(self, directory: &Path) -> Outcome<PathBuf> {
+        let path = directory.join(self.name());
+        match path.is_file() {
+            true => Ok(path),
+            false => Err(Missing::Skipped(format!("{} is missing", path.display()))),
+        }
+    }
+}
+
+pub(super) struct Programs(BTreeMap<Program, Outcome<PathBuf>>);
+
+impl Programs {
+    /// Finds the `needed` programs in `directory`, or builds them if there is none.
+    pub(super) fn prepare(
+        needed: BTreeSet<Program>,
+        directory: Option<&Path>,
+    ) -> anyhow::Result<Self> {
+        let directory = directory.map(std::path::absolute).transpose()?;
+        if let Some(directory) = &directory {
+            let shown = directory.display();
+            ensure!(
+                directory.is_dir(),
+                "--programs is `{shown}`, must be a directory"
+            );
+        }
+        let prepare = |program: Program| match &directory {
+            Some(directory) => (program, program.find(directory)),
+            None => (program, program.build()),
+        };
+        Ok(Self(needed.into_iter().map(prepare).collect()))
+    }
+
+    /// Returns the path of a program that the section has listed.
+    pub(super) fn path(&self, program: Program) -> Outcome<&Path> {
+        Ok(self.0[&program].as_ref()?)
+    }
+}

@@ -1,0 +1,113 @@
+//! [`Turns`]: runs the loads of a comparison in turn, so that a change in the machine's load affects all of them.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
+
+use super::nodes::Nodes;
+use super::row::{Outcome, Rounds, number};
+use crate::bench::generator::{Load, Sample};
+
+/// The length of the first run of a load, which is not counted.
+const WARM_UP: Duration = Duration::from_millis(200);
+
+/// Runs a load for about the given time. Blocks the thread.
+pub(super) type Workload<'a> = Box<dyn Fn(Duration) -> anyhow::Result<Sample> + 'a>;
+
+/// Creates the keys of `load`, and returns the workload that runs it.
+pub(super) fn generated(load: Load) -> Outcome<Workload<'static>> {
+    block_in_place(|| load.fill())?;
+    Ok(Box::new(move |lasts| load.run(lasts)))
+}
+
+/// Returns a workload that fails if `nodes` change their roles during `run`.
+pub(super) fn on_nodes<'a>(
+    nodes: &'a Nodes,
+    run: impl Fn(Duration) -> anyhow::Result<Sample> + 'a,
+) -> Workload<'a> {
+    Box::new(move |lasts| {
+        let sample = run(lasts)?;
+        Handle::current().block_on(nodes.check_unchanged())?;
+        Ok(sample)
+    })
+}
+
+/// Returns the operations per second of `sample`.
+pub(super) fn rate(sample: &Outcome<Sample>) -> Outcome<f64> {
+    Ok(sample.as_ref()?.per_second)
+}
+
+pub(super) struct Turns {
+    pub(super) rounds: u8,
+    lasts: Duration,
+    /// The medians of every load so far, with its name.
+    medians: Vec<(String, Sample)>,
+}
+
+impl Turns {
+    pub(super) const fn new(rounds: u8, lasts: Duration) -> Self {
+        let medians = Vec::new();
+        Self {
+            rounds,
+            lasts,
+            medians,
+        }
+    }
+
+    /// Returns the medians of each of the named `workloads`.
+    pub(super) async fn compare<const N: usize>(
+        &mut self,
+        what: &str,
+        workloads: [(&str, Outcome<Workload<'_>>); N],
+    ) -> [Outcome<Sample>; N] {
+        let mut results = [const { Rounds::new() }; N];
+        for round in 0..self.rounds {
+            for ((_, workload), rounds) in workloads.iter().zip(&mut results) {
+                let run = async {
+                    let workload = workload.as_ref()?;
+                    if round == 0 {
+                        block_in_place(|| workload(WARM_UP))?;
+                    }
+                    Ok(block_in_place(|| workload(self.lasts))?)
+                };
+                rounds.run(run).await;
+            }
+        }
+        let medians = results.map(|rounds| -> Outcome<Sample> {
+            Ok(Sample {
+                per_second: rounds.median(|it| it.per_second)?,
+                server_cpu_us: rounds.median(|it| it.server_cpu_us)?,
+                generator_cpu_us: rounds.median(|it| it.generator_cpu_us)?,
+            })
+        });
+        for ((name, _), sample) in workloads.iter().zip(&medians) {
+            if let Ok(sample) = sample {
+                self.medians.push((format!("{what}: {name}"), *sample));
+            }
+        }
+        medians
+    }
+
+    /// Returns what each load has cost, as Markdown.
+    pub(super) fn table(&self) -> String {
+        if self.medians.is_empty() {
+            return String::new();
+        }
+        let mut table = String::from(
+            "\n| load | operations per second | CPU of the servers, µs each | CPU of the generator, µs each |\n\
+             | --- | ---: | ---: | ---: |\n",
+        );
+        for (name, it) in &self.medians {
+            let figures = [it.per_second, it.server_cpu_us, it.generator_cpu_us].map(number);
+            table.push_str(&format!("| {name} | {} |\n", figures.join(" | ")));
+        }
+        table
+    }
+
+    pub(super) fn document(&self) -> Value {
+        let loads = self.medians.iter();
+        loads.map(|(name, it)| (name.as_str(), json!(it))).collect()
+    }
+}
