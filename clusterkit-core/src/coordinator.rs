@@ -8,6 +8,7 @@
 //! decision. If a deposed leader made it, Raft rejects it.
 
 mod deadlines;
+mod deaths;
 mod decision;
 mod failover;
 mod fitness;
@@ -108,6 +109,8 @@ pub struct Coordinator {
     leases: LeaseBook,
     /// The new process of each node that asked to be announced in the log.
     returned: BTreeMap<RaftId, Incarnation>,
+    /// The process of each node that is proven dead, and until when that is kept. Outlives a leadership.
+    deaths: BTreeMap<RaftId, (Incarnation, Instant)>,
     /// Progress of the copies, as last reported.
     copies: Arc<CopyBook>,
     /// When this process last asked to hand leadership over because other members hear more nodes.
@@ -148,6 +151,7 @@ impl Coordinator {
             reports: BTreeMap::new(),
             leases: LeaseBook::new(config.lease_timing()),
             returned: BTreeMap::new(),
+            deaths: BTreeMap::new(),
             copies: Arc::default(),
             silence_handover_at: None,
             role_handover_at: None,

@@ -114,6 +114,10 @@ bugs! {
         DecisionOutlivesTerm = "decision-outlives-term",
         /// A process on a copy of a data directory runs as the original node.
         RunCopies = "run-copies",
+        /// The lock of a copied data directory is accepted as proof that the process on the original is dead.
+        ProofFromCopy = "proof-from-copy",
+        /// A lock that another kernel has granted is accepted as proof that a process is dead.
+        ProofFromOtherBoot = "proof-from-other-boot",
         /// A node bootstraps a cluster although too few of the expected nodes back it.
         ForgetBackers = "forget-backers",
         /// A goodbye of an earlier process is accepted for the current one.

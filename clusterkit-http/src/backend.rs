@@ -12,6 +12,7 @@ use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::explain::PreviewId;
 use clusterkit_core::id::{ClusterId, NodeId, PartitionId, RaftId};
+use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::operation::Operation;
 use clusterkit_core::security::Standing;
 use clusterkit_core::time::UnixMillis;
@@ -159,6 +160,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the handler for peer requests. The endpoints also call it before the node has joined, because
     /// the leader calls a joining node at the address that the node announced.
     fn peer(&self) -> Arc<dyn PeerHandler>;
+
+    /// Authenticates and handles the notice that the process of a member is dead. Its sender is unauthenticated.
+    fn report_death(&self, _notice: &DeathNotice) -> Result<(), Problem> {
+        let message = "this node takes no death notices";
+        Err(Problem::new(ProblemCode::NotFound, message))
+    }
 
     /// Returns the ids of this node. Must be cheap, because it is called for every peer request.
     fn identity(&self) -> PeerIdentity;

@@ -209,6 +209,16 @@ const TABLE: &[Row] = &[
     ),
     core("run-copies", 500, "two processes run as the same member"),
     core(
+        "proof-from-copy",
+        1_000,
+        "a running process loses its lease to a copy of its directory",
+    ),
+    core(
+        "proof-from-other-boot",
+        1_000,
+        "a running process loses its lease to another machine",
+    ),
+    core(
         "forget-backers",
         500,
         "a node bootstraps a second cluster on its own",

@@ -11,6 +11,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType,
     SignatureAlgorithm,
 };
+use ring::signature::{ECDSA_P256_SHA256_ASN1, ED25519, UnparsedPublicKey, VerificationAlgorithm};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use time::OffsetDateTime;
 
@@ -85,6 +86,15 @@ impl NodeKey {
         key_id(&self.public())
     }
 
+    /// Signs `message`, for [`verify_signature`]. The message must not be mistakable for a TLS handshake or a
+    /// certificate.
+    ///
+    /// # Errors
+    /// [`KeyError::Random`].
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, KeyError> {
+        rcgen::SigningKey::sign(&self.0, message).map_err(|_| KeyError::Random)
+    }
+
     /// Issues a certificate for this key, signed by `token`.
     ///
     /// # Errors
@@ -106,6 +116,17 @@ impl NodeKey {
 #[must_use]
 pub fn key_id(public: &[u8]) -> KeyId {
     KeyId::from_bytes(digest(&SubjectKey(public).subject_public_key_info()))
+}
+
+/// Returns whether the key with this [`NodeKey::public`] has signed `message`.
+#[must_use]
+pub fn verify_signature(public: &[u8], message: &[u8], signature: &[u8]) -> bool {
+    let algorithm: &'static dyn VerificationAlgorithm = match public.len() {
+        P256_KEY_BYTES => &ECDSA_P256_SHA256_ASN1,
+        _ => &ED25519,
+    };
+    let key = UnparsedPublicKey::new(algorithm, public);
+    key.verify(message, signature).is_ok()
 }
 
 const CLIENT_AND_SERVER_AUTH: &[ExtendedKeyUsagePurpose] = &[

@@ -27,6 +27,7 @@ mod token_client;
 
 pub use certificate::{
     AuthorityKey, MEMBER_LIFETIME, MemberCertificate, NodeKey, introduce, key_id, pem,
+    verify_signature,
 };
 pub use chain::{Anchors, certified_key, needs_reissue};
 pub use error::KeyError;

@@ -42,6 +42,9 @@ impl Coordinator {
         // Repeat an earlier proposal until it is in the log: it may still take effect, so the node
         // gets no lease until then.
         let mut down = self.leases.unmarked(now);
+        let mut dead = self.end_dead_leases(state, now);
+        dead.retain(|node| !down.contains(node));
+        down.extend(dead);
         for node in verdicts.down {
             let over_at = self.leases.over_at(node);
             if over_at > now {
@@ -83,9 +86,10 @@ impl Coordinator {
             });
         }
         let mut up = verdicts.up;
-        // Ignore heartbeats that a process sent before its goodbye and that arrive late. If the
+        // Ignore heartbeats that a process sent before its goodbye or death and that arrive late. If the
         // leader's own process is not announced yet, the log needs its announcement first.
         up.retain(|&node| !state.has_said_goodbye(node) && Some(node) != unannounced);
+        up.retain(|&node| !self.is_dead(state, node, now));
         if !up.is_empty() {
             decision.commands.push(Command::MarkUp {
                 nodes: up,

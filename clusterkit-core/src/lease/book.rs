@@ -39,11 +39,13 @@ struct Era {
     term: u64,
     /// When this process learned that it leads, which is after its election.
     since: Instant,
-    /// Whether no lease of an earlier leader can still give tokens.
+    /// Whether every lease of an earlier leader that can still give tokens is covered by `holders`.
     inherits_none: bool,
     /// The processes that may hold a lease of an earlier leader. `None` until
     /// [`LeaseBook::observe`] has seen a state in this leadership.
     inherited: Option<Inherited>,
+    /// The highest fence that an earlier leader is known to have sent.
+    earlier_fence: Epoch,
     /// The epoch that a process must have applied to get a lease: the highest fence that any leader
     /// has sent. `None` until [`LeaseBook::observe`] has seen a state in this leadership.
     floor: Option<Epoch>,
@@ -87,12 +89,10 @@ struct Lowest {
 /// The processes to which earlier leaders may have granted leases.
 #[derive(Clone, Debug)]
 struct Inherited {
-    /// The processes that were live in the log and have left no farewell.
+    /// The processes that were live in the log, and have neither left a farewell nor become holders.
     processes: BTreeSet<(RaftId, Incarnation)>,
     /// No process was replaced or removed after this epoch.
     replaced_at: Epoch,
-    /// The highest fence in a farewell.
-    told: Epoch,
 }
 
 impl Inherited {
@@ -103,7 +103,6 @@ impl Inherited {
         Self {
             processes: live.map(|node| (node.raft_id, node.incarnation)).collect(),
             replaced_at: state.last_replacement(),
-            told: Epoch(0),
         }
     }
 }
@@ -122,6 +121,15 @@ struct MarkingDown {
 }
 
 impl Era {
+    /// Records that the lease which `process` may have from an earlier leader needs no wait of its own.
+    fn account_for(&mut self, process: (RaftId, Incarnation)) {
+        if let Some(inherited) = &mut self.inherited {
+            inherited.processes.remove(&process);
+            self.inherits_none |=
+                inherited.processes.is_empty() && self.earlier_fence >= inherited.replaced_at;
+        }
+    }
+
     /// Returns when the first lease that is live at `now` ends.
     fn first_over(&self, now: Instant, wait: Duration) -> Instant {
         let live = self.holders.values().map(|holder| holder.last + wait);
@@ -247,6 +255,7 @@ impl LeaseBook {
             since: now,
             inherits_none: founds && term == FIRST_TERM,
             inherited: None,
+            earlier_fence: Epoch(0),
             floor: None,
             applied: Epoch(0),
             unproven: VecDeque::new(),
@@ -319,8 +328,15 @@ impl LeaseBook {
         }
     }
 
-    /// Handles the farewell of an earlier process of `node`, received at `now`. `state` is the state
-    /// applied here.
+    /// Records a fence that some process has received from an earlier leader.
+    pub fn handle_earlier_fence(&mut self, fence: Epoch) {
+        if let Some(era) = &mut self.era {
+            era.earlier_fence = era.earlier_fence.max(fence);
+        }
+    }
+
+    /// Handles the farewell of a process of `node`, received at `now`: the process has relinquished its
+    /// lease, or is proven dead. `state` is the state applied here.
     pub fn handle_farewell(
         &mut self,
         node: RaftId,
@@ -329,14 +345,13 @@ impl LeaseBook {
         now: Instant,
     ) {
         self.observe(state, now);
+        self.handle_earlier_fence(farewell.fence);
         let Some(era) = &mut self.era else { return };
-        let Some(inherited) = &mut era.inherited else {
-            return;
-        };
-        inherited.processes.remove(&(node, farewell.incarnation));
-        inherited.told = inherited.told.max(farewell.fence);
-        era.inherits_none |=
-            inherited.processes.is_empty() && inherited.told >= inherited.replaced_at;
+        let process = (node, farewell.incarnation);
+        if era.holders.remove(&process).is_some() {
+            era.lowest = None;
+        }
+        era.account_for(process);
     }
 
     /// Handles a lease request received at `now`. `state` is the state applied here.
@@ -388,6 +403,7 @@ impl LeaseBook {
             holder.pending.pop_front();
         }
         holder.pending.push_back((request.number, now));
+        era.account_for((node, incarnation));
         Ok(())
     }
 

@@ -37,7 +37,7 @@
 //! every process with a possibly live lease has applied. Three rules keep this true for all later
 //! grants, by any leader:
 //! 1. the fence is the lowest epoch that any process with a possibly live lease has reported. There
-//!    is no fence until the leases of earlier leaders have expired;
+//!    is no fence until the leases of earlier leaders have expired, or are all accounted for (below);
 //! 2. a lease is granted only to a process that has applied the highest fence ever sent. A new
 //!    leader uses the epoch at which its leadership began: no earlier leader can have sent a higher
 //!    fence, because the epoch that it had applied was committed before;
@@ -66,23 +66,44 @@
 //! # Shutdown of the whole cluster
 //! The last processes to stop cannot commit their goodbyes, because no quorum is left. Each of
 //! them writes a [`Farewell`] into its data directory instead: it has relinquished its lease, and this is
-//! the highest fence that it received. The next process of the node sends it to the leader. The
-//! leader need not wait for the leases of earlier leaders if both of these hold:
+//! the highest fence that it received. The next process of the node sends it to the leader.
+//!
+//! # A dead process
+//! A process that crashes leaves no farewell. A new process of the node alone does not prove that the
+//! earlier one is dead: it may run on a copy of the data directory, or the volume may have been
+//! attached to another machine. Nor does a refused connection: a firewall looks the same. The kernel
+//! proves it:
+//! 1. a process holds the lock of its data directory for as long as it can issue tokens, and notes the
+//!    identity of that lock in a [`ProcessRecord`]: the boot id of the kernel, and the device and
+//!    inode of the file;
+//! 2. a kernel grants the lock of one file to one holder at a time, and gives the inode to no other
+//!    file while a process has it open.
+//!
+//! So whoever acquires a lock with the identity in the record knows that the process of the record has
+//! released it, and will never issue a token again. That is what a farewell states, and the leader
+//! treats it as one: the process has no live lease, so neither the fence nor a `MarkDown` waits for it.
+//! The next process of the node sends the farewell with its announcement; a supervisor sends the
+//! [`DeathNotice`] of the record. Both name one incarnation, so they stay true however late they
+//! arrive, and say nothing about any other process of the node.
+//!
+//! A copy of the directory has another device or inode, and another machine or a reboot has another
+//! boot id. There is no proof then, and the lease is awaited. The argument fails if two kernels run
+//! with one boot id, as after the memory of a running virtual machine was cloned, or if a file system
+//! gives two files one inode number, or grants one lock twice.
+//!
+//! # The leases of earlier leaders
+//! A new leader need not wait for them if both of these hold:
 //! 1. every process that was live in the replicated state when this leadership began has left a
-//!    farewell, so none of them issues tokens any more. Processes that were down had no lease when
-//!    they were marked down;
-//! 2. one of the fences is not lower than the epoch in which a process was last replaced or
-//!    removed. Every replaced process whose lease may be live has then applied its replacement, and
-//!    [`Lease::token`] fails.
-//!
-//! A new process of the node alone does not prove that the earlier one is dead: the volume may have
-//! been attached to another machine while the earlier process still runs. Only its own farewell
-//! proves it.
-//!
-//! A process that lags behind the Raft log for longer than its lease gets no further grant. It can
-//! therefore hold the fence back only until its lease expires.
+//!    farewell, is proven dead, or has sent this leader a valid request. The first two issue no tokens
+//!    any more. The fence waits for the third until `W` after that request, which is later than `W`
+//!    after the leadership began, and so covers its earlier lease too. Processes that were down had no
+//!    lease when they were marked down;
+//! 2. a fence in a farewell, or one that the leader has received itself, is not lower than the epoch in
+//!    which a process was last replaced or removed. Every replaced process whose lease may be live has
+//!    then applied its replacement, and [`Lease::token`] fails.
 
 mod book;
+mod death;
 mod holder;
 #[cfg(test)]
 mod tests;
@@ -94,6 +115,7 @@ use crate::id::{Epoch, Incarnation, RaftId};
 use crate::time::Instant;
 
 pub use book::{LeaseBook, LeaseRefused};
+pub use death::{DeathNotice, LockId, ProcessRecord};
 pub use holder::{Lease, LeaseView, NoToken, Ownership, OwnershipToken};
 pub use timing::LeaseTiming;
 

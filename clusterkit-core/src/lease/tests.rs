@@ -5,9 +5,12 @@ mod model;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec;
+use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Farewell, LeadershipProof, Lease, LeaseBook, LeaseRefused, LeaseTiming, NoToken};
+use super::{
+    Farewell, LeadershipProof, Lease, LeaseBook, LeaseRefused, LeaseRequest, LeaseTiming, NoToken,
+};
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
@@ -442,4 +445,59 @@ fn a_timing_with_a_value_out_of_range_is_refused() {
     };
     let text = "lease.drift_margin is `0ns`, must be 2ms to 1s";
     assert_eq!(check(bold), Err(String::from(text)));
+}
+
+/// Lets the process that the log names for `node` request a lease, having applied `released`.
+fn request_as(book: &mut LeaseBook, log: &Log, node: RaftId, released: Epoch, ms: u64) {
+    let request = LeaseRequest {
+        node,
+        incarnation: log.last().node(node).unwrap().incarnation,
+        number: ms,
+        released,
+    };
+    book.handle_request(&request, log.last(), at(ms)).unwrap();
+    book.handle_proof(proof(book.term().unwrap(), ms));
+}
+
+#[test]
+fn the_fence_does_not_wait_for_a_dead_process_but_for_every_other_one_of_its_node() {
+    let (mut log, mut book, _) = led();
+    let node = log.members()[1];
+    let mut held = Vec::new();
+    for _ in 0..2 {
+        let process = log.last().node(node).unwrap().incarnation;
+        request_as(&mut book, &log, node, log.last().epoch(), 2_000);
+        held.push((process, log.last().epoch()));
+        log.restart(node);
+    }
+    request_as(&mut book, &log, node, log.last().epoch(), 2_000);
+    let mut fence_after_death = |incarnation| {
+        let fence = Epoch(0);
+        book.handle_farewell(node, Farewell { incarnation, fence }, log.last(), at(2_001));
+        book.fence(at(2_001))
+    };
+    assert_eq!(fence_after_death(held[1].0), held[0].1);
+    assert_eq!(fence_after_death(held[0].0), log.last().epoch());
+}
+
+#[test]
+fn a_new_leader_waits_only_for_old_leases_whose_holders_it_has_not_heard_from() {
+    let check = |log: &Log, heard: &[RaftId], earlier_fence: Epoch| {
+        let mut book = LeaseBook::new(LeaseTiming::LAN);
+        book.lead(2, at(5));
+        book.handle_earlier_fence(earlier_fence);
+        for &node in heard {
+            request_as(&mut book, log, node, log.last().epoch(), 6);
+        }
+        book.fence(at(7))
+    };
+    let mut log = Log::formed();
+    let (all, formed) = (log.members(), log.last().epoch());
+    assert_eq!(check(&log, &all, formed), formed);
+    assert_eq!(check(&log, &all[1..], formed), Epoch(0));
+    // The replaced process may still run, and may not have applied its replacement.
+    log.restart(all[0]);
+    let replaced = log.last().epoch();
+    assert_eq!(check(&log, &all, formed), Epoch(0));
+    assert_eq!(check(&log, &all, replaced), replaced);
 }

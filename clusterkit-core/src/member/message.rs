@@ -31,7 +31,7 @@ pub struct JoinRequest {
     pub spec: NodeSpec,
     /// The member that has restarted.
     pub member: Option<RaftId>,
-    /// The farewell of an earlier process of the member.
+    /// The farewell of an earlier process of the member, which has left it or is proven dead.
     pub farewell: Option<Farewell>,
     /// The settings that the cluster must have.
     pub wanted: Wanted,

@@ -51,7 +51,7 @@ use crate::command::Applied;
 use crate::control::{Leadership, ProposeError};
 use crate::coordinator::Coordinator;
 use crate::health::{Health, HealthReport};
-use crate::id::Incarnation;
+use crate::id::{Incarnation, RaftId};
 use crate::lease::Lease;
 use crate::state::ClusterState;
 use crate::time::Instant;
@@ -185,6 +185,16 @@ impl Member {
         }
     }
 
+    /// Handles the proof that `process` of `node` is dead, which the driver has authenticated: see
+    /// [`DeathNotice`](crate::lease::DeathNotice). Call [`Self::poll`] afterwards.
+    pub fn handle_death(&mut self, node: RaftId, process: Incarnation, time: Time) {
+        let known = self.state.node(node);
+        if known.is_some_and(|known| known.status.is_live() && known.incarnation == process) {
+            self.coordinator.handle_death(node, process, time.now);
+            self.leading.wake();
+        }
+    }
+
     /// Returns the next action.
     #[must_use]
     pub fn poll(&mut self, time: Time) -> Output {
@@ -307,6 +317,8 @@ impl Member {
             .handle_leadership(leading, leadership.term, time.now);
         let leads = leadership.is_leader.then_some(leadership.term);
         if led != leads {
+            let fence = self.lease.fence();
+            self.coordinator.leases().handle_earlier_fence(fence);
             let before = core::mem::take(&mut self.leading);
             for (ticket, _) in before.held {
                 let term = led.unwrap_or_default();
@@ -374,8 +386,11 @@ impl Member {
             down
         });
         let report = down.as_ref().unwrap_or(report);
+        // A new leader acts on a death once it has heard from all other nodes.
+        let is_awaited = !self.coordinator.has_heard(report.node)
+            && self.coordinator.has_pending_death(&self.state, time.now);
         let (reply, is_news) = self.coordinator.handle_report(report, &self.state, time);
-        if is_news {
+        if is_news || is_awaited {
             self.leading.wake();
         }
         reply

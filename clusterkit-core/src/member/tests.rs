@@ -1,5 +1,6 @@
 //! Tests of [`Member`], with a log that the test answers itself.
 
+use alloc::boxed::Box;
 use alloc::vec;
 
 use super::message::{CopiesSeen, CopyNews, JoinReply, Wanted};
@@ -9,7 +10,7 @@ use crate::config::ClusterConfig;
 use crate::coordinator::Coordinator;
 use crate::detector::DetectorConfig;
 use crate::id::{ClusterId, DiskId, Epoch, LogIndex, NodeId, RaftId};
-use crate::lease::{LeadershipProof, LeaseGrant, LeaseTiming};
+use crate::lease::{LeadershipProof, LeaseGrant, LeaseRequest, LeaseTiming};
 use crate::node::NodeSpec;
 use crate::time::UnixMillis;
 
@@ -427,4 +428,63 @@ fn a_leader_that_a_quorum_follows_but_no_request_reaches_transfers_its_leadershi
         }
         assert_eq!(transfers, usize::from(!is_reached));
     }
+}
+
+impl Node {
+    /// Lets the first process of `node` send a heartbeat to this leader.
+    fn heartbeat_of(&mut self, node: RaftId) -> Vec<Output> {
+        let incarnation = spec(0, 1).incarnation;
+        let report = Report {
+            node,
+            incarnation,
+            applied: self.state.applied(),
+            lease: LeaseRequest {
+                node,
+                incarnation,
+                number: 1,
+                released: self.state.epoch(),
+            },
+            health: HealthReport::default(),
+            late: false,
+            copies: Vec::new(),
+            copies_seen: CopiesSeen::default(),
+            sightings: Vec::new(),
+        };
+        let (id, body) = (RequestId(1), PeerRequest::Report(Box::new(report)));
+        self.tell(Input::Request { id, body })
+    }
+
+    /// Commits the proposals in `outputs` and those that follow from them. Returns the commands.
+    fn commit(&mut self, mut outputs: Vec<Output>) -> Vec<Command> {
+        let mut commands = Vec::new();
+        while let Some((ticket, term, command)) = proposals(&outputs).pop() {
+            self.apply(&command);
+            commands.push(command);
+            let result = Ok(self.applied());
+            outputs = self.see(self.me(), term);
+            outputs.extend(self.tell(Input::Proposed { ticket, result }));
+        }
+        commands
+    }
+}
+
+#[test]
+fn a_new_leader_marks_its_dead_predecessor_down_once_it_has_heard_the_others_and_no_time_passes() {
+    let mut node = Node::announced();
+    let (dead, other) = (RaftId::BOOTSTRAP, node.state.node_by_id("node-3").unwrap());
+    let other = other.raft_id;
+    let time = node.time();
+    node.member.handle_death(dead, spec(1, 1).incarnation, time);
+    // This one names another process than the log does.
+    node.member
+        .handle_death(other, spec(3, 2).incarnation, time);
+    let outputs = node.see(node.me(), 2);
+    node.commit(outputs);
+    assert!(node.state.is_live(dead), "node-3 may have died too");
+    let outputs = node.heartbeat_of(other);
+    node.commit(outputs);
+    assert!(!node.state.is_live(dead) && node.state.is_live(other));
+    assert!(!node.state.is_stopping(dead), "a crash is an outage");
+    let outputs = node.heartbeat_of(dead);
+    assert_eq!(node.commit(outputs), [], "a late heartbeat revives nothing");
 }

@@ -56,6 +56,7 @@ pub(super) enum Endpoint {
     Tokens,
     Token(String),
     Peer(RpcKind),
+    Death,
     Ui(File),
     /// A gRPC method. [`Self::resolve`] does not find it, because the node may leave its path to the application.
     #[cfg(feature = "grpc")]
@@ -134,7 +135,8 @@ impl Endpoint {
     /// A [`Problem`] if the path contains an invalid value, for example an invalid node id.
     pub(super) fn resolve(path: &str) -> Result<Option<Self>, Problem> {
         if let Some(kind) = path.strip_prefix(PEER_PATH) {
-            return Ok(RpcKind::parse(kind).map(Self::Peer));
+            let death = (kind == "death").then_some(Self::Death);
+            return Ok(RpcKind::parse(kind).map(Self::Peer).or(death));
         }
         if let Some(key) = path.strip_prefix("/v1/data/")
             && !key.is_empty()
@@ -190,6 +192,7 @@ impl Endpoint {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Peer(kind) => kind.as_str(),
+            Self::Death => "death",
             Self::Node(_) => "/v1/nodes/ID",
             Self::Drain(_) => "/v1/nodes/ID/drain",
             Self::Remove(_) => "/v1/nodes/ID/remove",
@@ -246,6 +249,7 @@ impl Endpoint {
             | Self::Recovery
             | Self::Rebalance
             | Self::RotateAuthority
+            | Self::Death
             | Self::Peer(_) => &[Method::Post],
             #[cfg(feature = "grpc")]
             Self::Grpc(_) => &[Method::Post],
@@ -302,6 +306,7 @@ impl Endpoint {
             | Self::ConsensusStats
             | Self::Join
             | Self::Peer(_)
+            | Self::Death
             | Self::Ui(_) => return None,
             #[cfg(feature = "grpc")]
             Self::Grpc(_) => return None,

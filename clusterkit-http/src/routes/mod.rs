@@ -308,6 +308,7 @@ impl ClusterApi {
             Endpoint::Tokens => self.tokens(request).await,
             Endpoint::Token(name) => self.revoke(request, &name).await,
             Endpoint::Peer(kind) => self.peer(request, kind).await,
+            Endpoint::Death => self.death(request),
             #[cfg(feature = "grpc")]
             Endpoint::Grpc(rpc) => self.call(request, rpc).await,
         }

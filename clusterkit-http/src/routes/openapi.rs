@@ -318,7 +318,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::ConsensusStats => ("Raft statistics", schema::<ConsensusStatsDocument>(s)),
         Endpoint::Join => ("Add a node", schema::<JoinReplyDocument>(s)),
         // Only nodes and browsers use these.
-        Endpoint::Peer(_) | Endpoint::Ui(_) => ("", Value::Null),
+        Endpoint::Peer(_) | Endpoint::Death | Endpoint::Ui(_) => ("", Value::Null),
         #[cfg(feature = "grpc")]
         Endpoint::Grpc(_) => ("", Value::Null),
     };

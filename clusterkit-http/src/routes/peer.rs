@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clusterkit_core::id::ClusterId;
 use clusterkit_raft::transport::{PeerError, RpcKind};
 
-use super::{ClusterApi, RouteResult};
+use super::{ClusterApi, RouteResult, params};
 use crate::api::{Problem, ProblemCode};
 use crate::headers::{CLUSTER, FROM, TO, WIRE};
 use crate::server::{Request, Response};
@@ -20,6 +20,12 @@ impl ClusterApi {
             .call_peer(request, kind, request.body().clone())
             .await?;
         Ok(Response::binary(200, body))
+    }
+
+    /// `POST /peer/v1/death`, from the supervisor of a node.
+    pub(super) fn death(&self, request: &Request) -> RouteResult {
+        self.backend.report_death(&params::json(request)?)?;
+        Ok(Response::empty(204))
     }
 
     /// Passes `body` to the node. `admit` must have accepted `head` as a request of this `kind`.

@@ -26,6 +26,8 @@ impl Requirement {
                 Self::Public
             }
             Endpoint::Peer(kind) => Self::Node(*kind),
+            // The notice carries the signature of the node that it is about.
+            Endpoint::Death => Self::Public,
             // Custom data may hold secrets.
             Endpoint::Data(_) | Endpoint::DataList => Self::Client(Permission::Data),
             Endpoint::Tokens => Self::Client(Permission::Operate),

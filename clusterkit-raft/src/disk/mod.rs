@@ -44,6 +44,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use clusterkit_core::lease::LockId;
+
 pub use self::os::OsDirectory;
 
 /// The suffix of the temporary file that [`Directory::publish`] writes.
@@ -156,4 +158,10 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
 }
 
 /// A lock in a [`Directory`]. Dropping it releases the lock.
-pub trait DirectoryLock: Debug + Send + Sync + 'static {}
+pub trait DirectoryLock: Debug + Send + Sync + 'static {
+    /// Returns the identity of the lock. Whoever acquires a lock with the same identity takes that as proof that this
+    /// holder has ended, and ends its lease. With the default, `None`, the cluster waits until the lease has expired.
+    fn id(&self) -> Option<LockId> {
+        None
+    }
+}

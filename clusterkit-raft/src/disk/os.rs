@@ -132,7 +132,16 @@ impl Directory for OsDirectory {
     }
 }
 
-impl DirectoryLock for File {}
+impl DirectoryLock for File {
+    #[cfg(target_os = "linux")]
+    fn id(&self) -> Option<super::LockId> {
+        use std::os::unix::fs::MetadataExt;
+        let boot = fs::read_to_string(super::LockId::BOOT_ID_PATH).ok()?;
+        // Of the open file: its name may belong to another one by now.
+        let file = self.metadata().ok()?;
+        super::LockId::new(&boot, file.dev(), file.ino())
+    }
+}
 
 #[cfg(unix)]
 fn sync_directory(path: &Path) -> io::Result<()> {
@@ -297,6 +306,19 @@ mod tests {
             assert_eq!(directory.read("note").unwrap().as_deref(), Some(content));
             assert!(directory.open("note.new").unwrap().is_none());
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn locks_that_are_held_at_once_have_different_identities() {
+        let (_temporary, directory) = directory();
+        let first = directory.lock("lock").unwrap().unwrap().id().unwrap();
+        let held = directory.lock("lock").unwrap().unwrap();
+        assert_eq!(held.id(), Some(first.clone()));
+        directory.remove("lock").unwrap();
+        let beside = directory.lock("lock").unwrap().unwrap();
+        assert_ne!(beside.id(), Some(first.clone()));
+        assert_eq!(held.id(), Some(first));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use clusterkit_core::id::{ClusterId, NodeId, RaftId};
 pub use self::identity::Identity;
 pub use self::memory::MemoryStorage;
 pub use self::redb::{DATABASE_FILE, RedbStorage};
-use crate::disk::{Directory, DirectoryLock};
+use crate::disk::{Directory, DirectoryLock, LockId};
 
 /// Creates `directory` if it is missing, and takes the lock `name`.
 ///
@@ -112,6 +112,12 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// The disk counts as stalled while a [`write`](Self::write) runs and this number stays the same for about 2.5 s.
     fn progress(&self) -> u64 {
         0
+    }
+
+    /// Returns the [identity](DirectoryLock::id) of the lock that the storage holds until it is closed. The default is
+    /// `None`.
+    fn lock_id(&self) -> Option<LockId> {
+        None
     }
 }
 

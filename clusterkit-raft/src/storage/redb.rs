@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::identity::{IDENTITY_KEY, refuse_format_1};
 use super::verify::open_if_intact;
 use super::{LogRecord, Storage, StorageError, WriteOp, lock};
-use crate::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
+use crate::disk::{Directory, DirectoryLock, DiskFile, LockId, OsDirectory};
 use crate::rt::panics::panic_text;
 
 /// The name of the file within the data directory.
@@ -71,8 +71,8 @@ pub struct RedbStorage {
 #[derive(Debug)]
 struct Open {
     database: Database,
-    /// Never read. Dropping it releases the lock, after `database` was dropped.
-    _lock: Option<Box<dyn DirectoryLock>>,
+    /// Dropping it releases the lock, after `database` was dropped.
+    lock: Option<Box<dyn DirectoryLock>>,
 }
 
 impl RedbStorage {
@@ -128,7 +128,7 @@ impl RedbStorage {
             path: path.clone(),
             open: RwLock::new(Some(Open {
                 database,
-                _lock: Some(lock),
+                lock: Some(lock),
             })),
             progress,
         };
@@ -160,7 +160,7 @@ impl RedbStorage {
         let database = guarded(&path, || inspect(&path, file.into()))?;
         let open = RwLock::new(Some(Open {
             database,
-            _lock: None,
+            lock: None,
         }));
         Ok(Some(Self {
             directory,
@@ -323,6 +323,11 @@ impl Storage for RedbStorage {
 
     fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
+    }
+
+    fn lock_id(&self) -> Option<LockId> {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        open.as_ref()?.lock.as_ref()?.id()
     }
 }
 

@@ -90,6 +90,10 @@ struct State {
     durable_names: Names,
     unsynced_names: Vec<NameChange>,
     locks: BTreeSet<String>,
+    /// Distinguishes the locks of this disk from those of its duplicates.
+    device: u64,
+    /// The machine's boot id: a lock proves nothing about a process before a power failure.
+    power_failures: u64,
     /// Number of operations until all of them fail.
     dies_after: Option<u64>,
     /// Number of operations until one of them fails.
@@ -130,8 +134,10 @@ impl SimDisk {
     /// Returns an empty disk. `path` appears only in messages.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>, rng: Rng) -> Self {
+        let path: PathBuf = path.into();
+        let device = rng.split(&path.to_string_lossy()).u64();
         Self {
-            path: path.into(),
+            path,
             state: Arc::new(Mutex::new(State {
                 rng,
                 boot: 0,
@@ -139,6 +145,8 @@ impl SimDisk {
                 durable_names: Names::new(),
                 unsynced_names: Vec::new(),
                 locks: BTreeSet::new(),
+                device,
+                power_failures: 0,
                 dies_after: None,
                 fails_after: None,
                 capacity_bytes: None,
@@ -177,6 +185,7 @@ impl SimDisk {
             Unsynced::Lost => false,
             Unsynced::Torn => true,
         };
+        state.power_failures += 1;
         let mut fate = Fate::new(&mut state.rng, torn);
         let kept = fate.names(state.unsynced_names.len());
         let mut names = std::mem::take(&mut state.durable_names);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile};
+use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile, LockId};
 
 use super::{File, NameChange, State, broken, lock};
 
@@ -150,7 +150,13 @@ struct Lock {
     run: Run,
 }
 
-impl DirectoryLock for Lock {}
+impl DirectoryLock for Lock {
+    fn id(&self) -> Option<LockId> {
+        let state = lock(&self.run.state);
+        let inode = xxhash_rust::xxh3::xxh3_64(self.name.as_bytes());
+        LockId::new(&state.power_failures.to_string(), state.device, inode)
+    }
+}
 
 impl Drop for Lock {
     fn drop(&mut self) {

@@ -56,6 +56,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
             );
             inner.local.fail(format!("the control plane has failed: {reason}"));
         }
+        () = inner.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
@@ -208,6 +209,7 @@ impl<'a> Driver<'a> {
                 self.pending_requests.insert(id, response);
                 self.member.handle(Input::Request { id, body }, time);
             }
+            Message::Death(node, process) => self.member.handle_death(node, process, time),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 
 use arc_swap::ArcSwapOption;
+use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::member::{Input, MemberView, PeerReply, PeerRequest};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -28,6 +29,8 @@ pub(crate) enum Message {
     Input(Box<Input>, oneshot::Sender<()>),
     /// A request of another node.
     Request(PeerRequest, oneshot::Sender<PeerReply>),
+    /// This process of a member is proven dead.
+    Death(RaftId, Incarnation),
 }
 
 impl MemberHandle {
@@ -41,12 +44,18 @@ impl MemberHandle {
         inbox.send(message).await.is_ok() && taken.await.is_ok()
     }
 
+    /// Queues `message`. Returns false if the driver is not running, or its inbox is full.
+    pub(crate) fn post(&self, message: Message) -> bool {
+        let inbox = self.inbox.get();
+        inbox.is_some_and(|inbox| inbox.try_send(message).is_ok())
+    }
+
     /// Passes a request of another node to the member. Returns `None` if the driver is not running, or its inbox is
     /// full.
     pub(crate) async fn request(&self, request: PeerRequest) -> Option<PeerReply> {
         let (reply_to, reply) = oneshot::channel();
-        let message = Message::Request(request, reply_to);
-        self.inbox.get()?.try_send(message).ok()?;
+        self.post(Message::Request(request, reply_to));
+        // A message that was not queued has dropped its sender.
         reply.await.ok()
     }
 

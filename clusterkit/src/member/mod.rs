@@ -2,6 +2,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod control;
+pub(crate) mod deaths;
 pub(crate) mod driver;
 pub(crate) mod handle;
 pub(crate) mod inner;

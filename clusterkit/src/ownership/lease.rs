@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clusterkit_core::control::View;
-use clusterkit_core::id::{ClusterId, PartitionId};
-use clusterkit_core::lease::{Farewell, LeaseView, NoToken, OwnershipToken};
+use clusterkit_core::id::{ClusterId, Epoch, Incarnation, PartitionId};
+use clusterkit_core::lease::{Farewell, LeaseView, LockId, NoToken, OwnershipToken, ProcessRecord};
 use clusterkit_core::member::Input;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
@@ -34,6 +34,8 @@ pub(crate) struct OwnershipManager {
     pub(crate) guards: Arc<Guards>,
     /// Whether the application reports this node as down. It then issues no ownership tokens.
     pub(crate) is_down: AtomicBool,
+    /// Whether the lease was ended. The member may not know: its driver stops when the control plane fails.
+    has_ended: AtomicBool,
     settings: Arc<Settings>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) runtimes: Runtimes,
@@ -53,6 +55,7 @@ impl OwnershipManager {
         Self {
             guards: Arc::default(),
             is_down: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
             clock: Arc::clone(&settings.environment.clock),
             settings,
             runtimes,
@@ -62,9 +65,13 @@ impl OwnershipManager {
         }
     }
 
-    /// Ends the lease: when this function returns, this node no longer issues ownership tokens.
+    /// Ends the lease: when this function returns, this node no longer issues ownership tokens. Call it before
+    /// the storage is closed: whoever acquires its lock next concludes that this process issues none.
     pub(crate) async fn end_lease(&self) {
-        self.member.tell(Input::EndLease).await;
+        self.has_ended.store(true, Ordering::SeqCst);
+        if !self.member.tell(Input::EndLease).await {
+            self.member.changes.send_replace(());
+        }
     }
 
     /// Saves for the next process that this one has ended its lease.
@@ -82,9 +89,37 @@ impl OwnershipManager {
         }])
     }
 
-    /// Returns the farewell that an earlier process left in this cluster. If it cannot be read, the
+    /// Returns the farewell of the last process in this cluster that has left one, or is proven dead. Without one, the
     /// cluster waits until the lease of that process has expired.
     pub(crate) fn load_farewell(&self) -> Option<Farewell> {
+        let saved = self.saved_farewell();
+        let dead = self.dead_predecessor().map(|incarnation| Farewell {
+            incarnation,
+            // A fence stays true, whichever process has received it.
+            fence: saved.map_or(Epoch(0), |it| it.fence),
+        });
+        let known = saved.into_iter().chain(dead);
+        known.max_by_key(|farewell| farewell.incarnation)
+    }
+
+    /// Returns the identity of the lock that this process holds on its data directory. A storage of the application
+    /// proves nothing: it may be shared or closed early.
+    pub(crate) fn directory_lock(&self) -> Option<LockId> {
+        let lock = self.local.storage.lock_id();
+        lock.filter(|_| self.settings.storage.is_none())
+    }
+
+    /// Returns the earlier process of this member that has held the same lock.
+    fn dead_predecessor(&self) -> Option<Incarnation> {
+        let held = self.directory_lock()?;
+        let record = self.settings.directory.read(ProcessRecord::FILE).ok()??;
+        let record: ProcessRecord = serde_json::from_slice(&record).ok()?;
+        let notice = record.prove_death(&held)?;
+        let me = self.local.cluster().zip(self.local.raft_id());
+        (me == Some((notice.cluster, notice.node))).then_some(notice.incarnation)
+    }
+
+    fn saved_farewell(&self) -> Option<Farewell> {
         let bytes = self.local.storage.meta(FAREWELL_KEY).ok()??;
         let (cluster, farewell): (ClusterId, Farewell) =
             codec::decode(FAREWELL_KEY, &bytes).ok()?;
@@ -135,7 +170,9 @@ impl OwnershipManager {
             planted!(CheckTokenBeforeRead => return proof(&member.lease, &view.state, self.last_contact()));
             // The clock last: the lease must be live after everything was read.
             let now = self.lease_clock(&member.lease);
-            return proof(&member.lease, &view.state, now);
+            let proven = proof(&member.lease, &view.state, now)?;
+            let has_ended = self.has_ended.load(Ordering::SeqCst);
+            return (!has_ended).then_some(proven).ok_or(NoToken::LeaseOver);
         }
     }
 

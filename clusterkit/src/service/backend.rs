@@ -13,6 +13,7 @@ use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::explain::{PlanRecord, PreviewId};
 use clusterkit_core::id::{NodeId, PartitionId};
+use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::operation::Operation;
@@ -153,6 +154,10 @@ impl Backend for NodeBackend {
 
     fn peer(&self) -> Arc<dyn PeerHandler> {
         Arc::<Peers>::clone(&self.peers)
+    }
+
+    fn report_death(&self, notice: &DeathNotice) -> Result<(), Problem> {
+        self.inner.handle_death_notice(notice)
     }
 
     fn identity(&self) -> PeerIdentity {

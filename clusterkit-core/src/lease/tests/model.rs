@@ -567,6 +567,7 @@ impl World {
         let process = &mut self.processes[at];
         process.leads = Some(term);
         process.book.lead(term, now);
+        process.book.handle_earlier_fence(process.lease.fence());
         process.book.observe(&self.log.states[process.applied], now);
         self.after(0, Happens::Round(at));
         self.after(0, Happens::Tick(at));

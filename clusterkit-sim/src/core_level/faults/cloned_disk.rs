@@ -40,6 +40,7 @@ impl World {
             return;
         }
         let elsewhere = self.new_address(slot);
+        let is_image = self.supervisors_rng.chance(500);
         let process = self.process_mut(slot);
         process.was_copied = true;
         process.disk.remember(&process.view);
@@ -50,6 +51,16 @@ impl World {
             search: None,
             is_original: down,
         };
+        let copy = if down {
+            &mut process.disk
+        } else {
+            &mut twin.disk
+        };
+        match is_image {
+            // An image of the disk on another machine has the same device and inode.
+            true => copy.reboot(),
+            false => copy.lock.inode += 1,
+        }
         if down {
             self.kill(slot);
             let process = self.process_mut(slot);
@@ -112,7 +123,14 @@ impl World {
         });
         match next {
             Next::Wait(_) => self.plan_round(who),
-            Next::Copy(_) | Next::Outdated => self.plan_twin(slot, RESTART_PAUSE),
+            Next::Copy(_) | Next::Outdated => {
+                // The twin exits, and its supervisor finds the record of the process on the other directory.
+                let twin = self.process(slot).twin.as_ref();
+                if let Some(disk) = twin.map(|twin| twin.disk.clone()) {
+                    self.report_death(slot, &disk);
+                }
+                self.plan_twin(slot, RESTART_PAUSE);
+            }
             next => {
                 return ensure(false, "copies-are-refused", || {
                     format!("a process on a copied directory of n{slot} is not refused: {next:?}")

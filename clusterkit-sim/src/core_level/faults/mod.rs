@@ -20,9 +20,9 @@ use super::node::process::{NEWER, OLDER, Phase};
 use super::oracles::violation::Check;
 use super::world::World;
 use super::world::agenda::{Event, Purpose, Slot};
-use crate::Fault;
 use crate::schedule::LOG;
 use crate::standing::Standing;
+use crate::{Fault, Unsynced};
 
 /// Time between the announcement of a restart and the restart.
 const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
@@ -56,13 +56,18 @@ impl World {
                 self.net.begin(number, fault);
                 self.doubt_leader();
             }
-            Fault::Crash { node, lasts, .. } => self.bounce_known(*node, *lasts),
+            Fault::Crash {
+                node,
+                unsynced,
+                lasts,
+                ..
+            } => self.crash_known(*node, *unsynced, *lasts),
             Fault::Restart { node, older, lasts } => {
                 self.restart(*node, *lasts, if *older { OLDER } else { NEWER });
             }
             Fault::CrashMany { nodes, lasts } => {
                 for &node in nodes {
-                    self.bounce_known(node, *lasts);
+                    self.crash_known(node, Unsynced::Kept, *lasts);
                 }
             }
             Fault::StopMany { nodes, lasts } => {
@@ -221,9 +226,14 @@ impl World {
         node >= 1 && node as usize <= self.processes.len()
     }
 
-    fn bounce_known(&mut self, node: Slot, lasts: Duration) {
+    /// Ends the process of `node`, and its whole machine unless unsynced writes are kept.
+    fn crash_known(&mut self, node: Slot, unsynced: Unsynced, lasts: Duration) {
         if self.is_known_slot(node) && self.process(node).running {
             self.bounce(node, lasts);
+            match unsynced {
+                Unsynced::Kept => self.supervise(node),
+                Unsynced::Lost | Unsynced::Torn => self.process_mut(node).disk.reboot(),
+            }
         }
     }
 

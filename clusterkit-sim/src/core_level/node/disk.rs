@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use clusterkit_core::id::{ClusterId, DiskId, EventSeq, Incarnation, RaftId};
-use clusterkit_core::lease::Farewell;
+use clusterkit_core::lease::{Farewell, LockId, ProcessRecord};
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::store::Label;
 
@@ -25,6 +25,10 @@ pub(crate) struct Disk {
     pub(crate) may_form: bool,
     /// Proof of the last graceful shutdown that the lease was over.
     pub(crate) farewell: Option<Farewell>,
+    /// The lock that a process on this directory gets.
+    pub(crate) lock: LockId,
+    /// The record of the last process that became a member.
+    pub(crate) record: Option<ProcessRecord>,
     /// The hooks have handled all events up to this one.
     pub(crate) cursor: Option<EventSeq>,
     /// The label in the application's store. The store can be lost alone.
@@ -47,6 +51,8 @@ impl Disk {
             others: Vec::new(),
             may_form: true,
             farewell: None,
+            lock: LockId::new("boot", 1, 1).expect("invariant: the boot id is not blank"),
+            record: None,
             cursor: None,
             label: None,
             told_from: None,

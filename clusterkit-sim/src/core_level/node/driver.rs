@@ -67,7 +67,7 @@ impl World {
             me,
             spec: process.spec(),
             wanted: Wanted::default(),
-            farewell: process.disk.farewell,
+            farewell: process.disk.last_farewell(),
             timing: LeaseTiming {
                 heartbeat: self.settings.pulse,
                 lease: detector.lease,
@@ -157,7 +157,7 @@ impl World {
     }
 
     /// Carries out what the member of `slot` asks for, until it has nothing to do.
-    fn poll_outputs(&mut self, slot: Slot) -> Check {
+    pub(crate) fn poll_outputs(&mut self, slot: Slot) -> Check {
         let time = self.time_of(slot);
         let lease = |world: &Self| {
             let member = world.process(slot).member.as_ref();
@@ -476,6 +476,7 @@ impl World {
                 let process = self.process_mut(slot);
                 if process.phase == Phase::Announcing {
                     (process.phase, process.member_since) = (Phase::Member, now);
+                    process.disk.write_record();
                     self.spread_to(slot);
                 }
             }
@@ -538,7 +539,7 @@ impl World {
 
     /// Lets a quorum confirm the leadership of `slot`, if it is the leader and reaches one. Then
     /// passes the newest confirmation to the member.
-    fn confirm_leadership(&mut self, slot: Slot, time: Time) {
+    pub(crate) fn confirm_leadership(&mut self, slot: Slot, time: Time) {
         let leads = self.process(slot).leads;
         if leads.is_none() {
             return;

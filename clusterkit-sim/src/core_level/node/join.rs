@@ -74,6 +74,7 @@ impl World {
         process.leads = None;
         (process.member, process.wakes_at, process.asking) = (None, None, None);
         process.leader_history = LeaderHistory::default();
+        process.notices.clear();
         process.follows = None;
         process.confirmed = None;
         (process.hooks, process.hooks_at) = (None, None);

@@ -10,4 +10,5 @@ pub(crate) mod join;
 pub(crate) mod parts;
 pub(crate) mod process;
 pub(crate) mod shutdown;
+pub(crate) mod supervisor;
 pub(crate) mod writes;

@@ -1,12 +1,12 @@
 //! A process, the disk that it uses and the clock that it reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::health::{Health, HealthReport};
 use clusterkit_core::hooks::HookOrder;
-use clusterkit_core::id::{DiskId, NodeId, PartitionId, RaftId};
+use clusterkit_core::id::{DiskId, Incarnation, NodeId, PartitionId, RaftId};
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::member::{Asking, Member};
 use clusterkit_core::node::NodeSpec;
@@ -78,6 +78,8 @@ pub(crate) struct Process {
     pub(crate) leads: Option<u64>,
     /// What the oracle knows of its decisions.
     pub(crate) leader_history: LeaderHistory,
+    /// The processes of which it has received a death notice.
+    pub(crate) notices: BTreeSet<(RaftId, Incarnation)>,
     /// The leader that it knows, with its term.
     pub(crate) follows: Option<(RaftId, u64)>,
     /// The newest confirmation of its leadership by a quorum: the term, and the start of the
@@ -127,6 +129,7 @@ impl Process {
             asking: None,
             leads: None,
             leader_history: LeaderHistory::default(),
+            notices: BTreeSet::new(),
             follows: None,
             confirmed: None,
             hooks: None,

@@ -92,11 +92,13 @@ impl World {
         })
     }
 
-    /// Checks that a leader marks no node down that has sent a heartbeat within its lease.
+    /// Checks that a leader marks no node down that has sent a heartbeat within its lease, unless its process is dead.
     fn check_marked_down(&mut self, slot: Slot, nodes: &[RaftId]) -> Result<Vec<RaftId>, Broken> {
         // A node whose disk is gone has ended, whenever it reported last.
         let nodes = nodes.iter().copied();
         let nodes: Vec<RaftId> = nodes.filter(|&node| self.home_of(node).is_some()).collect();
+        let dead = nodes.iter().copied();
+        let dead: Vec<RaftId> = dead.filter(|&it| self.knows_death(slot, it)).collect();
         let patience = self.settings.detector.lease;
         let process = self.process_mut(slot);
         let Some(member) = &process.member else {
@@ -118,19 +120,36 @@ impl World {
             let silent = silent || leader_history.gone.get(&node) == Some(&decided_at);
             let again = leader_history.marked_down.contains_key(&node);
             leader_history.marked_down.entry(node).or_default();
-            ensure(silent || again, "heard-is-not-marked-down", || {
-                format!(
-                    "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
-                )
-            })?;
+            ensure(
+                silent || again || dead.contains(&node),
+                "heard-is-not-marked-down",
+                || {
+                    format!(
+                        "n{slot} marks {node} down at {decided_at:?}, although it reported at {heard:?}"
+                    )
+                },
+            )?;
             if !again {
                 fresh.push(node);
             }
         }
-        for &node in &fresh {
+        for &node in fresh.iter().filter(|node| !dead.contains(node)) {
             self.check_unseen(slot, node, decided_at)?;
         }
         Ok(fresh)
+    }
+
+    /// Returns true if the leader `slot` has a death notice of the process that it knows for `node`, and that process
+    /// has really ended.
+    fn knows_death(&self, slot: Slot, node: RaftId) -> bool {
+        let leader = self.process(slot);
+        let member = leader.member.as_ref();
+        let Some(known) = member.and_then(|it| it.decided_on().node(node)) else {
+            return false;
+        };
+        let runs = self.runs_as(node);
+        let runs = runs.map(|(home, _)| self.process(home).disk.incarnation);
+        leader.notices.contains(&(node, known.incarnation)) && runs != Some(known.incarnation)
     }
 
     /// Checks that a leader does not mark `node` down while a member that it hears has seen the

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clusterkit_core::command::{Applied, Rejected};
 use clusterkit_core::hooks::{CallId, HookAnswer, OpenStage};
+use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::lease::Ownership;
 use clusterkit_core::member::joining::Greeting;
 use clusterkit_core::member::message::JoinReply;
@@ -82,6 +83,8 @@ pub(crate) enum What {
     Request(Box<Question>),
     /// The response to a process that asks for admission to its first cluster.
     Admission(Box<Result<JoinReply, NoReply>>),
+    /// The death notice of this process of a member arrives.
+    Death(RaftId, Incarnation),
     /// The process learns that it is the leader.
     Elected { term: u64 },
     /// The process learns that it is not the leader any more.

@@ -97,6 +97,8 @@ pub(crate) struct World {
     pub(crate) moves: u32,
     /// Randomness for the stalls of overloaded machines.
     pub(crate) starving_rng: Rng,
+    /// Randomness for supervisors and their notices.
+    pub(crate) supervisors_rng: Rng,
 }
 
 impl World {
@@ -182,6 +184,7 @@ impl World {
             What::Input(input) => return self.tell(slot, *input),
             What::Request(question) => return self.take_request(slot, *question),
             What::Admission(reply) => return self.admission_answered(slot, *reply),
+            What::Death(node, process) => return self.take_notice(slot, node, process),
             What::Elected { term } => return self.learn_elected(slot, term),
             What::Deposed { term } => return self.learn_deposed(slot, term),
             What::CatchUp => return self.catch_up(slot),

@@ -158,6 +158,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
         rounds: 0,
         moves: 0,
         starving_rng: root.split("starving"),
+        supervisors_rng: root.split("supervisors"),
         settings,
         faults,
     };

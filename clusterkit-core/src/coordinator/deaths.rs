@@ -1,0 +1,64 @@
+//! Processes that are proven dead: the leader marks their nodes down without waiting for a timeout or a lease.
+//!
+//! [`crate::lease`] has the proof. Every member keeps the notices that it receives, because the dead process may have
+//! been the leader.
+
+use alloc::vec::Vec;
+
+use super::Coordinator;
+use crate::id::{Epoch, Incarnation, RaftId};
+use crate::lease::Farewell;
+use crate::state::ClusterState;
+use crate::time::Instant;
+
+/// How many lease durations a notice is kept. By then, the failure detector has found the node.
+const NOTICE_LEASES: u32 = 3;
+
+impl Coordinator {
+    /// Records that `process` of `node` is proven dead.
+    pub(crate) fn handle_death(&mut self, node: RaftId, process: Incarnation, now: Instant) {
+        self.deaths.retain(|_, &mut (_, until)| now < until);
+        let until = now + self.detector.config().lease * NOTICE_LEASES;
+        self.deaths.insert(node, (process, until));
+    }
+
+    /// Returns whether the process that `state` names for `node` is proven dead.
+    pub(super) fn is_dead(&self, state: &ClusterState, node: RaftId, now: Instant) -> bool {
+        self.deaths.get(&node).is_some_and(|&(process, until)| {
+            now < until && state.node(node).is_some_and(|it| it.incarnation == process)
+        })
+    }
+
+    /// Ends the leases of the dead processes. Returns the nodes to mark down now.
+    pub(super) fn end_dead_leases(&mut self, state: &ClusterState, now: Instant) -> Vec<RaftId> {
+        let me = self.detector.leading();
+        let mut dead: Vec<(RaftId, Incarnation)> = Vec::new();
+        for (&node, &(process, _)) in &self.deaths {
+            if Some(node) != me && state.is_live(node) && self.is_dead(state, node, now) {
+                dead.push((node, process));
+            }
+        }
+        for &(node, incarnation) in &dead {
+            let fence = Epoch(0);
+            let farewell = Farewell { incarnation, fence };
+            self.leases.handle_farewell(node, farewell, state, now);
+        }
+        // A new leader must not promote nodes that died at the same time.
+        let is_known = |node: RaftId| {
+            Some(node) == me || self.has_heard(node) || self.is_dead(state, node, now)
+        };
+        let mut live = state.nodes().filter(|node| node.status.is_live());
+        if dead.is_empty() || !live.all(|node| is_known(node.raft_id)) {
+            return Vec::new();
+        }
+        // The announcement of the next process moves the roles itself.
+        dead.retain(|(node, process)| self.returned.get(node).is_none_or(|next| next <= process));
+        dead.into_iter().map(|(node, _)| node).collect()
+    }
+
+    /// Returns whether a node that is proven dead is not marked down yet.
+    pub(crate) fn has_pending_death(&self, state: &ClusterState, now: Instant) -> bool {
+        let mut nodes = self.deaths.keys();
+        nodes.any(|&node| state.is_live(node) && self.is_dead(state, node, now))
+    }
+}

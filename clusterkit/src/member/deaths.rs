@@ -1,0 +1,131 @@
+//! The record by which this process can be proven dead, and the death notices of other nodes.
+//!
+//! `clusterkit_core::lease` has the proof. The next process reads the record in `ownership/lease.rs`, and
+//! `clusterkit run` sends its notice. A notice carries the signature of its node, so its sender needs no credentials.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::control::View;
+use clusterkit_core::lease::{DeathNotice, ProcessRecord};
+use clusterkit_core::node::Node;
+use clusterkit_http::api::{Problem, ProblemCode};
+use clusterkit_http::transport::PeerTransport;
+use clusterkit_raft::disk::Directory;
+use clusterkit_tls::{key_id, verify_signature};
+
+use crate::member::handle::Message;
+use crate::member::inner::Inner;
+use crate::member::local::Phase;
+
+/// The most members in a record: more than a cluster has voters and standbys.
+const PEERS_MAX: usize = 16;
+
+/// The minimum interval between two updates of the record.
+const UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(200);
+
+impl Inner {
+    /// Keeps the record of this process in the data directory up to date. Never returns.
+    pub(super) async fn keep_process_record(&self) {
+        // Until the cluster knows this process, the record of the previous one is the useful one.
+        let mut phase = self.local.phase.subscribe();
+        let _ = phase.wait_for(|phase| *phase >= Phase::Member).await;
+        let Some(mut record) = self.process_record() else {
+            return std::future::pending().await;
+        };
+        let (mut is_saved, mut has_warned) = (false, false);
+        loop {
+            let view = self.view();
+            let (version, peers) = (view.version, self.possible_leaders(&view));
+            drop(view);
+            if !is_saved || peers != record.peers {
+                record.peers = peers;
+                let (directory, record) = (Arc::clone(&self.settings.directory), record.clone());
+                let execution = self.settings.environment.execution;
+                let saved = execution.run(move || save(&*directory, &record)).await;
+                let saved = saved.and_then(|it| it.map_err(|error| error.to_string()));
+                is_saved = saved.is_ok();
+                if let Err(error) = saved
+                    && !std::mem::replace(&mut has_warned, true)
+                {
+                    tracing::warn!(
+                        error,
+                        "could not save the process record: a failover may wait for the lease"
+                    );
+                }
+            }
+            tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
+            self.raft.control().changed(version).await;
+        }
+    }
+
+    /// Returns the record of this process, or `None` if its death cannot be proven.
+    fn process_record(&self) -> Option<ProcessRecord> {
+        let lock = self.ownership.directory_lock()?;
+        let (cluster, node) = self.local.cluster().zip(self.local.raft_id())?;
+        let mut notice = DeathNotice::new(cluster, node, self.local.spec.incarnation);
+        if let Some(credentials) = &self.security.credentials {
+            let key = credentials.key();
+            notice.signature = key.sign(notice.statement().as_bytes()).ok()?;
+            notice.key = key.public();
+        }
+        Some(ProcessRecord::new(lock, notice))
+    }
+
+    /// Returns the HTTP addresses of other live members, with all that lead or may lead next.
+    fn possible_leaders(&self, view: &View) -> Vec<String> {
+        let (stats, me) = (self.raft.control().stats(), self.local.raft_id());
+        let may_lead = |node: &Node| {
+            Some(node.raft_id) == view.leadership.leader
+                || stats.voters.contains(&node.raft_id)
+                || stats.learners.contains(&node.raft_id)
+        };
+        let others = view.state.nodes().filter(|it| Some(it.raft_id) != me);
+        let mut others: Vec<_> = others.filter(|it| it.status.is_live()).collect();
+        others.sort_by_key(|node| !may_lead(node));
+        others.truncate(PEERS_MAX);
+        others.sort_by_key(|node| node.raft_id);
+        let address = |node: &Arc<Node>| match self.settings.peer_transport {
+            PeerTransport::Custom(_) => node.address.to_string(),
+            _ => node.peer_address().to_owned(),
+        };
+        others.into_iter().map(address).collect()
+    }
+
+    /// Passes `notice` to the member, if it is about the current process of a node, and that node has signed it.
+    pub(crate) fn handle_death_notice(&self, notice: &DeathNotice) -> Result<(), Problem> {
+        let not_ready = || Problem::new(ProblemCode::NotReady, "this node cannot take the notice");
+        let view = self.raft.try_control().ok_or_else(not_ready)?.view();
+        let is_authentic = |node: &Node| {
+            let statement = notice.statement();
+            self.security.credentials.is_none()
+                || (node.key == Some(key_id(&notice.key))
+                    && verify_signature(&notice.key, statement.as_bytes(), &notice.signature))
+        };
+        let node = view.state.node(notice.node).filter(|node| {
+            view.state.cluster() == Some(notice.cluster)
+                && node.incarnation == notice.incarnation
+                && is_authentic(node)
+        });
+        let Some(node) = node else {
+            // One response for all cases: an unauthenticated caller learns nothing about the members.
+            let message = "the notice is not from the current process of a member of this cluster";
+            return Err(Problem::new(ProblemCode::PeerRefused, message));
+        };
+        if node.status.is_live() {
+            tracing::info!(node = %node.id, "the supervisor of the node reports that its process has died");
+            let death = Message::Death(notice.node, notice.incarnation);
+            return self.member.post(death).then_some(()).ok_or_else(not_ready);
+        }
+        Ok(())
+    }
+}
+
+/// Replaces the record. It needs no fsync, because it proves nothing after a reboot.
+fn save(directory: &dyn Directory, record: &ProcessRecord) -> io::Result<()> {
+    let new = format!("{}.new", ProcessRecord::FILE);
+    let content = serde_json::to_vec(record)?;
+    directory.create(&new)?.write(0, &content)?;
+    directory.rename(&new, ProcessRecord::FILE)
+}
