@@ -12,4 +12,5 @@ ENV DATA_DIR=/data \
     CLUSTERKIT_CONNECT=127.0.0.1:7300 \
     CLUSTERKIT_CLI_TOKEN_FILE=/data/operator
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["/clusterkit", "ready"]
-ENTRYPOINT ["/service"]
+# If the application dies, its parent tells the cluster, which then does not wait for the lease.
+ENTRYPOINT ["/clusterkit", "run", "--", "/service"]

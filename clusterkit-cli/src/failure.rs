@@ -14,6 +14,9 @@ pub(crate) enum Answer {
     Yes,
     /// The check failed, or the user declined.
     No,
+    /// The application of `run` has exited with this code.
+    #[cfg(unix)]
+    Exit(u8),
 }
 
 impl Answer {
@@ -27,6 +30,8 @@ impl From<Answer> for ExitCode {
         match answer {
             Answer::Yes => Self::SUCCESS,
             Answer::No => Self::from(10),
+            #[cfg(unix)]
+            Answer::Exit(code) => Self::from(code),
         }
     }
 }

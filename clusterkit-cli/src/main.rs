@@ -1,8 +1,8 @@
 //! The `clusterkit` command: inspects and operates a cluster, and runs one on this machine.
 //!
 //! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change` changes the cluster,
-//! `data` handles custom data, tokens and the CA, and `dev` runs an application as a local cluster. `cluster` sends the
-//! requests. There is no cluster logic here: the nodes validate, plan and explain.
+//! `data` handles custom data, tokens and the CA, `dev` runs an application as a local cluster, and `run` supervises
+//! one node. `cluster` sends the requests. There is no cluster logic here: the nodes validate, plan and explain.
 
 mod args;
 mod clock;
@@ -63,6 +63,10 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
     if let Command::Dev(args) = command {
         return commands::dev::run(args).await;
     }
+    #[cfg(unix)]
+    if let Command::Run { program } = command {
+        return commands::run::run(&program).await;
+    }
     if let Command::Completions { shell } = command {
         return commands::completions::print_registration(&shell);
     }
@@ -105,6 +109,8 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Data(command) => commands::data::data(&cluster, command).await,
         Command::Token(command) => commands::data::token(&cluster, command).await,
         Command::Authority(command) => commands::data::authority(&cluster, command).await,
+        #[cfg(unix)]
+        Command::Run { .. } => Ok(Answer::Yes),
         Command::Dev(_) | Command::Completions { .. } => Ok(Answer::Yes),
     }
 }

@@ -38,6 +38,13 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run an application as a local cluster.
     Dev(DevArgs),
+    /// Run an application as its parent process. If it dies, its partitions fail over without waiting for the lease.
+    #[cfg(unix)]
+    Run {
+        /// The application and its arguments.
+        #[arg(required = true, last = true, value_name = "PROGRAM")]
+        program: Vec<std::ffi::OsString>,
+    },
     /// Show cluster health. Exits with 0 if it is healthy or moving, else with 10.
     Status(StatusArgs),
     /// Check whether a node is ready to serve. Queries only the first node in `--connect`. Exits with 10 if not.

@@ -3,5 +3,9 @@
 pub(crate) mod change;
 pub(crate) mod completions;
 pub(crate) mod data;
+#[cfg(unix)]
+mod death;
 pub(crate) mod dev;
 pub(crate) mod inspect;
+#[cfg(unix)]
+pub(crate) mod run;

@@ -6,4 +6,6 @@
 
 mod dev;
 mod guide;
+#[cfg(target_os = "linux")]
+mod run;
 mod typed;

@@ -83,6 +83,7 @@ pub struct Options {
     max_voters: u32,
     standbys: u32,
     profile: Profile,
+    lease: Option<Duration>,
     join_timeout: Duration,
     leave_timeout: Duration,
     pub(crate) leave_on_shutdown: bool,
@@ -146,6 +147,7 @@ impl Options {
             max_voters: 5,
             standbys: STANDBYS_MAX,
             profile: Profile::default(),
+            lease: None,
             join_timeout: Duration::from_secs(30),
             leave_timeout: Duration::from_secs(30),
             leave_on_shutdown: false,
@@ -444,6 +446,14 @@ impl Options {
     /// Sets how fast the cluster detects failures. Default [`Profile::Lan`].
     pub fn profile(mut self, profile: Profile) -> Self {
         self.profile = profile;
+        self
+    }
+
+    /// Replaces the lease of the profile. With a lease that outlasts it, a test shows that a failover did not wait.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn lease_for_tests(mut self, lease: Duration) -> Self {
+        self.lease = Some(lease);
         self
     }
 

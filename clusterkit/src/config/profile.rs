@@ -75,6 +75,15 @@ impl Profile {
 }
 
 impl Timing {
+    pub(crate) fn with_lease(mut self, lease: Duration) -> Self {
+        (self.leases.lease, self.leases.drift_margin) = (lease, lease / 20);
+        self.detector = DetectorConfig {
+            window: self.detector.window,
+            ..DetectorConfig::for_leases(self.leases)
+        };
+        self
+    }
+
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         self.leases.validate()?;
         self.detector.validate()?;

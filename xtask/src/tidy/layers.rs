@@ -74,7 +74,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "clusterkit-cli",
         // `clusterkit` only for tests.
-        &["clusterkit-http", "clusterkit-client", "clusterkit"],
+        &[
+            "clusterkit-core",
+            "clusterkit-http",
+            "clusterkit-client",
+            "clusterkit",
+        ],
     ),
     (
         "xtask",

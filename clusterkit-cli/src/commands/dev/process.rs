@@ -11,6 +11,7 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
+use crate::commands::death;
 use crate::failure::Failure;
 use crate::output::note;
 
@@ -113,15 +114,17 @@ impl Node {
         if let Some(mut child) = self.child.take() {
             // It has ended, or ends now.
             let _ = child.wait().await;
+            death::report(&self.config.directory).await;
             note(format!("{} is killed", self.id()));
         }
     }
 
     /// Returns the exit status, once, if the process has exited on its own.
-    pub(super) fn take_exit(&mut self) -> Option<String> {
+    pub(super) async fn take_exit(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
         self.child = None;
         self.forget_exited_group();
+        death::report(&self.config.directory).await;
         Some(describe(status))
     }
 

@@ -145,9 +145,11 @@ impl Dev {
         let mut input = Some(BufReader::new(tokio::io::stdin()).lines());
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut exits = listen(SignalKind::child())?;
         loop {
             tokio::select! {
                 () = signals.next() => break,
+                _ = exits.recv() => polls.reset_immediately(),
                 line = next_line(&mut input) => match line {
                     Some(line) if matches!(line.trim(), "q" | "quit") => break,
                     Some(line) => {
@@ -224,7 +226,7 @@ impl Dev {
     /// Prints what has changed since the last poll.
     async fn poll(&mut self) {
         for node in &mut self.nodes {
-            if let Some(ended) = node.take_exit() {
+            if let Some(ended) = node.take_exit().await {
                 note(format!(
                     "{} exited unexpectedly: {ended}. Its last lines:\n{}",
                     node.id(),
@@ -378,15 +380,15 @@ async fn next_line(input: &mut Option<Lines<BufReader<Stdin>>>) -> Option<String
     }
 }
 
+fn listen(kind: SignalKind) -> Result<unix::Signal, Failure> {
+    signal(kind).map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))
+}
+
 /// The signals that end the cluster.
 struct Signals([unix::Signal; 3]);
 
 impl Signals {
     fn new() -> Result<Self, Failure> {
-        let listen = |kind| {
-            signal(kind)
-                .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))
-        };
         Ok(Self([
             listen(SignalKind::interrupt())?,
             listen(SignalKind::terminate())?,

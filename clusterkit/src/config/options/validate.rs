@@ -88,6 +88,7 @@ impl Options {
         config.hash.algorithm = fixed.hash.unwrap_or(config.hash.algorithm);
         config.validate()?;
         let timing = self.profile.timing();
+        let timing = self.lease.map_or(timing, |lease| timing.with_lease(lease));
         timing.validate()?;
         let directory = self.directory.clone();
         let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));

@@ -1,0 +1,324 @@
+//! `clusterkit run`, and the failover after `kill -9` with and without it.
+//!
+//! The lease outlasts every test, so a failover that completes has not waited for it. The victim is this same test
+//! program in another process; it sets its data directory in code.
+
+#[path = "../../../tests/child_process.rs"]
+mod child_process;
+#[path = "../../../tests/etcd_server.rs"]
+mod etcd_server;
+
+use std::io::{BufRead, BufReader, Read as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use clusterkit::etcd::Etcd;
+use clusterkit::testing::ReservedPort;
+use clusterkit::{ClusterKit, Grant, Options, Profile, Token};
+use clusterkit_client::http::{HttpClient, HttpRequest};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::dev::program;
+use child_process::ChildProcess;
+use etcd_server::EtcdServer;
+
+const LEASE: Duration = Duration::from_mins(10);
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// The variable that makes this program the victim, with its [`Setup`].
+const VICTIM: &str = "RUN_TEST_VICTIM";
+
+/// What the nodes of a cluster share.
+#[derive(Clone, Serialize, Deserialize)]
+struct Setup {
+    directory: PathBuf,
+    /// The first node bootstraps the cluster, and leads it.
+    addresses: Vec<String>,
+    victim: usize,
+    token: Option<String>,
+    etcd: Option<String>,
+}
+
+impl Setup {
+    fn data_dir(&self, node: usize) -> PathBuf {
+        self.directory.join(format!("node {node}"))
+    }
+
+    async fn start(&self, node: usize) -> ClusterKit {
+        let mut options = Options::new(format!("node-{node}"), &self.addresses[node])
+            .data_dir(self.data_dir(node))
+            .partitions(8)
+            .profile(Profile::Wan)
+            .lease_for_tests(LEASE);
+        if let Some(token) = &self.token {
+            options = options.token(token);
+        }
+        if let Some(etcd) = &self.etcd {
+            options = options.control_plane(Etcd::new(etcd.clone()));
+        } else if node > 0 {
+            options = options.join(&self.addresses[0]).bootstrap(false);
+        }
+        ClusterKit::start(options).await.unwrap()
+    }
+
+    /// Starts the victim, under `clusterkit run` if `is_supervised`. It ends with its standard input.
+    fn spawn_victim(&self, is_supervised: bool) -> ChildProcess {
+        let this = std::env::current_exe().unwrap();
+        let mut command = Command::new(&this);
+        if is_supervised {
+            command = Command::new(program());
+            command.args(["run", "--"]).arg(this);
+        }
+        command
+            .args(["--exact", "run::a_supervised_follower_fails_over_at_once"])
+            .env(VICTIM, serde_json::to_string(self).unwrap())
+            .stdin(Stdio::piped());
+        ChildProcess::spawn_logged(&mut command, &self.directory.join("log"))
+    }
+
+    fn read(&self, name: impl AsRef<Path>) -> String {
+        std::fs::read_to_string(self.directory.join(name)).unwrap_or_default()
+    }
+
+    fn record(&self, node: usize) -> Value {
+        let text = self.read(self.data_dir(node).join("clusterkit.process"));
+        serde_json::from_str(&text).unwrap_or_default()
+    }
+}
+
+/// Three nodes: two in this process, and the victim.
+struct Cluster {
+    setup: Setup,
+    survivors: Vec<ClusterKit>,
+    victim: ChildProcess,
+    _homes: (TempDir, [ReservedPort; 3]),
+}
+
+impl Cluster {
+    async fn start(is_supervised: bool, change: impl FnOnce(&mut Setup)) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let ports = [(); 3].map(|()| ReservedPort::any());
+        let mut setup = Setup {
+            directory: directory.path().to_owned(),
+            addresses: ports.iter().map(ReservedPort::address).collect(),
+            victim: 2,
+            token: None,
+            etcd: None,
+        };
+        change(&mut setup);
+        let (mut survivors, mut victim) = (Vec::new(), None);
+        for node in 0..3 {
+            if node == setup.victim {
+                victim = Some(setup.spawn_victim(is_supervised));
+            } else {
+                survivors.push(setup.start(node).await);
+            }
+        }
+        let has_peers = || setup.record(setup.victim)["peers"].get(1).is_some();
+        wait_until("the victim has recorded its peers", has_peers).await;
+        let is_found = || !is_supervised || setup.read("log").contains("supervising the node in");
+        wait_until("the supervisor has found the data directory", is_found).await;
+        let cluster = Self {
+            setup,
+            survivors,
+            victim: victim.unwrap(),
+            _homes: (directory, ports),
+        };
+        let is_balanced = |node: &ClusterKit| {
+            let (topology, voters) = (node.topology(), node.metrics().log.voters.len());
+            let mut partitions = topology.partitions();
+            partitions.all(|it| topology.in_sync(it).count() == 3)
+                && !cluster.partitions_of_victim().is_empty()
+                && (voters == 3 || cluster.setup.etcd.is_some())
+        };
+        let is_formed = || cluster.survivors.iter().all(is_balanced);
+        wait_until("the victim is a primary, and all nodes vote", is_formed).await;
+        cluster.survivors[0].wait_settled(LIMIT).await.unwrap();
+        cluster
+    }
+
+    fn partitions_of_victim(&self) -> Vec<clusterkit::PartitionId> {
+        let (topology, id) = (
+            self.survivors[0].topology(),
+            format!("node-{}", self.setup.victim),
+        );
+        let is_victim = |node: &clusterkit::Node| node.id.as_str() == id;
+        let all = topology.partitions();
+        all.filter(|it| topology.primary(*it).is_some_and(is_victim))
+            .collect()
+    }
+
+    /// Kills the victim, calls `then`, and waits until the survivors have had a token of a partition of the victim.
+    async fn fails_over(&mut self, then: impl FnOnce(&mut Self)) {
+        let partitions = self.partitions_of_victim();
+        let pid = self.setup.read("pid").parse().unwrap();
+        kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+        then(self);
+        let owns = |node: &ClusterKit| partitions.iter().any(|it| node.ownership(*it).is_ok());
+        wait_until("a survivor has a token", || self.survivors.iter().any(owns)).await;
+    }
+
+    async fn fails_over_by_its_supervisor(mut self) {
+        self.fails_over(|_| ()).await;
+        assert_eq!(self.victim.wait().unwrap().code(), Some(128 + 9));
+    }
+}
+
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let polling = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(5));
+        while !condition() {
+            ticks.tick().await;
+        }
+    };
+    let waited = tokio::time::timeout(LIMIT, polling).await;
+    assert!(waited.is_ok(), "not within {LIMIT:?}: {what}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_supervised_follower_fails_over_at_once() {
+    if let Ok(setup) = std::env::var(VICTIM) {
+        let setup: Setup = serde_json::from_str(&setup).unwrap();
+        std::fs::write(setup.directory.join("pid"), std::process::id().to_string()).unwrap();
+        let _node = setup.start(setup.victim).await;
+        let _ = std::io::stdin().read_to_end(&mut Vec::new());
+        return;
+    }
+    let cluster = Cluster::start(true, |_| ()).await;
+    cluster.fails_over_by_its_supervisor().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_supervised_leader_fails_over_after_the_election() {
+    let cluster = Cluster::start(true, |setup| setup.victim = 0).await;
+    cluster.fails_over_by_its_supervisor().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_ends_the_lease_of_its_predecessor() {
+    let mut cluster = Cluster::start(false, |_| ()).await;
+    let restart = |cluster: &mut Cluster| {
+        cluster.victim.wait().unwrap();
+        cluster.victim = cluster.setup.spawn_victim(false);
+    };
+    cluster.fails_over(restart).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_secured_cluster_takes_only_the_notice_that_the_node_has_signed() {
+    let token = Token::generate(Grant::Join).unwrap().to_string();
+    let cluster = Cluster::start(true, |setup| setup.token = Some(token)).await;
+    let setup = &cluster.setup;
+    wait_until("node-1 has a record", || !setup.record(1).is_null()).await;
+    let (real, other) = (&setup.record(2)["notice"], &setup.record(1)["notice"]);
+    let changed = |changes: &[(&str, &Value)]| {
+        let mut notice = real.clone();
+        for (field, value) in changes {
+            notice[*field] = (*value).clone();
+        }
+        notice
+    };
+    let none = &Value::Array(Vec::new());
+    for wrong in [
+        changed(&[("key", none), ("signature", none)]),
+        changed(&[("signature", &other["signature"])]),
+        changed(&[("key", &other["key"]), ("signature", &other["signature"])]),
+        changed(&[
+            ("node", &other["node"]),
+            ("incarnation", &other["incarnation"]),
+        ]),
+    ] {
+        let request = HttpRequest::post("/peer/v1/death").json_body(&wrong);
+        let response = HttpClient::default()
+            .send(&setup.addresses[0], request)
+            .await;
+        assert_eq!(response.unwrap().status(), 409, "{wrong}");
+    }
+    cluster.fails_over_by_its_supervisor().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn neither_a_copy_nor_a_locked_directory_proves_a_death() {
+    let cluster = Cluster::start(false, |_| ()).await;
+    let (original, copy) = (cluster.setup.data_dir(2), cluster.setup.data_dir(3));
+    // The supervisor's only peer is this listener, which shows whether it sends a notice.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut record = cluster.setup.record(2);
+    record["peers"] = vec![listener.local_addr().unwrap().to_string()].into();
+    std::fs::create_dir(&copy).unwrap();
+    std::fs::copy(
+        original.join("clusterkit.lock"),
+        copy.join("clusterkit.lock"),
+    )
+    .unwrap();
+    let reports = |directory: &Path| {
+        std::fs::write(directory.join("clusterkit.process"), record.to_string()).unwrap();
+        let mut run = Command::new(program());
+        let run = run.args(["run", "--", "true"]).env("DATA_DIR", directory);
+        assert!(run.status().unwrap().success());
+        listener.accept().is_ok()
+    };
+    assert!(!reports(&copy));
+    assert!(!reports(&original));
+    drop(cluster.victim);
+    assert!(reports(&original));
+}
+
+mod etcd {
+    use super::{Cluster, EtcdServer};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_supervised_follower_fails_over_at_once() {
+        let server = EtcdServer::start(1, &[]).unwrap();
+        let cluster = Cluster::start(true, |setup| setup.etcd = Some(server.endpoints())).await;
+        cluster.fails_over_by_its_supervisor().await;
+    }
+}
+
+#[test]
+fn signals_and_the_exit_code_pass_through() {
+    let script =
+        "trap 'echo usr1' USR1; trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done";
+    let mut run = Command::new(program());
+    let run = run.args(["run", "--", "sh", "-c", script]);
+    let mut run = ChildProcess::spawn(run.stdout(Stdio::piped()));
+    let mut lines = BufReader::new(run.stdout.take().unwrap()).lines();
+    assert_eq!(lines.next().unwrap().unwrap(), "ready");
+    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGUSR1).unwrap();
+    assert_eq!(lines.next().unwrap().unwrap(), "usr1");
+    assert_eq!(run.terminate().code(), Some(7));
+}
+
+#[test]
+fn a_program_that_does_not_exist_is_named() {
+    let mut run = Command::new(program());
+    let output = run
+        .args(["run", "--", "/no/such/program"])
+        .output()
+        .unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(errors.contains("cannot start /no/such/program"), "{errors}");
+}
+
+#[tokio::test]
+async fn a_child_that_the_supervisor_did_not_start_is_reaped() {
+    // After `exec`, the supervisor is the parent of the shell's background job, as an init process is of an orphan.
+    let script = r#"sleep 600 & echo $!; exec "$0" run -- sh -c 'echo ready; read line'"#;
+    let mut shell = Command::new("sh");
+    let shell = shell.args(["-c", script, program()]);
+    let mut run = ChildProcess::spawn(shell.stdin(Stdio::piped()).stdout(Stdio::piped()));
+    let mut lines = BufReader::new(run.stdout.take().unwrap()).lines();
+    let orphan = Pid::from_raw(lines.next().unwrap().unwrap().parse().unwrap());
+    assert_eq!(lines.next().unwrap().unwrap(), "ready");
+    kill(orphan, Signal::SIGKILL).unwrap();
+    // A zombie still takes signals.
+    wait_until("the orphan is reaped", || kill(orphan, None).is_err()).await;
+    assert_eq!(run.try_wait().unwrap(), None);
+}
