@@ -7,7 +7,7 @@
 //! A tracked node is *up* while its heartbeats arrive and *suspect* after the heartbeat timeout, which is the
 //! lease plus the drift margin. It is *down* once that is committed to the Raft log, and *up* again when
 //! its heartbeats resume. The detector collects suspects for one window and reports them down
-//! together.
+//! together. Suspects that refuse connections need no window, unless other nodes are late too.
 //!
 //! Members also probe each other ([`Mesh`]) and send the successful probes (*sightings*) to the leader. A suspect
 //! that other members have seen is *vouched for*: it is not reported down, but gets no lease, because
@@ -43,6 +43,7 @@ use crate::time::Instant;
 
 mod config;
 mod mesh;
+mod refusal;
 mod sighting;
 #[cfg(test)]
 mod tests;
@@ -61,6 +62,9 @@ const CONFIRMED_PART: u32 = 2;
 
 /// How often per lease an unconfirmed leader checks again whether it is confirmed.
 const LOOKS_PER_LEASE: u32 = 4;
+
+/// The time between the poll that suspects a refusing node and the one that may report it.
+const RECHECK: Duration = Duration::from_millis(1);
 
 /// The largest number of strikes remembered. The return delay reaches its maximum earlier.
 const STRIKES_MAX: u32 = 16;
@@ -127,6 +131,8 @@ struct Tracked {
     /// While down: since when heartbeats have arrived without a gap of a lease.
     heard_since: Option<Instant>,
     suspect_since: Option<Instant>,
+    /// Whether it has refused a connection since its last heartbeat.
+    refuses: bool,
     /// When a verdict was last issued that the log has not confirmed.
     issued_at: Option<Instant>,
     strikes: u32,
@@ -143,6 +149,7 @@ impl Tracked {
             last_heard: now,
             heard_since: None,
             suspect_since: None,
+            refuses: false,
             issued_at: None,
             strikes: 0,
             struck_at: now,
@@ -264,6 +271,7 @@ impl Detector {
             node.last_heard = node.last_heard.max(now);
             node.heard_since = None;
             node.suspect_since = None;
+            node.refuses = false;
             node.issued_at = None;
         }
     }
@@ -385,6 +393,7 @@ impl Detector {
         }
         tracked.last_heard = tracked.last_heard.max(now);
         tracked.suspect_since = None;
+        tracked.refuses = false;
         Heard::Counted
     }
 
@@ -443,6 +452,9 @@ impl Detector {
         self.excuse_lateness(now);
         let seen_by_others = self.seen_by_others(now);
         let due = self.suspect(&seen_by_others, now, &mut verdicts);
+        if self.needs_no_window(&due, now) {
+            self.cut_at = Some(now);
+        }
         self.cut(due, now, &mut verdicts);
         let seen = |node: &&RaftId| seen_by_others.iter().any(|(id, _)| id == *node);
         verdicts.down_although_seen = verdicts.down.iter().filter(seen).copied().collect();
@@ -592,6 +604,9 @@ impl Detector {
                 }
             } else if self.leading != Some(*id) {
                 consider(node.last_heard + config.patience());
+                if let Some(since) = node.suspect_since.filter(|_| node.refuses) {
+                    consider(since + RECHECK);
+                }
                 if let Some((_, seen_by_others)) =
                     seen_by_others.iter().find(|(seen, _)| seen == id)
                 {

@@ -381,6 +381,11 @@ impl RaftControlPlane {
         let _ = stalled.wait_for(|now| *now == is_stalled).await;
     }
 
+    /// Takes the hint that `leader` is dead: if it stays silent, this voter campaigns before its election timeout.
+    pub async fn suspect_leader(&self, leader: RaftId) {
+        self.inner.node.campaign_early(leader).await;
+    }
+
     /// Handles a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
     ///
     /// # Errors

@@ -171,7 +171,7 @@ impl RaftOptions {
 
     /// Returns the longest and the shortest election timeout for openraft. It counts them from the end of
     /// the leader's lease, and that lease is as long as the longest timeout.
-    fn election_timeouts(&self) -> (Duration, Duration) {
+    pub(crate) fn election_timeouts(&self) -> (Duration, Duration) {
         let lease = self.election_max / 2;
         (lease, self.election_min.saturating_sub(lease))
     }

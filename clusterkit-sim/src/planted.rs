@@ -27,10 +27,10 @@ struct Row {
 /// The cut ends when another leader is elected that has not marked any node down yet.
 const CUT_OFF_WHILE_DECIDING: &str = "\
     3s crash node=5 unsynced=kept operation=0 lasts=4s\n\
-    3.18s cut from=n1 to=n2 both=true lasts=0.3s\n\
-    3.18s cut from=n1 to=n3 both=true lasts=0.3s\n\
-    3.18s cut from=n1 to=n4 both=true lasts=0.3s\n\
-    3.18s cut from=n1 to=n5 both=true lasts=0.3s\n";
+    3.13s cut from=n1 to=n2 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n3 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n4 both=true lasts=0.3s\n\
+    3.13s cut from=n1 to=n5 both=true lasts=0.3s\n";
 
 const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
     let level = Level::Core;

@@ -1,7 +1,7 @@
 //! Processes that are proven dead: the leader marks their nodes down without waiting for a timeout or a lease.
 //!
 //! [`crate::lease`] has the proof. Every member keeps the notices that it receives, because the dead process may have
-//! been the leader.
+//! been the leader. A refused connection is only a hint for the failure detector.
 
 use alloc::vec::Vec;
 
@@ -20,6 +20,16 @@ impl Coordinator {
         self.deaths.retain(|_, &mut (_, until)| now < until);
         let until = now + self.detector.config().lease * NOTICE_LEASES;
         self.deaths.insert(node, (process, until));
+    }
+
+    /// Records that `node` has refused a connection.
+    pub(crate) fn handle_refused_connection(&mut self, node: RaftId) {
+        self.detector.handle_refused(node);
+    }
+
+    /// Returns whether the heartbeats of `node` are late.
+    pub(crate) fn is_late(&self, node: RaftId, now: Instant) -> bool {
+        self.detector.is_late(node, now)
     }
 
     /// Returns whether the process that `state` names for `node` is proven dead.

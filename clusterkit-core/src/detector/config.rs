@@ -12,7 +12,7 @@ const VOUCHED_PATIENCES: u32 = 20;
 /// Timing of failure detection.
 ///
 /// A dead node is reported down about `lease + drift_margin + window` after its last heartbeat:
-/// 1.35 s with the defaults.
+/// 1.35 s with the defaults. One that refuses connections is reported without the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(
     clippy::exhaustive_structs,
@@ -31,8 +31,8 @@ pub struct DetectorConfig {
     pub drift_margin: Duration,
     /// How long the detector collects suspects before it reports them down together. Default 300
     /// ms; 1 ms to 1 min. Set it longer than a heartbeat interval, so that nodes that died together
-    /// are marked down together and sightings from before their death have expired. Every failover
-    /// takes longer by this time.
+    /// are marked down together and sightings from before their death have expired. The failover of
+    /// a node that does not respond at all takes longer by this time.
     pub window: Duration,
     /// How long the leader may miss the heartbeats of a node that other members see before it is reported
     /// down anyway. Default 20 times the lease and the drift margin, 21 s; from twice the lease and

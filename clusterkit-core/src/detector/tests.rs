@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod refusals;
 mod sightings;
 
 const ME: RaftId = RaftId(1);

@@ -195,6 +195,11 @@ impl Member {
         }
     }
 
+    /// Handles the hint that `node` has refused a connection. The node may be alive, so its lease is still awaited.
+    pub fn handle_refused_connection(&mut self, node: RaftId) {
+        self.coordinator.handle_refused_connection(node);
+    }
+
     /// Returns the next action.
     #[must_use]
     pub fn poll(&mut self, time: Time) -> Output {

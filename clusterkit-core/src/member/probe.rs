@@ -7,8 +7,8 @@
 //! The leader itself probes the nodes that are joining. They are members from their admission on, but can send
 //! heartbeats only when they have opened their Raft log and caught up with it, which may take long.
 //!
-//! It also probes the nodes whose heartbeats it misses. After a network partition, a node may still send heartbeats to
-//! an earlier leader, and the members that probe it may be on the other side.
+//! It also probes the nodes whose heartbeats are late. After a network partition, a node may still send heartbeats to
+//! an earlier leader, and the members that probe it may be on the other side. A dead process refuses the connection.
 
 use alloc::vec::Vec;
 
@@ -18,7 +18,7 @@ use super::parts::Purpose;
 use super::{
     IDENTIFY_LIMIT, Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time,
 };
-use crate::detector::{Liveness, Mesh};
+use crate::detector::Mesh;
 use crate::id::{Incarnation, RaftId};
 use crate::node::NodeStatus;
 use crate::time::Instant;
@@ -60,12 +60,9 @@ impl Member {
         let me = self.settings.me;
         if self.leadership.is_leader {
             let nodes = self.state.nodes().filter(|node| node.raft_id != me);
-            let is_silent = |node: RaftId| {
-                let liveness = self.coordinator.liveness(node, now);
-                liveness == Some(Liveness::Suspect)
-            };
+            let is_late = |node: RaftId| self.coordinator.is_late(node, now);
             let asked =
-                nodes.filter(|node| node.status == NodeStatus::Joining || is_silent(node.raft_id));
+                nodes.filter(|node| node.status == NodeStatus::Joining || is_late(node.raft_id));
             return asked.map(|node| node.raft_id).collect();
         }
         let (epoch, leader) = (self.state.epoch(), self.leadership.leader);

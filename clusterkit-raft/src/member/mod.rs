@@ -1,5 +1,6 @@
 //! The running Raft member: its shared state, proposals, elections and published view.
 
+pub(crate) mod early_election;
 pub(crate) mod election;
 pub(crate) mod propose;
 pub(crate) mod shared;

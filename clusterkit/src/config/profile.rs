@@ -33,8 +33,8 @@ pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Profile {
-    /// One data centre. Heartbeats every 100 ms, a dead node is marked down after about 1.35 s,
-    /// the election timeout is 300 to 360 ms.
+    /// One data centre. Heartbeats every 100 ms, a silent node is marked down after about 1.35 s,
+    /// one that refuses connections after 1.05 s. The election timeout is 300 to 360 ms.
     #[default]
     Lan,
     /// Quiet machines and a fast network. Heartbeats every 25 ms, marked down after about 220 ms,

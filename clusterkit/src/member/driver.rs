@@ -4,6 +4,8 @@
 //! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
 
 use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -79,6 +81,8 @@ struct Driver<'a> {
     heartbeats: LastHeartbeats,
     /// The highest number of a granted lease request. A leader without a confirmation repeats it.
     last_grant: Option<u64>,
+    /// Until when an early election may be in preparation.
+    suspects_until: Instant,
 }
 
 impl<'a> Driver<'a> {
@@ -95,6 +99,7 @@ impl<'a> Driver<'a> {
             wakes_at: Instant::ZERO,
             heartbeats: LastHeartbeats::default(),
             last_grant: None,
+            suspects_until: Instant::ZERO,
         }
     }
 
@@ -209,7 +214,28 @@ impl<'a> Driver<'a> {
                 self.pending_requests.insert(id, response);
                 self.member.handle(Input::Request { id, body }, time);
             }
-            Message::Death(node, process) => self.member.handle_death(node, process, time),
+            Message::Death(node, process) => {
+                self.member.handle_death(node, process, time);
+                self.suspect(node, time.now);
+            }
+            Message::Refused(node) => {
+                self.member.handle_refused_connection(node);
+                self.suspect(node, time.now);
+            }
+        }
+    }
+
+    /// Starts an early election if `node` is the Raft leader.
+    fn suspect(&mut self, node: RaftId, now: Instant) {
+        if now < self.suspects_until || self.inner.view().leadership.leader != Some(node) {
+            return;
+        }
+        self.suspects_until = now + self.inner.settings.timing.election.0;
+        if let Some(raft) = self.inner.raft.control().raft().cloned() {
+            self.work.spawn(async move {
+                raft.suspect_leader(node).await;
+                None
+            });
         }
     }
 
@@ -336,6 +362,14 @@ impl<'a> Driver<'a> {
         let work = AssertUnwindSafe(work).catch_unwind();
         self.work.spawn(async move { work.await.ok() });
     }
+}
+
+/// Returns whether the machine at the other end has refused the connection.
+fn is_connection_refused(error: &TransportError) -> bool {
+    let first: &(dyn Error + 'static) = error;
+    let causes = std::iter::successors(Some(first), |&error| error.source());
+    let mut causes = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    causes.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 fn names(view: &View, nodes: &[RaftId]) -> String {
@@ -495,6 +529,9 @@ impl Inner {
             }
             Ok(Err(error)) => {
                 tracing::debug!(%error, kind = kind.as_str(), "a request failed");
+                if let Some(node) = to.raft_id.filter(|_| is_connection_refused(&error)) {
+                    self.member.post(Message::Refused(node));
+                }
                 Err(NoReply::Silent(describe(&error)))
             }
             Err(_) => Err(NoReply::Silent(format!("no response within {limit:?}"))),

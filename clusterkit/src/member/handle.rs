@@ -31,6 +31,8 @@ pub(crate) enum Message {
     Request(PeerRequest, oneshot::Sender<PeerReply>),
     /// This process of a member is proven dead.
     Death(RaftId, Incarnation),
+    /// This member has refused a connection.
+    Refused(RaftId),
 }
 
 impl MemberHandle {

@@ -33,6 +33,8 @@ const PLACING: RangeInclusive<Duration> = Duration::from_micros(50)..=Duration::
 const DEPOSED_RETRY: Duration = Duration::from_millis(250);
 /// Time until an error of a connection is known.
 const AT_ONCE: Duration = Duration::from_millis(1);
+/// Number of probes in a thousand that are refused, of those that reach no process.
+const REFUSED_PERMILLE: u32 = 300;
 
 impl World {
     pub(crate) fn time_of(&self, slot: Slot) -> Time {
@@ -294,7 +296,15 @@ impl World {
                 let (Some(way), Some(back)) = (way, back) else {
                     return;
                 };
-                if !self.is_awake(to.slot) || !(is_own || self.talks(slot, to.slot)) {
+                let is_cut = !(is_own || self.talks(slot, to.slot));
+                if let PeerRequest::Probe(probe) = body
+                    && (is_cut || !self.process(to.slot).running)
+                    && self.refusals_rng.chance(REFUSED_PERMILLE)
+                {
+                    // A firewall in front of a running process refuses like a machine whose process has died.
+                    self.plan(slot, way + back, What::Refused(probe.target));
+                }
+                if !self.is_awake(to.slot) || is_cut {
                     return;
                 }
                 let reply = match body {

@@ -85,6 +85,8 @@ pub(crate) enum What {
     Admission(Box<Result<JoinReply, NoReply>>),
     /// The death notice of this process of a member arrives.
     Death(RaftId, Incarnation),
+    /// This member has refused a connection of the process.
+    Refused(RaftId),
     /// The process learns that it is the leader.
     Elected { term: u64 },
     /// The process learns that it is not the leader any more.

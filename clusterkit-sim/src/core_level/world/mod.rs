@@ -99,6 +99,8 @@ pub(crate) struct World {
     pub(crate) starving_rng: Rng,
     /// Randomness for supervisors and their notices.
     pub(crate) supervisors_rng: Rng,
+    /// Randomness for refused connections.
+    pub(crate) refusals_rng: Rng,
 }
 
 impl World {
@@ -185,6 +187,11 @@ impl World {
             What::Request(question) => return self.take_request(slot, *question),
             What::Admission(reply) => return self.admission_answered(slot, *reply),
             What::Death(node, process) => return self.take_notice(slot, node, process),
+            What::Refused(node) => {
+                if let Some(member) = &mut self.process_mut(slot).member {
+                    member.handle_refused_connection(node);
+                }
+            }
             What::Elected { term } => return self.learn_elected(slot, term),
             What::Deposed { term } => return self.learn_deposed(slot, term),
             What::CatchUp => return self.catch_up(slot),

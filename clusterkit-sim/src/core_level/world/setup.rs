@@ -159,6 +159,7 @@ pub(crate) fn build(seed: u64, options: &RunOptions, has_external_log: bool) -> 
         moves: 0,
         starving_rng: root.split("starving"),
         supervisors_rng: root.split("supervisors"),
+        refusals_rng: root.split("refusals"),
         settings,
         faults,
     };
