@@ -56,7 +56,8 @@ const STREAM_GRACE: Duration = Duration::from_secs(1);
 /// How long a request waits for a reachable owner.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The delay before forwarding is retried.
+/// The first and the longest delay before forwarding is retried.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// After how many leases without a renewal a node stops waiting for forwarded requests.
@@ -223,6 +224,14 @@ impl OwnerLayer {
         Some((owner.raft_id, owner.incarnation))
     }
 
+    /// Waits until `process` does not own `partition` any more.
+    async fn owner_changed(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
+        let mut epoch = self.node.topology().epoch();
+        while self.owning_process(partition) == process {
+            epoch = self.node.changed(epoch).await.epoch();
+        }
+    }
+
     /// Waits until `process` does not own `partition` any more, or this node has been cut off for so long that it
     /// cannot know.
     async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
@@ -292,6 +301,7 @@ impl OwnerLayer {
             Err(problem) => return refuse(problem.code, &problem.message),
         };
         let mut deadline = pin!(sleep(OWNER_TIMEOUT));
+        let mut backoff = RETRY_PAUSE_MIN;
         while request.can_retry() {
             let process = self.owning_process(partition);
             if let Some((_, address)) = self.owner(partition) {
@@ -315,7 +325,9 @@ impl OwnerLayer {
             }
             tokio::select! {
                 () = &mut deadline => break,
-                () = sleep(RETRY_PAUSE) => {}
+                () = sleep(backoff) => backoff = (backoff * 2).min(RETRY_PAUSE),
+                // The new owner may learn of the change a moment later than this node.
+                () = self.owner_changed(partition, process) => backoff = RETRY_PAUSE_MIN,
             }
         }
         match request.failure() {
