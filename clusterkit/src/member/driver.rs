@@ -83,6 +83,8 @@ struct Driver<'a> {
     last_grant: Option<u64>,
     /// Until when an early election may be in preparation.
     suspects_until: Instant,
+    /// The last proposal that may change primaries without a handover.
+    failover: Option<Ticket>,
 }
 
 impl<'a> Driver<'a> {
@@ -100,6 +102,7 @@ impl<'a> Driver<'a> {
             heartbeats: LastHeartbeats::default(),
             last_grant: None,
             suspects_until: Instant::ZERO,
+            failover: None,
         }
     }
 
@@ -135,6 +138,10 @@ impl<'a> Driver<'a> {
                 if let Input::Replied { reply: Ok(it), .. } = &input {
                     self.note_reply(it, time.now);
                 }
+                if matches!(&input, Input::Proposed { ticket, result: Ok(_) } if self.failover == Some(*ticket))
+                {
+                    self.confirm_leadership();
+                }
                 self.member.handle(input, time);
             }
             // Queued heartbeats are handled before the failure detector runs.
@@ -157,6 +164,19 @@ impl<'a> Driver<'a> {
                     None
                 });
             }
+        }
+    }
+
+    /// Lets a quorum confirm this leader now, not with the next Raft heartbeat. The fence of a new primary waits for a
+    /// round that began after its promotion was applied.
+    fn confirm_leadership(&mut self) {
+        let control = self.inner.raft.control().clone();
+        if control.raft().is_some() {
+            self.work.spawn(async move {
+                // If it fails, the next heartbeat is the round.
+                let _ = control.read_barrier().await;
+                None
+            });
         }
     }
 
@@ -335,6 +355,9 @@ impl<'a> Driver<'a> {
     /// Proposes a decision that this leader took in the term `term`.
     fn propose(&mut self, ticket: Ticket, command: Command, term: u64, view: &View) {
         let inner = Arc::clone(self.inner);
+        if matches!(command, Command::MarkDown { .. } | Command::Announce { .. }) {
+            self.failover = Some(ticket);
+        }
         let failed = self.heartbeats.of_failed(&command, &view.state);
         let span = match &command {
             Command::MarkDown { nodes, .. } => {
