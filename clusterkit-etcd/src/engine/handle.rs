@@ -178,8 +178,8 @@ impl ExternalLog for EtcdLog {
         self.leadership.leader_responded(renewed);
     }
 
-    fn trouble(&self) -> Option<String> {
-        self.shared.trouble()
+    fn outage(&self) -> Option<String> {
+        self.shared.outage()
     }
 
     async fn failed(&self) -> String {

@@ -107,10 +107,10 @@ impl Link {
         self.record(at, self.client.watch(at, request, self.timeout * 4).await)
     }
 
-    /// Returns why etcd cannot be used. One failed endpoint is no trouble.
-    pub(super) fn trouble(&self) -> Option<String> {
+    /// Returns why etcd cannot be used. One failed endpoint is not an outage.
+    pub(super) fn outage(&self) -> Option<String> {
         let health = self.health();
-        self.outage(&health).or_else(|| {
+        self.failure_of_all(&health).or_else(|| {
             let error = health.full.as_ref()?;
             Some(format!(
                 "{error}; compact and defragment etcd, then run `etcdctl alarm disarm`"
@@ -149,7 +149,7 @@ impl Link {
                 self.client.fail_over(at);
                 health.failing_since.get_or_insert_with(clock::now);
                 health.errors.insert(at, error.clone());
-                if let Some(cause) = self.outage(&health).filter(|_| !health.is_logged) {
+                if let Some(cause) = self.failure_of_all(&health).filter(|_| !health.is_logged) {
                     tracing::warn!(cause, "etcd is not available");
                     health.is_logged = true;
                 }
@@ -158,7 +158,7 @@ impl Link {
         result
     }
 
-    fn outage(&self, health: &Health) -> Option<String> {
+    fn failure_of_all(&self, health: &Health) -> Option<String> {
         let has_lasted = clock::now() >= health.failing_since? + self.timeout * 2;
         has_lasted.then(|| {
             let errors: Vec<_> = health.errors.values().map(ToString::to_string).collect();

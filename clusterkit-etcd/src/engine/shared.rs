@@ -126,15 +126,15 @@ impl Shared {
 
     /// Returns the error for a request that has changed nothing, because this node is behind the log.
     pub(super) fn behind(&self) -> ProposeError {
-        let reason = self.trouble();
+        let reason = self.outage();
         let reason = reason.unwrap_or_else(|| String::from("this node is behind the log in etcd"));
         ProposeError::NoLeader { reason }
     }
 
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn outage(&self) -> Option<String> {
         let failure = self.failure.borrow().clone();
         failure
-            .or_else(|| self.link.trouble())
+            .or_else(|| self.link.outage())
             .or_else(|| self.known().halt(&self.keys.prefix))
     }
 

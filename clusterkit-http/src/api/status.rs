@@ -110,14 +110,14 @@ pub struct ControlPlaneDocument {
     /// `raft`, `etcd`, or the name of the application's own engine. Only Raft has voters.
     pub name: String,
     /// Why a control plane other than Raft commits nothing for the responding node.
-    pub trouble: Option<String>,
+    pub outage: Option<String>,
 }
 
 impl Default for ControlPlaneDocument {
     fn default() -> Self {
         Self {
             name: String::from("raft"),
-            trouble: None,
+            outage: None,
         }
     }
 }
@@ -191,9 +191,9 @@ impl StatusDocument {
 
     /// Names the control plane, which is Raft by default.
     #[must_use]
-    pub fn on_control_plane(mut self, name: &str, trouble: Option<String>) -> Self {
+    pub fn on_control_plane(mut self, name: &str, outage: Option<String>) -> Self {
         let name = name.to_owned();
-        self.control_plane = ControlPlaneDocument { name, trouble };
+        self.control_plane = ControlPlaneDocument { name, outage };
         self
     }
 }

@@ -91,7 +91,7 @@ pub trait ExternalLog: ControlPlane {
     fn leader_responded(&self, _renewed: bool) {}
 
     /// Returns why commands cannot be committed right now, for operators. Must not block.
-    fn trouble(&self) -> Option<String> {
+    fn outage(&self) -> Option<String> {
         None
     }
 

@@ -274,7 +274,7 @@ impl Inner {
         match external {
             Some(log) if log.is_halted() => {}
             // Any surviving node can lead, so only a log that has lost entries needs a recovery.
-            Some(log) if let Some(reason) = log.trouble() => {
+            Some(log) if let Some(reason) = log.outage() => {
                 return Err(ProposeError::NoLeader { reason }.into());
             }
             None if !self.ownership.has_lease() => {}

@@ -174,9 +174,9 @@ impl Inner {
         }
         let leadership = self.view().leadership;
         let control = self.raft.control();
-        let trouble = control.trouble();
+        let outage = control.outage();
         let why = match leadership.leader {
-            _ if let Some(trouble) = &trouble => trouble,
+            _ if let Some(outage) = &outage => outage,
             _ if leadership.is_leader && control.raft().is_none() => {
                 "the control plane does not confirm this leader"
             }

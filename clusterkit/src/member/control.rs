@@ -73,8 +73,8 @@ impl Control {
     }
 
     /// Returns why an external log commits nothing right now.
-    pub(crate) fn trouble(&self) -> Option<String> {
-        self.external()?.trouble()
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.external()?.outage()
     }
 
     /// Waits until the control plane of this node has failed, and returns the reason.

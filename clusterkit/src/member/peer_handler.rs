@@ -63,8 +63,8 @@ impl PeerHandler for Peers {
                     return Err(unavailable("the disk of this node is stalled"));
                 }
                 // The same holds without the external log.
-                if let Some(trouble) = self.0.raft.try_control().and_then(Control::trouble) {
-                    return Err(unavailable(&trouble));
+                if let Some(outage) = self.0.raft.try_control().and_then(Control::outage) {
+                    return Err(unavailable(&outage));
                 }
                 let probe = PeerRequest::Probe(decode(kind, &body)?);
                 match self.0.member.request(probe).await {

@@ -214,19 +214,19 @@ impl Backend for NodeBackend {
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
         }
-        let trouble = external.and_then(ExternalLog::trouble);
+        let outage = external.and_then(ExternalLog::outage);
         let name = self.inner.settings.control_plane_name();
-        if let Some(trouble) = &trouble {
+        if let Some(outage) = &outage {
             if votes.have_majority && status.verdict != Verdict::Unavailable {
                 status.verdict = Verdict::Degraded;
             }
-            status.text.clone_from(trouble);
+            status.text.clone_from(outage);
             status.next = Some(match external.is_some_and(ExternalLog::is_halted) {
                 true => String::from("run `clusterkit recover --connect` with all running nodes"),
                 false => format!("repair {name}: the nodes then continue by themselves"),
             });
         }
-        StatusDocument::new(status, &votes, view).on_control_plane(name, trouble)
+        StatusDocument::new(status, &votes, view).on_control_plane(name, outage)
     }
 
     fn figures(&self) -> Vec<Figure> {

@@ -19,10 +19,10 @@ async fn a_frozen_member_is_avoided_and_a_lost_quorum_is_named() {
 
     server.kill(frozen);
     server.kill(killed);
-    node.has_trouble("is unreachable").await;
-    node.has_trouble("no leader").await;
+    node.reports_outage("is unreachable").await;
+    node.reports_outage("no leader").await;
     server.restart_all().unwrap();
-    until("no trouble", || node.log.trouble().is_none()).await;
+    until("no outage", || node.log.outage().is_none()).await;
     assert_eq!(node.write("back").await.index.0, 3);
     assert_eq!(node.leads().await, 1);
 }
@@ -40,13 +40,13 @@ async fn a_full_etcd_is_named_until_its_alarm_is_cleared() {
     let is_unknown =
         matches!(&refused, Err(ProposeError::Unknown { reason }) if reason.contains("is full"));
     assert!(is_unknown, "{refused:?}");
-    node.has_trouble("is full").await;
+    node.reports_outage("is full").await;
 
     server.etcdctl(&["del", "junk"]).unwrap();
     server.compact().unwrap();
     server.etcdctl(&["defrag"]).unwrap();
     server.etcdctl(&["alarm", "disarm"]).unwrap();
-    until("no trouble", || node.log.trouble().is_none()).await;
+    until("no outage", || node.log.outage().is_none()).await;
     node.write("accepted").await;
 }
 
@@ -67,7 +67,7 @@ async fn a_wrong_password_is_fatal_at_the_start_and_named_later() {
     node.write("allowed").await;
     let change = ["user", "passwd", "node", "--interactive=false"];
     server.etcdctl_with_input(&change, b"changed\n").unwrap();
-    node.has_trouble("rejected the credentials").await;
+    node.reports_outage("rejected the credentials").await;
     let refused = node.try_write("refused").await;
     assert!(matches!(refused, Err(ProposeError::NoLeader { .. })));
 }

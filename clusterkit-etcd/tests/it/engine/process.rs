@@ -202,8 +202,8 @@ impl Process {
         until("equal states", || self.state() == other.state()).await;
     }
 
-    pub(super) async fn has_trouble(&self, part: &str) {
+    pub(super) async fn reports_outage(&self, part: &str) {
         let is_named = |text: String| text.starts_with("etcd") && text.contains(part);
-        until(part, || self.log.trouble().is_some_and(is_named)).await;
+        until(part, || self.log.outage().is_some_and(is_named)).await;
     }
 }

@@ -6,7 +6,7 @@ use clusterkit_raft::engine::EngineError;
 use super::process::{PREFIX, Process, Setup, start_etcd, until};
 
 async fn assert_halted(process: &Process) {
-    process.has_trouble("restored from a backup").await;
+    process.reports_outage("restored from a backup").await;
     assert!(process.log.is_halted());
     assert_eq!(process.log.confirmed(), None);
     assert_eq!(process.log.view().leadership.leader, None);
@@ -40,7 +40,7 @@ async fn a_restore_halts_running_nodes_until_one_recovers() {
         .await;
         other.write("after").await;
         leader.reaches(&other).await;
-        assert!(leader.has(key) && leader.log.trouble().is_none());
+        assert!(leader.has(key) && leader.log.outage().is_none());
         assert!(leader.state().epoch() > before.epoch() && leader.state().term() > before.term());
     }
 }
@@ -65,7 +65,7 @@ async fn nodes_that_start_after_a_restore_halt_it_although_a_new_node_has_writte
     assert!(older.log.is_halted());
     assert_halted(&stranger).await;
     let newest = newest.next().open(&etcd).await.belong();
-    older.has_trouble("on node `node-1`").await;
+    older.reports_outage("on node `node-1`").await;
     let refused = older.log.recover(&[]).await.unwrap_err().to_string();
     assert!(refused.contains("`node-1` has more"), "{refused}");
 
@@ -89,7 +89,7 @@ async fn a_recovery_skips_the_epochs_of_a_later_generation_that_is_lost() {
     absent.log.shutdown().await;
     for is_first in [true, false] {
         server.etcdctl(&["del", "--prefix", PREFIX]).unwrap();
-        witness.has_trouble("on node `node-1`").await;
+        witness.reports_outage("on node `node-1`").await;
         if is_first {
             witness.log.recover(&[]).await.unwrap();
         }
@@ -110,7 +110,7 @@ async fn a_deleted_prefix_is_recovered_and_another_cluster_is_refused() {
     lost.log.shutdown().await;
     node.write("kept").await;
     server.etcdctl(&["del", "--prefix", PREFIX]).unwrap();
-    node.has_trouble("on node `node-1`").await;
+    node.reports_outage("on node `node-1`").await;
     let new = Setup::new(3).open(&etcd).await;
     assert!(new.log.form(new.bootstrap()).await.is_err());
 

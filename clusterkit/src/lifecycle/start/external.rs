@@ -145,7 +145,7 @@ impl<'a> Entering<'a> {
                     Err(error) => return Err(StartError::Join(error).into()),
                 },
             };
-            let attempts = Vec::from_iter(self.log.trouble().into_iter().chain(attempts));
+            let attempts = Vec::from_iter(self.log.outage().into_iter().chain(attempts));
             if !retries.pause(&attempts.join("; ")).await {
                 let after = inner.settings.join_timeout;
                 return Err(StartError::Join(JoinError::Timeout { after, attempts }).into());

@@ -25,7 +25,8 @@ impl Test {
         let leader = self.leader().await?;
         self.note(&format!("the leader {leader} is cut off from etcd"));
         self.cluster.network()?.cut_from_etcd(&leader)?;
-        self.troubled(slice::from_ref(&leader), NO_RESPONSE).await?;
+        self.outage_reported(slice::from_ref(&leader), NO_RESPONSE)
+            .await?;
         let other = self.follower_of(&leader)?;
         let is_replaced = async |cluster: &Cluster| {
             let seen = cluster.leader_seen_by(&other).await?;
@@ -39,14 +40,14 @@ impl Test {
         self.cluster.set_weight(&other, 2).await?;
         self.replaced_and_lasted(&leader).await?;
         self.cluster.network()?.heal()?;
-        self.untroubled().await?;
+        self.outage_ended().await?;
 
         let leader = self.leader().await?;
         self.note(&format!("the leader {leader} is cut off from everything"));
         self.cluster.network()?.cut_from_etcd(&leader)?;
         self.cluster.network()?.isolate(&leader)?;
         self.replaced_and_lasted(&leader).await?;
-        self.troubled(&[leader], NO_RESPONSE).await?;
+        self.outage_reported(&[leader], NO_RESPONSE).await?;
         self.cluster.network()?.heal()?;
         self.settle_on_etcd().await
     }
@@ -58,7 +59,7 @@ impl Test {
         self.cluster.etcd_mut()?.kill_leader()?;
         // The leases of before the kill end meanwhile.
         tokio::time::sleep(self.node_args.profile.removal()).await;
-        self.untroubled().await?;
+        self.outage_ended().await?;
         self.committed().await?;
         self.more_accepted().await?;
         self.cluster.etcd_mut()?.restart()?;
@@ -73,7 +74,7 @@ impl Test {
         self.cluster.etcd_mut()?.pause()?;
         self.stopped_by(NO_RESPONSE).await?;
         self.cluster.etcd_mut()?.resume()?;
-        self.untroubled().await?;
+        self.outage_ended().await?;
         self.more_accepted().await?;
 
         self.note("etcd is killed");
@@ -91,7 +92,7 @@ impl Test {
         self.note("another application fills etcd");
         self.cluster.etcd()?.fill()?;
         self.cluster.kill(&victim)?;
-        self.troubled(&self.cluster.up(), FULL).await?;
+        self.outage_reported(&self.cluster.up(), FULL).await?;
         self.note("an operator frees space");
         self.cluster.etcd()?.free()?;
         self.failed_over(&victim).await?;
@@ -210,12 +211,12 @@ impl Test {
     }
 
     /// Waits until the status of each of `ids` names etcd and `cause`.
-    async fn troubled(&mut self, ids: &[String], cause: &str) -> anyhow::Result<()> {
+    async fn outage_reported(&mut self, ids: &[String], cause: &str) -> anyhow::Result<()> {
         let mut reported = String::new();
         let condition = async |cluster: &Cluster| {
             for id in ids {
-                let found = trouble(cluster, id).await?;
-                reported = found.with_context(|| format!("{id} reports no trouble"))?;
+                let found = outage(cluster, id).await?;
+                reported = found.with_context(|| format!("{id} reports no outage"))?;
                 let is_named = reported.contains("etcd") && reported.contains(cause);
                 ensure!(is_named, "{id} reports: {reported}");
             }
@@ -231,7 +232,7 @@ impl Test {
 
     /// Waits until every node reports `cause`, and checks that no write is accepted once the leases have expired.
     async fn stopped_by(&mut self, cause: &str) -> anyhow::Result<()> {
-        self.troubled(&self.cluster.up(), cause).await?;
+        self.outage_reported(&self.cluster.up(), cause).await?;
         let removal = self.node_args.profile.removal();
         tokio::time::sleep(removal).await;
         let registers = self.registers.as_ref().context("no writer runs")?;
@@ -246,31 +247,31 @@ impl Test {
         Ok(())
     }
 
-    /// Waits until every node is ready, and none reports trouble.
-    async fn untroubled(&mut self) -> anyhow::Result<()> {
+    /// Waits until every node is ready, and none reports an outage.
+    async fn outage_ended(&mut self) -> anyhow::Result<()> {
         let condition = async |cluster: &Cluster| {
             for id in cluster.up() {
-                let found = trouble(cluster, &id).await?;
+                let found = outage(cluster, &id).await?;
                 ensure!(found.is_none(), "{id} reports: {found:?}");
             }
             cluster.all_ready().await
         };
         self.cluster
-            .wait_until("the trouble to end", FAILOVER_TIMEOUT, condition)
+            .wait_until("the outage to end", FAILOVER_TIMEOUT, condition)
             .await?;
         self.healed("the cluster to recover").await
     }
 
     async fn settle_on_etcd(&mut self) -> anyhow::Result<()> {
-        self.untroubled().await?;
+        self.outage_ended().await?;
         self.settle_both_workloads().await
     }
 }
 
-/// Returns the trouble with etcd that the status of `id` reports.
-async fn trouble(cluster: &Cluster, id: &str) -> anyhow::Result<Option<String>> {
+/// Returns the outage of etcd that the status of `id` reports.
+async fn outage(cluster: &Cluster, id: &str) -> anyhow::Result<Option<String>> {
     let status = cluster.status_of(id).await?;
     let plane = &status["control_plane"];
     ensure!(plane["name"] == "etcd", "{id} does not name etcd: {status}");
-    Ok(plane["trouble"].as_str().map(str::to_owned))
+    Ok(plane["outage"].as_str().map(str::to_owned))
 }
