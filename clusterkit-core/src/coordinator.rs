@@ -109,7 +109,7 @@ pub struct Coordinator {
     leases: LeaseBook,
     /// The new process of each node that asked to be announced in the log.
     returned: BTreeMap<RaftId, Incarnation>,
-    /// The process of each node that is proven dead, and until when that is kept. Outlives a leadership.
+    /// The process of each node that is proven dead, and when that was noticed. Outlives a leadership.
     deaths: BTreeMap<RaftId, (Incarnation, Instant)>,
     /// Progress of the copies, as last reported.
     copies: Arc<CopyBook>,

@@ -17,9 +17,9 @@ const NOTICE_LEASES: u32 = 3;
 impl Coordinator {
     /// Records that `process` of `node` is proven dead.
     pub(crate) fn handle_death(&mut self, node: RaftId, process: Incarnation, now: Instant) {
-        self.deaths.retain(|_, &mut (_, until)| now < until);
-        let until = now + self.detector.config().lease * NOTICE_LEASES;
-        self.deaths.insert(node, (process, until));
+        let kept = self.detector.config().lease * NOTICE_LEASES;
+        self.deaths.retain(|_, &mut (_, at)| now < at + kept);
+        self.deaths.insert(node, (process, now));
     }
 
     /// Records that `node` has refused a connection.
@@ -34,8 +34,9 @@ impl Coordinator {
 
     /// Returns whether the process that `state` names for `node` is proven dead.
     pub(super) fn is_dead(&self, state: &ClusterState, node: RaftId, now: Instant) -> bool {
-        self.deaths.get(&node).is_some_and(|&(process, until)| {
-            now < until && state.node(node).is_some_and(|it| it.incarnation == process)
+        let kept = self.detector.config().lease * NOTICE_LEASES;
+        self.deaths.get(&node).is_some_and(|&(process, at)| {
+            now < at + kept && state.node(node).is_some_and(|it| it.incarnation == process)
         })
     }
 
@@ -53,12 +54,17 @@ impl Coordinator {
             let farewell = Farewell { incarnation, fence };
             self.leases.handle_farewell(node, farewell, state, now);
         }
-        // A new leader must not promote nodes that died at the same time.
+        // A node that died at the same time must not be promoted: that would take the others out of the ISR.
+        let Some(noticed) = dead.iter().map(|(node, _)| self.deaths[node].1).max() else {
+            return Vec::new();
+        };
         let is_known = |node: RaftId| {
-            Some(node) == me || self.has_heard(node) || self.is_dead(state, node, now)
+            Some(node) == me
+                || self.is_dead(state, node, now)
+                || (self.has_heard(node) && self.detector.is_heard_since(node, noticed))
         };
         let mut live = state.nodes().filter(|node| node.status.is_live());
-        if dead.is_empty() || !live.all(|node| is_known(node.raft_id)) {
+        if !live.all(|node| is_known(node.raft_id)) {
             return Vec::new();
         }
         // The announcement of the next process moves the roles itself.

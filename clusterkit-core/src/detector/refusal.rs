@@ -12,6 +12,11 @@ use crate::time::Instant;
 const LATE_PART: u32 = 3;
 
 impl Detector {
+    /// Returns whether a heartbeat of `node` has arrived at `at` or later.
+    pub(crate) fn is_heard_since(&self, node: RaftId, at: Instant) -> bool {
+        self.nodes.get(&node).is_some_and(|it| it.last_heard >= at)
+    }
+
     /// Records that `node` has refused a connection. Its next heartbeat withdraws that.
     pub(crate) fn handle_refused(&mut self, node: RaftId) {
         if let Some(node) = self.nodes.get_mut(&node) {

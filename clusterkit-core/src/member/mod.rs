@@ -391,9 +391,8 @@ impl Member {
             down
         });
         let report = down.as_ref().unwrap_or(report);
-        // A new leader acts on a death once it has heard from all other nodes.
-        let is_awaited = !self.coordinator.has_heard(report.node)
-            && self.coordinator.has_pending_death(&self.state, time.now);
+        // The leader acts on a death once it has heard from all other nodes.
+        let is_awaited = self.coordinator.has_pending_death(&self.state, time.now);
         let (reply, is_news) = self.coordinator.handle_report(report, &self.state, time);
         if is_news || is_awaited {
             self.leading.wake();

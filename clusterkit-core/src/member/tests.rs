@@ -488,3 +488,29 @@ fn a_new_leader_marks_its_dead_predecessor_down_once_it_has_heard_the_others_and
     let outputs = node.heartbeat_of(dead);
     assert_eq!(node.commit(outputs), [], "a late heartbeat revives nothing");
 }
+
+#[test]
+fn nodes_that_die_together_are_marked_down_together() {
+    let mut node = Node::announced();
+    let second = node.state.node_by_id("node-3").unwrap().raft_id;
+    let both = [RaftId::BOOTSTRAP, second];
+    let outputs = node.see(node.me(), 2);
+    node.commit(outputs);
+    for other in both {
+        let outputs = node.heartbeat_of(other);
+        node.commit(outputs);
+    }
+    let mut marked = Vec::new();
+    for dead in both {
+        node.now = node.now + Duration::from_millis(5);
+        let time = node.time();
+        node.member.handle_death(dead, spec(0, 1).incarnation, time);
+        let outputs = node.see(node.me(), 2);
+        for command in node.commit(outputs) {
+            if let Command::MarkDown { nodes, .. } = command {
+                marked.push(nodes);
+            }
+        }
+    }
+    assert_eq!(marked, [both]);
+}
