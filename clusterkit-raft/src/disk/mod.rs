@@ -161,6 +161,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
 pub trait DirectoryLock: Debug + Send + Sync + 'static {
     /// Returns the identity of the lock. Whoever acquires a lock with the same identity takes that as proof that this
     /// holder has ended, and ends its lease. With the default, `None`, the cluster waits until the lease has expired.
+    /// The identity of a real file requires an exclusive `flock` on it, because that is what `clusterkit run` tests.
     fn id(&self) -> Option<LockId> {
         None
     }

@@ -67,7 +67,7 @@ impl Directory for OsDirectory {
             .truncate(false)
             .open(self.path.join(name))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(file))),
+            Ok(()) => Ok(Some(Box::new(OsLock(file)))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -132,13 +132,19 @@ impl Directory for OsDirectory {
     }
 }
 
-impl DirectoryLock for File {
+impl DirectoryLock for File {}
+
+/// A file with an exclusive `flock`. The `File` of another `Directory` may have any kind of lock, and proves nothing.
+#[derive(Debug)]
+struct OsLock(#[allow(dead_code, reason = "only Linux reads it")] File);
+
+impl DirectoryLock for OsLock {
     #[cfg(target_os = "linux")]
     fn id(&self) -> Option<super::LockId> {
         use std::os::unix::fs::MetadataExt;
         let boot = fs::read_to_string(super::LockId::BOOT_ID_PATH).ok()?;
         // Of the open file: its name may belong to another one by now.
-        let file = self.metadata().ok()?;
+        let file = self.0.metadata().ok()?;
         super::LockId::new(&boot, file.dev(), file.ino())
     }
 }
