@@ -36,8 +36,9 @@ const FORWARDED: [Signal; 8] = [
 /// The signals that a terminal sends to the application itself. A second Ctrl-C would abort its graceful shutdown.
 const FROM_TERMINAL: [Signal; 3] = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGWINCH];
 
-/// How often the open files of the application are searched, until it has opened a data directory.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest and the longest backoff between searches of the application's open files, until it has opened a data
+/// directory.
+const SEARCH_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
 /// Shells report the end by signal N as this exit code plus N.
 const SIGNALLED: i32 = 128;
@@ -49,6 +50,10 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
     // Before the application starts: it may exit at once.
     let mut listeners = Vec::new();
     for kind in FORWARDED.into_iter().chain([Signal::SIGCHLD]) {
+        if kind == Signal::SIGHUP && ignores_hangup() {
+            // As under `nohup`. With a handler here, the application would get the default action.
+            continue;
+        }
         let mut listener = signal(SignalKind::from_raw(kind as i32))
             .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))?;
         let received = stream::poll_fn(move |context| listener.poll_recv(context));
@@ -60,7 +65,8 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
         .map_err(|error| Failure::Refused(format!("cannot start {}: {error}", name.display())))?;
     let child = Pid::from_raw(child.cast_signed());
     let mut directories = BTreeSet::new();
-    let mut searches = interval(SEARCH_INTERVAL);
+    let mut backoff = SEARCH_BACKOFF.0;
+    let mut searches = interval(backoff);
     let code = loop {
         tokio::select! {
             Some(signal) = signals.next() => {
@@ -68,13 +74,15 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
                     if let Some(code) = reap(child) {
                         break code;
                     }
-                } else if !(FROM_TERMINAL.contains(&signal) && is_in_foreground()) {
+                } else if !(FROM_TERMINAL.contains(&signal) && gets_terminal_signals(child)) {
                     // The id is not reused before the child is reaped.
                     let _ = kill(child, signal);
                 }
             }
             _ = searches.tick(), if directories.is_empty() => {
                 find_directories(&child.to_string(), &mut directories);
+                backoff = (backoff * 9 / 8).min(SEARCH_BACKOFF.1);
+                searches.reset_after(backoff);
                 for directory in &directories {
                     let directory = input::escaped(&directory.to_string_lossy());
                     tell(format_args!("clusterkit run: supervising the node in {directory}"));
@@ -109,9 +117,17 @@ fn reap(child: Pid) -> Option<i32> {
     }
 }
 
-/// Returns whether the process group of this process and its child is in the foreground of a terminal.
-fn is_in_foreground() -> bool {
-    let Ok(stat) = std::fs::read_to_string("/proc/self/stat") else {
+/// Returns whether this process was started with SIGHUP ignored.
+fn ignores_hangup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
+    mask.is_some_and(|it| it & 1 != 0)
+}
+
+/// Returns whether the process group of `child` is in the foreground of a terminal.
+fn gets_terminal_signals(child: Pid) -> bool {
+    let Ok(stat) = std::fs::read_to_string(format!("/proc/{child}/stat")) else {
         return std::io::IsTerminal::is_terminal(&std::io::stdin());
     };
     // After the name: state, parent, group, session, terminal, and the terminal's foreground group.
