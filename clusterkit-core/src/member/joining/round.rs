@@ -2,8 +2,9 @@
 //!
 //! A full round contacts all seeds, and every node that other nodes have named. If all nodes did that, forming a
 //! cluster would take a quadratic number of greetings. But only the founder has to find and count the others. So a
-//! new node with a *guide*, which is the founder or a member, makes a partial round: it contacts the guide, a few
-//! seeds, and the founders that other nodes name. While its guide is silent, it makes full rounds.
+//! new node with a *guide*, which is the founder or a member, makes a partial round: it contacts the guide, the
+//! founders that other nodes name, and its seeds, or only a few of them if a number of nodes is expected. While its
+//! guide is silent, it makes full rounds.
 //!
 //! Invariant: no node bootstraps a cluster after a partial round.
 
@@ -38,7 +39,7 @@ impl ClusterSearch {
             let peers = met.greeting.knows.iter().chain([&met.greeting.from]);
             targets.extend(peers.map(|peer| Arc::clone(&peer.address)));
         }
-        let may_be_partial = self.is_new && targets.len() > FANOUT;
+        let may_be_partial = self.is_new && !self.is_first() && targets.len() > FANOUT;
         let partial = may_be_partial.then(|| self.partial_round(now)).flatten();
         self.is_partial = partial.is_some();
         self.rounds += 1;
@@ -70,6 +71,10 @@ impl ClusterSearch {
             Some(guide) => drop(targets.insert(Arc::clone(&guide.address))),
             None if may_find_guide => {}
             None => return None,
+        }
+        if self.rules.expect <= 1 {
+            // No majority protects the bootstrap, and a seed that the founder cannot see may have a cluster.
+            targets.extend(self.seeds.keys().cloned());
         }
         // The other seeds take turns: one of them may know no other node.
         let in_turn = self.rounds.checked_rem(self.seeds.len());

@@ -23,26 +23,29 @@ fn greetings_to_form(mut lab: Lab) -> u64 {
 
 #[test]
 fn the_greetings_per_node_do_not_grow_with_the_number_of_nodes() {
-    for shape in [Shape::Hub, Shape::OneName] {
-        for expects in [false, true] {
-            let per_node = |nodes: usize| {
-                let plan = Plan {
-                    shape,
-                    nodes,
-                    expect: if expects { nodes } else { 0 },
-                    loss: 0,
-                    faults: 0,
-                };
-                let lab = |seed| Lab::new(plan, &vec![Duration::ZERO; nodes], seed);
-                let all: u64 = (1..=5).map(|seed| greetings_to_form(lab(seed))).sum();
-                all / 5 / nodes as u64
+    // Without `expect`, every node contacts all its seeds, so one name for all nodes is not linear.
+    for (shape, expects) in [
+        (Shape::Hub, false),
+        (Shape::Hub, true),
+        (Shape::OneName, true),
+    ] {
+        let per_node = |nodes: usize| {
+            let plan = Plan {
+                shape,
+                nodes,
+                expect: if expects { nodes } else { 0 },
+                loss: 0,
+                faults: 0,
             };
-            let (few, many) = (per_node(12), per_node(60));
-            assert!(
-                many <= few * 3 / 2,
-                "{shape:?}, expects: {expects}: {few} with 12 nodes, {many} with 60"
-            );
-        }
+            let lab = |seed| Lab::new(plan, &vec![Duration::ZERO; nodes], seed);
+            let all: u64 = (1..=5).map(|seed| greetings_to_form(lab(seed))).sum();
+            all / 5 / nodes as u64
+        };
+        let (few, many) = (per_node(12), per_node(60));
+        assert!(
+            many <= few * 3 / 2,
+            "{shape:?}, expects: {expects}: {few} with 12 nodes, {many} with 60"
+        );
     }
 }
 
