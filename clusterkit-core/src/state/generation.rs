@@ -71,6 +71,8 @@ impl ClusterState {
             index = LogIndex(index.0 + 1);
             let mut change = Change::new(self, index, at, None);
             self.expel(&node, LeaveReason::Removed, &mut change);
+            // Later commands revise only the handovers that they affect.
+            self.revise_handovers(None, &mut change);
             change.finish(self);
             self.applied = index;
         }
