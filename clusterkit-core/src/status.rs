@@ -195,7 +195,7 @@ impl Status {
             status.verdict = Verdict::Degraded;
             let behind = all().flat_map(|partition| &partition.behind);
             let asked = behind.filter_map(|it| it.stage.map(|_| it.asked_at));
-            let planned = state.plan().map(|plan| plan.started_at);
+            let planned = state.shared_plan().map(|it| it.accepted().started_at);
             status.since = asked.chain(planned).min().or(last_change);
             let verb = if short == 1 { "is" } else { "are" };
             status.text = format!("{} {verb} under-replicated", counted(short, "partition"));
@@ -262,8 +262,8 @@ fn grows(state: &ClusterState) -> bool {
     if has_lost_one {
         return false;
     }
-    match state.plan() {
-        Some(plan) => plan.trigger == PlanTrigger::NodeJoin,
+    match state.shared_plan() {
+        Some(plan) => plan.accepted().trigger == PlanTrigger::NodeJoin,
         None => {
             let mut nodes = state
                 .nodes()

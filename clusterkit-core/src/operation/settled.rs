@@ -89,7 +89,7 @@ fn nodes(state: &ClusterState) -> Option<String> {
 
 /// Returns what the cluster has to plan or to move.
 pub(crate) fn planned(state: &ClusterState) -> Option<String> {
-    if state.plan().is_some() {
+    if state.plan_id().is_some() {
         return Some(String::from("a plan is being executed"));
     }
     let basis = state.plan_basis();
