@@ -43,7 +43,7 @@ pub struct Figures {
     pub running: u64,
     /// Stages that ended before their hook did.
     pub superseded: u64,
-    /// Events in the ranges of [`EventsMissed`].
+    /// Events in the ranges of [`EventsMissed`](super::EventsMissed).
     pub missed: u64,
     /// Partitions whose hooks were called with the current state, because their events were dropped.
     pub recalled: u64,

@@ -1,8 +1,9 @@
 //! The scale run: a large cluster forms, loses a third of its nodes with the leader, and ends balanced.
 //!
 //! The nodes are in three zones, and the leader's zone is lost, so every partition keeps in-sync replicas. Each
-//! node has all nodes as seeds. The checkers of commands, decisions and convergence run as for any seed. The
-//! application has no hooks and no clients: all nodes together would call a hook hundreds of millions of times.
+//! node has all nodes as seeds. The checkers of commands, decisions and convergence run, except for the check
+//! of cancelled moves between two decisions. The application has no hooks and no clients: all nodes together would
+//! call a hook hundreds of millions of times.
 
 use std::time::Duration;
 
