@@ -231,7 +231,7 @@ pub struct Location<'a> {
 }
 
 impl<'a> Location<'a> {
-    /// Returns the other members in order of preference.
+    /// Returns the other members in order of preference. Writes must reach more nodes: see [`Topology::write_set`].
     pub fn replicas(&self) -> impl Iterator<Item = &'a Node> + use<'a> {
         self.topology.replicas(self.partition)
     }
@@ -462,6 +462,9 @@ impl Topology {
     }
 
     /// Returns the other members of `partition` in order of preference, live or not.
+    ///
+    /// **Do not replicate writes to these nodes: use [`write_set`](Self::write_set).** They do not include the nodes
+    /// that are still copying the partition, which would miss the writes.
     #[inline]
     pub fn replicas(&self, partition: PartitionId) -> impl Iterator<Item = &Node> {
         let replicas = self.replica_slots(partition);

@@ -82,7 +82,7 @@ pub struct Located {
     pub partition: PartitionId,
     /// The node that serves writes.
     pub primary: Arc<Node>,
-    /// The replicas, in order of preference.
+    /// The replicas, in order of preference. Writes must reach more nodes: see [`ClusterKit::write_set`].
     pub replicas: Vec<Arc<Node>>,
     /// The partition's epoch, for use as a fencing token.
     pub epoch: Epoch,
@@ -258,11 +258,26 @@ impl ClusterKit {
     }
 
     /// Returns the replicas of `partition`, in order of preference.
+    ///
+    /// **Do not replicate writes to this list: use [`write_set`](Self::write_set).** It lacks the nodes that are still
+    /// copying the partition. They would miss these writes, and lose them for good when they become primary.
     #[must_use]
     pub fn replicas(&self, partition: PartitionId) -> Vec<Arc<Node>> {
         let topology = self.topology();
         let shared = |node: &Node| topology.member(node.raft_id).map(Arc::clone);
         topology.replicas(partition).filter_map(shared).collect()
+    }
+
+    /// Returns every node that a write of `partition` must reach, the primary first: the members that are up, and the
+    /// nodes that are copying the partition.
+    ///
+    /// Call it for each write, *after* storing the write on the primary. `docs/own-replication.md` has the whole
+    /// protocol.
+    #[must_use]
+    pub fn write_set(&self, partition: PartitionId) -> Vec<Arc<Node>> {
+        let topology = self.topology();
+        let shared = |node: &Node| topology.member(node.raft_id).map(Arc::clone);
+        topology.write_set(partition).filter_map(shared).collect()
     }
 
     /// Returns the members of the cluster, in order of joining.
