@@ -4,6 +4,8 @@
 //! this file acts. No policy can change these rules: a call never exceeds its deadline, a result or
 //! fatal error is final, and a non-idempotent call is not retried once it may have taken effect.
 
+pub(crate) mod scatter;
+
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,6 +13,7 @@ use std::time::Duration;
 
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::topology::Topology;
+use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
@@ -26,7 +29,7 @@ const SILENCE_MIN: Duration = Duration::from_millis(100);
 
 /// A call for one key, to be sent to the node that serves it.
 ///
-/// Created by [`Client::call`]; nothing happens before [`send`](Self::send).
+/// Created by [`Client::call`]; nothing happens before [`send_http`](Self::send_http) or [`send`](Self::send).
 #[derive(Clone, Debug)]
 #[must_use = "a call does nothing until it is sent"]
 pub struct Call<'a> {
@@ -37,6 +40,7 @@ pub struct Call<'a> {
     deadline: Duration,
     attempt_timeout: Duration,
     hedge_after: Option<Duration>,
+    service: Option<&'a str>,
 }
 
 impl<'a> Call<'a> {
@@ -53,6 +57,7 @@ impl<'a> Call<'a> {
             deadline: defaults.deadline,
             attempt_timeout: defaults.attempt_timeout,
             hedge_after: None,
+            service: None,
         }
     }
 
@@ -96,14 +101,56 @@ impl<'a> Call<'a> {
         self
     }
 
+    /// Makes [`Self::send_http`] use the address that each node announces for the service `name`. Default: the cluster
+    /// port.
+    pub const fn service(mut self, name: &'a str) -> Self {
+        self.service = Some(name);
+        self
+    }
+
     /// Returns the partition of the key.
     #[must_use]
     pub const fn partition(&self) -> PartitionId {
         self.partition
     }
 
-    /// Sends the call: runs `attempt` for one target after another until it succeeds, its error is
+    /// Sends the call as an HTTP request, and returns the first response with a 2xx status.
+    ///
+    /// It is retried after the statuses 421, 429 and 503, and after other server errors if it is
+    /// [idempotent](Self::idempotent). Each attempt also has the timeout of `request`.
+    ///
+    /// # Errors
+    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404, and when the node does not
+    /// announce the [`service`](Self::service).
+    ///
+    /// # Cancel safety
+    /// As [`Self::send`].
+    pub async fn send_http(
+        self,
+        http: &HttpClient,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, CallError<HttpError>> {
+        let (service, request) = (self.service, &request);
+        self.send(|target| async move {
+            let address = match service {
+                None => target.address(),
+                Some(name) => target.service(name).ok_or_else(|| HttpError::Invalid {
+                    field: "service",
+                    value: name.to_owned(),
+                    limit: "one that the node announces",
+                })?,
+            };
+            let response = http.send(address, request.clone()).await?;
+            response.require_success(address)
+        })
+        .await
+    }
+
+    /// Sends the call in any protocol: runs `attempt` for one target after another until it succeeds, its error is
     /// final, or the deadline has passed.
+    ///
+    /// Every `Ok` is a success, so `attempt` must turn a refusal into an error. [`HttpClient::send`] returns `Ok` for
+    /// status 503, too: use [`Self::send_http`] instead.
     ///
     /// # Errors
     /// [`CallError`], whose variants say whether the call may have taken effect.
@@ -142,33 +189,12 @@ impl<'a> Call<'a> {
                 }
                 return Err(run.end(last_error));
             };
-            let (target, failure) = match run.attempt(target, attempt).await {
+            match run.attempt(target, attempt).await {
                 (_, Ok(reply)) => {
-                    if run.is_charged {
-                        self.client.refund();
-                    }
+                    run.refund();
                     return Ok(reply);
                 }
-                (target, Err(failure)) => (target, failure),
-            };
-            let outcome = failure
-                .as_ref()
-                .map_or(CallOutcome::Unknown, CallFailure::outcome);
-            run.note(&target, outcome);
-            if let Some(error) = failure {
-                if outcome == CallOutcome::Fatal {
-                    return Err(CallError::Refused {
-                        node: target.id().clone(),
-                        partition: self.partition,
-                        source: error,
-                    });
-                }
-                last_error = Some(error);
-            } else {
-                last_error = None;
-            }
-            if !run.prepare_retry(&target, outcome).await {
-                return Err(run.end(last_error));
+                (target, Err(failure)) => last_error = run.handle_failure(&target, failure).await?,
             }
         }
     }
@@ -177,14 +203,19 @@ impl<'a> Call<'a> {
 /// The progress of one call.
 struct Run<'a> {
     call: &'a Call<'a>,
+    partition: PartitionId,
     started: Instant,
     deadline: Instant,
     /// The backoff delays. Created on first use: most calls need none.
     pauses: Option<Box<dyn Iterator<Item = Duration> + Send>>,
+    /// How many of the delays are used.
+    paused: usize,
     turn: u64,
     topology: Arc<Topology>,
     /// The candidates of this snapshot that were not tried yet, the next one last.
     candidates: Vec<Target>,
+    /// The nodes that have failed since the candidates were chosen.
+    failed: Vec<RaftId>,
     last: Option<Target>,
     attempts: u32,
     moved_in_a_row: u32,
@@ -204,12 +235,15 @@ impl<'a> Run<'a> {
         let client = call.client;
         let mut run = Self {
             call,
+            partition: call.partition,
             started: clock::now(),
             deadline: clock::deadline(call.deadline),
             pauses: None,
+            paused: 0,
             turn: client.next_turn(),
             topology: client.topology(),
             candidates: Vec::new(),
+            failed: Vec::new(),
             last: None,
             attempts: 0,
             moved_in_a_row: 0,
@@ -223,61 +257,86 @@ impl<'a> Run<'a> {
         run
     }
 
+    /// Returns the same progress for another partition.
+    fn fork(&self, partition: PartitionId) -> Self {
+        Self {
+            partition,
+            pauses: None,
+            topology: Arc::clone(&self.topology),
+            candidates: self.candidates_of(partition),
+            failed: self.failed.clone(),
+            last: self.last.clone(),
+            route: Some(route(&self.topology, partition)),
+            tried: self.tried.clone(),
+            ..*self
+        }
+    }
+
     /// Chooses the candidates again from the current snapshot.
     fn choose(&mut self) {
         self.topology = self.call.client.topology();
-        let route = Some(route(&self.topology, self.call.partition));
+        let route = Some(route(&self.topology, self.partition));
         if route != self.route {
             self.tried.clear();
         }
         self.route = route;
-        let request = RouteRequest::new(
-            &self.topology,
-            self.call.partition,
-            self.call.read_from,
-            self.turn,
-        );
+        self.failed.clear();
+        self.candidates = self.candidates_of(self.partition);
+    }
+
+    /// Returns the candidates for `partition` that have not failed, the best one last.
+    fn candidates_of(&self, partition: PartitionId) -> Vec<Target> {
+        let request = RouteRequest::new(&self.topology, partition, self.call.read_from, self.turn);
         let mut candidates = Vec::new();
         self.call.client.routing().route(&request, &mut candidates);
-        self.candidates = candidates
+        candidates
             .into_iter()
             .rev()
-            .filter_map(|candidate| {
-                Target::of(
-                    &self.topology,
-                    candidate.node,
-                    self.call.partition,
-                    candidate.role,
-                )
-            })
-            .collect();
+            .filter(|candidate| !self.failed.contains(&candidate.node))
+            .filter_map(|it| Target::of(&self.topology, it.node, partition, it.role))
+            .collect()
     }
 
     /// Returns the next node to try. `is_second` marks a hedged attempt, which is always charged to the budget.
     fn next_target(&mut self, is_second: bool) -> Option<Target> {
-        let client = self.call.client;
         if self.is_expired() {
             return None;
         }
         while let Some(target) = self.candidates.pop() {
-            let node = target.node().raft_id;
-            let is_repeated = self.tried.contains(&node);
-            let costs = is_repeated || is_second;
-            if !costs || client.may_retry() {
-                if client.breaker().may_try(node) {
-                    if !is_repeated {
-                        self.tried.push(node);
-                    }
-                    self.is_charged = costs && !is_second;
-                    return Some(target);
-                }
-                if costs {
-                    client.refund();
-                }
+            if self.admit(target.node().raft_id, is_second) {
+                return Some(target);
             }
             self.has_skipped = true;
         }
         None
+    }
+
+    /// Returns whether the retry budget and the circuit breaker allow an attempt on `node`, and if so counts it.
+    fn admit(&mut self, node: RaftId, is_second: bool) -> bool {
+        let client = self.call.client;
+        let is_repeated = self.tried.contains(&node);
+        let costs = is_repeated || is_second;
+        if costs && !client.may_retry() {
+            return false;
+        }
+        if !client.breaker().may_try(node) {
+            if costs {
+                client.refund();
+            }
+            return false;
+        }
+        if !is_repeated {
+            self.tried.push(node);
+        }
+        self.is_charged = costs && !is_second;
+        true
+    }
+
+    /// Refunds a successful attempt to the retry budget.
+    fn refund(&self) {
+        if self.is_charged {
+            self.call.client.refund();
+        }
     }
 
     /// Tries `target`, and the next candidate too if the call is hedged. Returns the result with its node. The failure
@@ -356,8 +415,32 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Prepares the retry after `failure` and gives it back, or returns the error that ends the call.
+    async fn handle_failure<E: CallFailure>(
+        &mut self,
+        target: &Target,
+        failure: Option<E>,
+    ) -> Result<Option<E>, CallError<E>> {
+        let outcome = failure
+            .as_ref()
+            .map_or(CallOutcome::Unknown, CallFailure::outcome);
+        self.note(target, outcome);
+        match failure {
+            Some(source) if outcome == CallOutcome::Fatal => Err(CallError::Refused {
+                node: target.id().clone(),
+                partition: self.partition,
+                source,
+            }),
+            failure => match self.prepare_retry(target, outcome).await {
+                true => Ok(failure),
+                false => Err(self.end(failure)),
+            },
+        }
+    }
+
     fn note(&mut self, target: &Target, outcome: CallOutcome) {
         self.attempts += 1;
+        self.failed.push(target.node().raft_id);
         self.last = Some(target.clone());
         match outcome {
             CallOutcome::Moved { .. } => {
@@ -412,15 +495,16 @@ impl<'a> Run<'a> {
     /// Backs off, refreshes and routes again. Returns false when the delays or the time are used up.
     async fn pause(&mut self, avoid: Option<&str>) -> bool {
         let retry = self.call.client.retry();
-        let Some(pause) = self.pauses.get_or_insert_with(|| retry.pauses()).next() else {
+        let remaining =
+            || -> Box<dyn Iterator<Item = _> + Send> { Box::new(retry.pauses().skip(self.paused)) };
+        let Some(pause) = self.pauses.get_or_insert_with(remaining).next() else {
             return false;
         };
+        self.paused += 1;
         let until = self.deadline.min(clock::deadline(pause));
         let rerouted = timeout_at(
             until,
-            self.call
-                .client
-                .rerouted(&self.topology, self.call.partition),
+            self.call.client.rerouted(&self.topology, self.partition),
         );
         if rerouted.await.is_err() && !self.is_expired() {
             self.refresh(Wanted {
@@ -454,10 +538,10 @@ impl<'a> Run<'a> {
         clock::now() >= self.deadline
     }
 
-    fn end<E: CallFailure>(self, source: Option<E>) -> CallError<E> {
-        let (partition, attempts) = (self.call.partition, self.attempts);
+    fn end<E: CallFailure>(&self, source: Option<E>) -> CallError<E> {
+        let (partition, attempts) = (self.partition, self.attempts);
         let after = clock::now().saturating_duration_since(self.started);
-        match self.last {
+        match &self.last {
             Some(last) if self.maybe_applied => CallError::Unknown {
                 node: last.id().clone(),
                 partition,

@@ -13,21 +13,19 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let client = Client::connect(["127.0.0.1:28001", "127.0.0.1:28002"]).await?;
-//!     let http = &HttpClient::default();
-//!     let call = client.call(b"user:1").idempotent(true);
-//!     let reply = call.send(|node| async move {
-//!         let address = node.service("kv").unwrap_or_default();
-//!         http.send(address, HttpRequest::get("/kv/get?key=user:1")).await
-//!     });
-//!     println!("{}", String::from_utf8_lossy(reply.await?.body()));
+//!     let http = HttpClient::default();
+//!     let call = client.call(b"user:1").service("kv").idempotent(true);
+//!     let response = call.send_http(&http, HttpRequest::get("/kv/get?key=user:1")).await?;
+//!     println!("{}", String::from_utf8_lossy(response.body()));
 //!     Ok(())
 //! }
 //! ```
 //!
 //! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
 //!
-//! The client does not speak the application's protocol (the closure does that), stores no data,
-//! and is not a member of the cluster. The embedded node is in the crate `clusterkit`.
+//! [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
+//! per node. The client stores no data, and is not a member of the cluster. The embedded node is in the crate
+//! `clusterkit`.
 
 mod breaker;
 mod budget;
@@ -52,6 +50,7 @@ mod tasks;
 pub use budget::RetryBudget;
 pub use builder::ClientBuilder;
 pub use call::Call;
+pub use call::scatter::Scatter;
 pub use client::Client;
 pub use clusterkit_core::config::ConfigError;
 pub use clusterkit_core::hash::{CustomHash, HashAlgorithm, KeyHasher, Reduction};

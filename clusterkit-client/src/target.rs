@@ -89,6 +89,10 @@ impl Target {
         &self.node
     }
 
+    pub(crate) fn shared_node(&self) -> Arc<Node> {
+        Arc::clone(&self.node)
+    }
+
     /// Returns the partition.
     #[must_use]
     pub const fn partition(&self) -> PartitionId {

@@ -16,7 +16,7 @@ use crate::node::{Cluster, FakeNode, Manner, dead_address, soon, three};
 /// An error of an attempt that carries its own outcome.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?}")]
-struct Failure(CallOutcome);
+pub(crate) struct Failure(pub(crate) CallOutcome);
 
 impl CallFailure for Failure {
     fn outcome(&self) -> CallOutcome {

@@ -10,4 +10,6 @@ mod connecting;
 mod following;
 mod libraries;
 mod node;
+mod scatter;
 mod scripts;
+mod statuses;

@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
+pub use crate::Method;
 use crate::clock;
 use crate::net::{BoxStream, DnsCache, Expect, Network, TcpNetwork};
 #[cfg(feature = "grpc")]
