@@ -25,7 +25,7 @@ use crate::persist::writer::Disk;
 use crate::position::{Position, Written};
 use crate::store::{Store, StoreError};
 
-/// The backoff before a job that returned early is restarted, and before a request for the read index is retried.
+/// The backoff before a request for the read index is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The consistency level of a read: how stale its data may be.
@@ -462,14 +462,8 @@ impl<S: Store> Replica<S> {
         job: impl FnOnce(OwnedPartition<S>) -> F,
     ) -> Result<T, Error> {
         let replica = self.clone();
-        let done = self.cluster().run_while_owned(partition, |owned| {
-            let seen = Mutex::default();
-            job(OwnedPartition {
-                replica,
-                owned,
-                seen,
-            })
-        });
+        let job = |owned| job(OwnedPartition::new(replica, owned));
+        let done = self.cluster().run_while_owned(partition, job);
         done.await.map_err(|error| match error {
             GuardError::Lost(reason) => Error::Stopped { partition, reason },
             error => not_primary(partition, error),
@@ -559,25 +553,9 @@ impl<S: Store> Replica<S> {
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
-        let job = Arc::new(job);
-        let mut jobs = tokio::task::JoinSet::new();
-        for partition in self.0.partitions() {
-            let (replica, job) = (self.clone(), Arc::clone(&job));
-            jobs.spawn(async move {
-                loop {
-                    match replica.run_while_owned(partition, |owned| job(owned)).await {
-                        Ok(Ok(())) | Err(Error::Stopped { .. }) => {}
-                        Ok(Err(error)) => {
-                            tracing::warn!(%partition, %error, "job failed; restarting it");
-                        }
-                        Err(_) => replica.0.wait_until_primary(partition).await,
-                    }
-                    tokio::time::sleep(RETRY_BACKOFF).await;
-                }
-            });
-        }
-        self.cluster().left().await;
-        jobs.shutdown().await;
+        let replica = self.clone();
+        let job = move |owned| job(OwnedPartition::new(replica.clone(), owned));
+        self.cluster().run_each(job).await;
         Ok(())
     }
 
@@ -643,6 +621,14 @@ impl<S: Store> fmt::Debug for OwnedPartition<S> {
 }
 
 impl<S: Store> OwnedPartition<S> {
+    fn new(replica: Replica<S>, owned: clusterkit::Owned) -> Self {
+        Self {
+            replica,
+            owned,
+            seen: Mutex::default(),
+        }
+    }
+
     /// Returns the partition.
     #[must_use]
     pub const fn partition(&self) -> PartitionId {

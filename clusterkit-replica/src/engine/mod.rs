@@ -442,20 +442,6 @@ impl<S: Store> Engine<S> {
         tokio::time::timeout(timeout, waiting).await.ok()?
     }
 
-    /// Waits until this node is the primary of `partition`.
-    pub(crate) async fn wait_until_primary(&self, partition: PartitionId) {
-        let node = self.running();
-        let mut view = node.log_view();
-        loop {
-            let primary = view.state.partition(partition).and_then(|it| it.primary);
-            let primary = primary.and_then(|primary| view.state.node(primary));
-            if primary.is_some_and(|primary| primary.id == *node.node_id()) {
-                return;
-            }
-            view = node.log_changed(view.version).await;
-        }
-    }
-
     /// Sends `request` to the member `to`.
     pub(crate) async fn request(
         &self,

@@ -2,6 +2,7 @@
 
 pub(crate) mod guards;
 pub(crate) mod isr;
+mod jobs;
 pub(crate) mod lease;
 pub(crate) mod program_store;
 pub(crate) mod store_label;

@@ -1,0 +1,130 @@
+//! Exclusive jobs that follow their partition from node to node: one for each partition, or a cluster singleton.
+//!
+//! Each run of a job is a [`ClusterKit::run_while_owned`], which `work.rs` has.
+
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::id::PartitionId;
+use futures_util::FutureExt;
+
+use crate::error::GuardError;
+use crate::node::ClusterKit;
+use crate::ownership::work::Owned;
+use crate::rt::tasks::{TaskSet, panic_message};
+
+/// The backoff before a job is restarted.
+const RESTART_BACKOFF: Duration = Duration::from_millis(50);
+
+impl ClusterKit {
+    /// Runs `job` on one node of the cluster at a time: the owner of the key `name`. Call it on every node. It returns
+    /// when this node has stopped.
+    ///
+    /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new owner. If it returns,
+    /// fails or panics while this node is still the owner, it is restarted after 50 ms; a failure is logged. It must
+    /// return soon after [`Owned::releasing`]: until it does, the partition of `name` accepts no new work.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the job at the point that it has reached.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use std::io;
+    /// use std::time::Duration;
+    ///
+    /// use clusterkit::{ClusterKit, Owned};
+    ///
+    /// async fn clean_up(owned: Owned) -> io::Result<()> {
+    ///     loop {
+    ///         tokio::select! {
+    ///             () = owned.releasing() => return Ok(()),
+    ///             () = tokio::time::sleep(Duration::from_secs(60)) => println!("deleting expired sessions"),
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// # async fn run(node: ClusterKit) {
+    /// node.run_singleton("clean-up", clean_up).await;
+    /// # }
+    /// ```
+    #[doc(alias("leader_election", "singleton"))]
+    pub async fn run_singleton<F, E>(&self, name: &str, job: impl Fn(Owned) -> F)
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Display,
+    {
+        let partition = self.partition(name.as_bytes());
+        let running = async {
+            self.supervise(partition, &job).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = self.left() => {}
+            () = running => {}
+        }
+    }
+
+    /// Runs `job` for each partition that this node owns, each in a task of the current runtime. Call it on every node.
+    /// It returns when this node has stopped. The jobs move and restart as that of
+    /// [`run_singleton`](Self::run_singleton) does.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops all jobs at the point that they have reached.
+    pub async fn run_each<F, E>(&self, job: impl Fn(Owned) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        let job = Arc::new(job);
+        let mut jobs = TaskSet::new();
+        for partition in self.topology().partitions() {
+            let (node, job) = (self.clone(), Arc::clone(&job));
+            jobs.spawn(async move { node.supervise(partition, &*job).await });
+        }
+        self.left().await;
+        jobs.abort_all().await;
+    }
+
+    /// Runs `job` whenever this node owns `partition`, until the node begins to stop.
+    async fn supervise<F, E>(&self, partition: PartitionId, job: &impl Fn(Owned) -> F)
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Display,
+    {
+        while !self.inner().local.stopping.is_cancelled() {
+            let run = self.run_while_owned(partition, |owned| run_logged(job, owned));
+            if let Err(GuardError::NotOwner(_)) = run.await {
+                self.wait_until_primary(partition).await;
+            }
+            tokio::time::sleep(RESTART_BACKOFF).await;
+        }
+    }
+
+    async fn wait_until_primary(&self, partition: PartitionId) {
+        let mut view = self.log_view();
+        while !view.topology.is_primary(partition) {
+            view = self.log_changed(view.version).await;
+        }
+    }
+}
+
+/// Runs `job` once, and logs its error or panic.
+async fn run_logged<F, E>(job: &impl Fn(Owned) -> F, owned: Owned)
+where
+    F: Future<Output = Result<(), E>>,
+    E: Display,
+{
+    let partition = owned.partition();
+    let running = AssertUnwindSafe(async { job(owned).await });
+    match running.catch_unwind().await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%partition, %error, "job failed; restarting it"),
+        Err(panic) => {
+            let panic = panic_message(panic.as_ref());
+            tracing::error!(%partition, %panic, "job panicked; restarting it");
+        }
+    }
+}
