@@ -56,7 +56,7 @@ pub mod metrics {
 }
 
 pub use admin::Admin;
-pub use admin::custom_data::{Cas, DataValue};
+pub use admin::custom_data::{Cas, DataValue, DataWatch};
 pub use admin::placement::{Explained, RebalanceReport};
 pub use clusterkit_client as client;
 pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};

@@ -24,6 +24,44 @@ pub struct DataValue {
     pub version: LogIndex,
 }
 
+/// A watch on one key of custom data: see [`ClusterKit::watch_data`].
+#[derive(Debug)]
+pub struct DataWatch {
+    node: ClusterKit,
+    key: String,
+    /// The version that was returned last, `Some(None)` if the key did not exist.
+    seen: Option<Option<LogIndex>>,
+}
+
+impl DataWatch {
+    /// Returns the current value at the first call. Later calls wait until the key is written or deleted, and return
+    /// its latest value: values in between may be skipped. `None` means that the key does not exist.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] with [`ProposeError::Stopped`] when this node is no longer a member.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no change.
+    pub async fn next(&mut self) -> Result<Option<DataValue>, NodeError> {
+        loop {
+            let applied = self.node.log_view().version;
+            let value = self.node.get_data(&self.key);
+            let version = value.as_ref().map(|value| value.version);
+            if self.seen.replace(version) != Some(version) {
+                return Ok(value);
+            }
+            tokio::select! {
+                biased;
+                _ = self.node.log_changed(applied) => {}
+                () = self.node.left() => {
+                    let reason = String::from("this node is no longer a member");
+                    return Err(ProposeError::Stopped { reason }.into());
+                }
+            }
+        }
+    }
+}
+
 /// The outcome of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "it was written or it was not")]
@@ -116,6 +154,26 @@ impl ClusterKit {
             value: Arc::clone(&entry.value),
             version: entry.version,
         })
+    }
+
+    /// Returns a watch on `key`, which yields its value now and after each change that this node applies.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn follow(node: clusterkit::ClusterKit) {
+    /// let mut watch = node.watch_data("log-level");
+    /// while let Ok(level) = watch.next().await {
+    ///     println!("the log level is {:?}", level.map(|level| level.value));
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn watch_data(&self, key: impl Into<String>) -> DataWatch {
+        DataWatch {
+            node: self.clone(),
+            key: key.into(),
+            seen: None,
+        }
     }
 
     /// Returns the keys that begin with `prefix` and their versions, in key order.
