@@ -35,6 +35,8 @@ mod position;
 mod protocol;
 mod replica;
 mod store;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use ack::Ack;
 pub use check::{StoreDefect, check_store};

@@ -53,6 +53,9 @@ pub enum StartError {
         /// The cause.
         source: Box<dyn Error + Send + Sync>,
     },
+    /// The application's own start function failed, in a `TestCluster`.
+    #[error("the application did not start")]
+    Application(#[source] Box<dyn Error + Send + Sync>),
     /// The data directory is a copy, and a process still runs on the original. Nothing was changed
     /// in the cluster. This node can start after the other process has stopped permanently.
     #[error(

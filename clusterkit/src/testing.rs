@@ -3,6 +3,7 @@
 //! Its nodes are real: they use disks, sockets and Raft. Only the links between them can be cut. To test an application under
 //! thousands of random faults in virtual time, use the crate `clusterkit-sim` instead.
 
+mod application;
 mod transport;
 
 use std::collections::BTreeSet;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpSocket;
@@ -26,6 +27,7 @@ use crate::config::options::Options;
 use crate::config::profile::Profile;
 use crate::error::StartError;
 use crate::node::ClusterKit;
+pub use application::{Application, ApplicationCluster};
 pub use transport::{TransportViolation, check_transport};
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
@@ -33,12 +35,15 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop. One that is cut off takes all of it.
 const STOP_LIMIT: Duration = Duration::from_millis(500);
 
-/// Changes the options of each node, which has a number from 1 on.
-type Change = Arc<dyn Fn(usize, Options) -> Options + Send + Sync>;
+/// Starts the instance of the application on a node, which has a number from 1 on.
+type Start = Arc<dyn Fn(usize, Options) -> Starting + Send + Sync>;
+type Starting = BoxFuture<'static, Result<Box<dyn Application>, StartError>>;
 
 /// Several nodes in this process, with the ids `node-1`, `node-2` and so on. They notice a failure after about 0.2 s
 /// ([`Profile::Fast`]). So they also lose their leases for a moment when the machine stands still for that long. On a
 /// shared machine, set [`Profile::Lan`] in [`start_with`](Self::start_with), or repeat requests that get 503.
+///
+/// [`start_application`](Self::start_application) runs an application that starts its node itself, such as a `Replica`.
 ///
 /// # Examples
 /// ```
@@ -58,7 +63,7 @@ type Change = Arc<dyn Fn(usize, Options) -> Options + Send + Sync>;
 pub struct TestCluster {
     nodes: Vec<TestNode>,
     cuts: Cuts,
-    change: Change,
+    start: Start,
     directory: TempDir,
     /// The number of nodes with which the cluster was formed.
     expected: usize,
@@ -111,7 +116,7 @@ struct TestNode {
     /// Stays the same when the node starts again.
     address: String,
     _port: ReservedPort,
-    running: Option<ClusterKit>,
+    running: Option<Box<dyn Application>>,
 }
 
 impl std::fmt::Debug for TestCluster {
@@ -142,11 +147,16 @@ impl TestCluster {
         count: usize,
         change: impl Fn(usize, Options) -> Options + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
+        let start = move |number, options| ClusterKit::start(change(number, options));
+        Ok(Self::start_application(count, start).await?.0)
+    }
+
+    async fn form(count: usize, start: Start) -> Result<Self, StartError> {
         let directory = tempfile::tempdir().expect("a test needs a directory for temporary files");
         let mut cluster = Self {
             nodes: Vec::new(),
             cuts: Cuts::default(),
-            change: Arc::new(change),
+            start,
             directory,
             expected: count,
         };
@@ -164,11 +174,11 @@ impl TestCluster {
     async fn start_node(&self, number: usize) -> Result<TestNode, StartError> {
         let port = ReservedPort::any();
         let options = self.options(number, &port.address(), &self.addresses());
-        let node = ClusterKit::start(options).await?;
+        let instance = (self.start)(number, options).await?;
         Ok(TestNode {
-            address: node.address().to_owned(),
+            address: instance.node().address().to_owned(),
             _port: port,
-            running: Some(node),
+            running: Some(instance),
         })
     }
 
@@ -188,8 +198,7 @@ impl TestCluster {
             .expect(self.expected)
             .stop_limit(STOP_LIMIT)
             .environment(environment);
-        let options = seeds.iter().fold(options, |it, seed| it.join(seed));
-        (self.change)(number, options)
+        seeds.iter().fold(options, |it, seed| it.join(seed))
     }
 
     /// Returns the node with this number, from 1 on.
@@ -198,14 +207,22 @@ impl TestCluster {
     /// When it does not run.
     #[must_use]
     pub fn node(&self, number: usize) -> &ClusterKit {
+        self.instance(number).node()
+    }
+
+    fn instance(&self, number: usize) -> &dyn Application {
         let node = self.nodes.get(number.wrapping_sub(1));
-        let running = node.and_then(|node| node.running.as_ref());
+        let running = node.and_then(|node| node.running.as_deref());
         running.unwrap_or_else(|| panic!("node-{number} does not run"))
     }
 
     /// Returns the nodes that run.
     pub fn running(&self) -> impl Iterator<Item = &ClusterKit> {
-        self.nodes.iter().filter_map(|node| node.running.as_ref())
+        self.instances().map(Application::node)
+    }
+
+    fn instances(&self) -> impl Iterator<Item = &dyn Application> {
+        self.nodes.iter().filter_map(|node| node.running.as_deref())
     }
 
     /// Starts one more node, and returns its number.
@@ -226,12 +243,12 @@ impl TestCluster {
     /// Kills a node: the others hear nothing more from it. The application's code still shuts down gracefully, so test
     /// with real processes what a crash does to its files.
     pub async fn kill(&mut self, number: usize) {
-        let node = self.take(number);
-        let port = port_of(node.address());
+        let instance = self.take(number);
+        let port = port_of(instance.node().address());
         let before = locked(&self.cuts).clone();
         // Otherwise the others hear its goodbye.
         self.cut(|from, to| from == number || to == port);
-        node.shutdown().await;
+        instance.shutdown().await;
         *locked(&self.cuts) = before;
     }
 
@@ -240,10 +257,10 @@ impl TestCluster {
         self.take(number).shutdown().await;
     }
 
-    fn take(&mut self, number: usize) -> ClusterKit {
-        let node = self.node(number).clone();
-        self.nodes[number - 1].running = None;
-        node
+    fn take(&mut self, number: usize) -> Box<dyn Application> {
+        let node = self.nodes.get_mut(number.wrapping_sub(1));
+        let running = node.and_then(|node| node.running.take());
+        running.unwrap_or_else(|| panic!("node-{number} does not run"))
     }
 
     /// Restarts a node that was killed or stopped, with its data.
@@ -253,8 +270,8 @@ impl TestCluster {
     pub async fn restart(&mut self, number: usize) -> Result<(), StartError> {
         let address = self.nodes[number - 1].address.clone();
         let seeds = self.addresses();
-        let node = ClusterKit::start(self.options(number, &address, &seeds)).await?;
-        self.nodes[number - 1].running = Some(node);
+        let instance = (self.start)(number, self.options(number, &address, &seeds)).await?;
+        self.nodes[number - 1].running = Some(instance);
         Ok(())
     }
 
@@ -286,7 +303,7 @@ impl TestCluster {
 
     /// Shuts all nodes down gracefully. Dropping the cluster aborts them.
     pub async fn shutdown(&self) {
-        join_all(self.running().map(ClusterKit::shutdown)).await;
+        join_all(self.instances().map(Application::shutdown)).await;
     }
 
     /// Waits until all running nodes know the same topology, each partition has a primary among them, and their replicas are in sync.
@@ -295,24 +312,30 @@ impl TestCluster {
     /// # Panics
     /// When that takes longer than a minute.
     pub async fn settled(&self) {
-        let mut left = None;
-        let waiting = async {
-            let mut ticks = interval(Duration::from_millis(5));
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                ticks.tick().await;
-                left = self.unsettled();
-                if left.is_none() {
-                    return;
-                }
-            }
+        wait_for("the cluster is not settled", || {
+            self.unsettled().map_or(Ok(()), Err)
+        })
+        .await;
+    }
+
+    /// Waits until the newest topology names a running node as the primary of `key`, and returns its number.
+    ///
+    /// # Panics
+    /// When that takes longer than a minute.
+    pub async fn primary(&self, key: &[u8]) -> usize {
+        let find = || {
+            let topologies = self.running().map(ClusterKit::topology);
+            let newest = topologies.max_by_key(|topology| topology.epoch())?;
+            let primary = newest.primary(newest.partition(key))?;
+            let mut instances = self.nodes.iter().map(|node| node.running.as_ref());
+            let index =
+                instances.position(|it| it.is_some_and(|it| *it.node().node_id() == primary.id));
+            Some(index? + 1)
         };
-        let is_over = timeout(LIMIT, waiting).await.is_err();
-        assert!(
-            !is_over,
-            "the cluster is not settled within {LIMIT:?}: {}",
-            left.unwrap_or_default()
-        );
+        wait_for("no primary runs", || {
+            find().ok_or_else(|| format!("key {}", key.escape_ascii()))
+        })
+        .await
     }
 
     /// Waits until Raft has all its voters. Before that, it may not survive the loss of a node.
@@ -324,17 +347,11 @@ impl TestCluster {
             node.inner().settings.engine.is_some()
                 || node.metrics().log.voters.len() >= wanted - (wanted + 1) % 2
         };
-        let waiting = async {
-            let mut ticks = interval(Duration::from_millis(5));
-            while !self.running().all(is_complete) {
-                ticks.tick().await;
-            }
+        let check = || match self.running().find(|node| !is_complete(node)) {
+            Some(node) => Err(format!("{} knows too few", node.node_id())),
+            None => Ok(()),
         };
-        let is_over = timeout(LIMIT, waiting).await.is_err();
-        assert!(
-            !is_over,
-            "Raft does not have all its voters within {LIMIT:?}"
-        );
+        wait_for("Raft does not have all its voters", check).await;
     }
 
     /// Returns what keeps the cluster from being settled.
@@ -368,6 +385,24 @@ impl TestCluster {
         }
         None
     }
+}
+
+/// Polls `check` until it succeeds. After [`LIMIT`], panics with `problem` and the last error.
+async fn wait_for<T>(problem: &str, check: impl Fn() -> Result<T, String>) -> T {
+    let mut reason = String::new();
+    let waiting = async {
+        let mut ticks = interval(Duration::from_millis(5));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            match check() {
+                Ok(found) => return found,
+                Err(error) => reason = error,
+            }
+        }
+    };
+    let found = timeout(LIMIT, waiting).await;
+    found.unwrap_or_else(|_| panic!("{problem} within {LIMIT:?}: {reason}"))
 }
 
 fn port_of(address: &str) -> u16 {

@@ -16,3 +16,4 @@ mod policies;
 mod programs;
 mod restart;
 mod simulated;
+mod test_cluster;

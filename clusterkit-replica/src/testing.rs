@@ -1,0 +1,20 @@
+//! A cluster of [`Replica`]s in one process, for the integration tests of an application: see
+//! [`TestCluster::start_application`], and `docs/testing.md` for an example.
+
+use async_trait::async_trait;
+use clusterkit::ClusterKit;
+pub use clusterkit::testing::{Application, ApplicationCluster, TestCluster};
+
+use crate::replica::Replica;
+use crate::store::Store;
+
+#[async_trait]
+impl<S: Store> Application for Replica<S> {
+    fn node(&self) -> &ClusterKit {
+        self.cluster()
+    }
+
+    async fn shutdown(&self) {
+        Self::shutdown(self).await;
+    }
+}
