@@ -1,8 +1,8 @@
 //! The `clusterkit` command: inspects and operates a cluster, and runs one on this machine.
 //!
 //! `args` defines the commands and their options. In `commands`, `inspect` only reads, `change` changes the cluster,
-//! `data` handles custom data, tokens and the CA, `dev` runs an application as a local cluster, and `run` supervises
-//! one node. `cluster` sends the requests. There is no cluster logic here: the nodes validate, plan and explain.
+//! `data` handles custom data, tokens and the CA, `new` writes a service, `dev` runs one as a local cluster, and `run`
+//! supervises one node. `cluster` sends the requests. There is no cluster logic here: the nodes validate, plan and explain.
 
 mod args;
 mod clock;
@@ -60,6 +60,9 @@ fn main() -> ExitCode {
 }
 
 async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
+    if let Command::New(args) = command {
+        return commands::new::run(args);
+    }
     if let Command::Dev(args) = command {
         return commands::dev::run(args).await;
     }
@@ -111,6 +114,6 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Authority(command) => commands::data::authority(&cluster, command).await,
         #[cfg(unix)]
         Command::Run { .. } => Ok(Answer::Yes),
-        Command::Dev(_) | Command::Completions { .. } => Ok(Answer::Yes),
+        Command::New(_) | Command::Dev(_) | Command::Completions { .. } => Ok(Answer::Yes),
     }
 }

@@ -1,7 +1,7 @@
 //! The step `packages` of `cargo xtask test`: uses ClusterKit as a user does, from outside the checkout.
 //!
 //! An application is built and the CLI is installed twice: from the unpacked output of `cargo package`, and from a git URL,
-//! which has what is committed. Each pair then runs three nodes.
+//! which has what is committed. Each pair then runs three nodes. The CLI from git also writes a service, which is tested.
 
 use std::fs;
 use std::path::Path;
@@ -34,7 +34,24 @@ pub(crate) fn check() -> anyhow::Result<()> {
 
     let url = format!("file://{}", root.display());
     let install = ["--git", &url, "--locked", CLI];
-    use_from(&git, &format!("git = {url:?}"), &[], &install)
+    use_from(&git, &format!("git = {url:?}"), &[], &install)?;
+    test_new_service(&git)
+}
+
+/// Runs `clusterkit new` with the CLI that is installed in `directory`, and the test of the package that it writes.
+fn test_new_service(directory: &Path) -> anyhow::Result<()> {
+    let (root, service) = (root()?, directory.join("my-service"));
+    run_command(
+        Command::new(directory.join("bin/clusterkit"))
+            .arg("new")
+            .arg(&service),
+    )?;
+    fs::copy(root.join("Cargo.lock"), service.join("Cargo.lock"))?;
+    let mut test = cargo();
+    test.env("CARGO_PROFILE_DEV_DEBUG", "0");
+    test.args(["test", "--target-dir"])
+        .arg(root.join("target/packages"));
+    run_command(test.arg("--manifest-path").arg(service.join("Cargo.toml")))
 }
 
 /// Packages the workspace and unpacks it in `directory`. Returns the path of a Cargo configuration that puts these packages

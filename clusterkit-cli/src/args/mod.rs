@@ -17,6 +17,7 @@ use crate::args::common::Common;
 use crate::args::normalize::{Lenient, keyword, name, node_id};
 use crate::clock::duration;
 use crate::commands::completions::nodes;
+use crate::commands::new::NewArgs;
 
 /// The work that can be paused.
 const WORK: [&str; 3] = ["repair", "drain", "balance"];
@@ -36,6 +37,8 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Create the Cargo package of a replicated service, with a test.
+    New(NewArgs),
     /// Run an application as a local cluster.
     Dev(DevArgs),
     /// Run an application as its parent process. If it dies, its partitions fail over without waiting for the lease.

@@ -7,5 +7,6 @@ pub(crate) mod data;
 mod death;
 pub(crate) mod dev;
 pub(crate) mod inspect;
+pub(crate) mod new;
 #[cfg(unix)]
 pub(crate) mod run;

@@ -19,17 +19,17 @@ pub(crate) fn program() -> &'static str {
     env!("CARGO_BIN_EXE_clusterkit")
 }
 
-/// The example `service`. Cargo builds it with all targets, but not with the tests alone.
-fn service() -> PathBuf {
-    let service = PathBuf::from(program())
+/// The example `name`. Cargo builds it with all targets, but not with the tests alone.
+pub(crate) fn example(name: &str) -> PathBuf {
+    let example = PathBuf::from(program())
         .with_file_name("examples")
-        .join("service");
-    if !service.exists() {
-        let build = ["build", "-p", "clusterkit-cli", "--example", "service"];
+        .join(name);
+    if !example.exists() {
+        let build = ["build", "-p", "clusterkit-cli", "--example", name];
         let built = Command::new(env!("CARGO")).args(build).status();
         assert!(built.unwrap().success());
     }
-    service
+    example
 }
 
 /// Asks for the `status` until three nodes vote. A new cluster is healthy before that.
@@ -48,11 +48,11 @@ pub(crate) struct Dev {
 
 impl Dev {
     pub(crate) fn start(turn: u16, nodes: u16, more: &[&str], token: Option<&str>) -> Self {
-        let service = service();
+        let service = example("service");
         Self::run_program(turn, nodes, more, token, &[service.to_str().unwrap()])
     }
 
-    fn run_program(
+    pub(crate) fn run_program(
         turn: u16,
         nodes: u16,
         more: &[&str],
@@ -361,7 +361,7 @@ fn only_one_of_three_nodes_can_reserve_its_stop() {
 #[test]
 fn the_program_of_a_script_ends_with_it() {
     let script = tempfile::NamedTempFile::new().unwrap();
-    let text = format!("{}\n: the shell stays\n", service().display());
+    let text = format!("{}\n: the shell stays\n", example("service").display());
     std::fs::write(script.path(), text).unwrap();
     let program = ["sh", script.path().to_str().unwrap()];
     let mut dev = Dev::run_program(5, 1, &[], None, &program);

@@ -11,8 +11,9 @@ use crate::dev::{Dev, program, wait_for_voters};
 
 /// How many lines of a long output the page shows.
 const SHOWN: usize = 6;
-/// Other tests run these and call [`check_sample`]: they never exit, or need a special cluster state.
-const ELSEWHERE: [&str; 5] = [
+/// Other tests run these and call [`check_sample`]: they never exit, write files, or need a special cluster state.
+const ELSEWHERE: [&str; 6] = [
+    "clusterkit new ",
     "clusterkit dev ",
     "clusterkit watch ",
     "clusterkit apply ",

@@ -6,6 +6,13 @@
 
 mod dev;
 mod guide;
+mod new;
 #[cfg(target_os = "linux")]
 mod run;
+#[allow(
+    dead_code,
+    reason = "only its test runs here; `new` runs its `main` as an example"
+)]
+#[path = "../../src/commands/new/template.rs"]
+mod template;
 mod typed;

@@ -73,12 +73,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "clusterkit-cli",
-        // `clusterkit` only for tests.
+        // The last two only for tests, and for the template of `clusterkit new`.
         &[
             "clusterkit-core",
             "clusterkit-http",
             "clusterkit-client",
             "clusterkit",
+            "clusterkit-replica",
         ],
     ),
     (
