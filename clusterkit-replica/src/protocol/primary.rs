@@ -83,7 +83,7 @@ impl ReplicaState {
             Some(previous) if was_established => (self.applied.seq, previous.may_be_lost),
             _ => (self.acknowledged_until(), BTreeSet::new()),
         };
-        self.primary = Some(PrimaryState {
+        let primary = self.primary.insert(PrimaryState {
             epoch: self.assignment.epoch,
             noop_seq: self.log.last().seq + 1,
             inherited_seq,
@@ -92,6 +92,8 @@ impl ReplicaState {
             pins: BTreeMap::new(),
             quorum_writes: None,
         });
+        // First, or a replica without a WAL would commit the entry alone.
+        primary.update_followers(&self.assignment);
         self.append(None, wall);
     }
 
