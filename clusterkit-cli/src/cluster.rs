@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest, HttpResponse};
-use clusterkit_client::{Token, secured_http};
+use clusterkit_client::{BackupClient, Token, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::api::compat::{ConsensusStatsDocument, ReadyDocument};
 use clusterkit_http::api::v1::{NodeDetailDocument, NodeListDocument, StatusDocument};
@@ -168,6 +168,18 @@ impl Cluster {
         let newest = newest.into_iter().map(|(_, _, node)| node);
         *self.nodes.borrow_mut() = newest.collect();
         Ok(())
+    }
+
+    /// Returns a client for backups. `--timeout` limits its retries.
+    pub(crate) fn backups(&self) -> BackupClient {
+        let mut client = BackupClient::new(self.nodes.borrow().iter()).http(self.http());
+        if let Some(operator) = &self.operator {
+            client = client.by(operator);
+        }
+        match self.wait_timeout {
+            Some(timeout) => client.retry_timeout(timeout),
+            None => client,
+        }
     }
 
     fn http(&self) -> HttpClient {
@@ -340,7 +352,7 @@ impl Cluster {
         Ok(Document { read, response })
     }
 
-    fn explain(&self, error: HttpError) -> Failure {
+    pub(crate) fn explain(&self, error: HttpError) -> Failure {
         let code = error.problem().map(|problem| problem.code);
         let is_auth_error = matches!(
             code,

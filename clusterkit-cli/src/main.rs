@@ -109,6 +109,10 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Resume { work, dry_run } => {
             commands::change::resume(&cluster, &work, dry_run).await
         }
+        Command::Backup { dir } => commands::backup::backup(&cluster, &dir).await,
+        Command::Restore { dir, overwrite } => {
+            commands::backup::restore(&cluster, &dir, overwrite).await
+        }
         Command::Data(command) => commands::data::data(&cluster, command).await,
         Command::Token(command) => commands::data::token(&cluster, command).await,
         Command::Authority(command) => commands::data::authority(&cluster, command).await,

@@ -27,6 +27,7 @@
 //! per node. The client stores no data, and is not a member of the cluster. The embedded node is in the crate
 //! `clusterkit`.
 
+mod backup;
 mod breaker;
 mod budget;
 mod builder;
@@ -47,6 +48,7 @@ mod source;
 mod target;
 mod tasks;
 
+pub use backup::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
 pub use budget::RetryBudget;
 pub use builder::ClientBuilder;
 pub use call::Call;

@@ -22,3 +22,10 @@ impl Follower {
         }
     }
 }
+
+/// Runs `work` on a thread that may block. Dropping the future does not stop it.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> std::io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
@@ -110,6 +111,36 @@ pub enum Access {
     Known(Standing),
 }
 
+/// The replicated partitions of the whole cluster, for backups. `clusterkit-replica` implements it.
+///
+/// A snapshot is a string of bytes that travels in chunks. The caller chooses the number of a `transfer`, begins it at
+/// `offset` 0, and starts over after any error.
+#[doc(hidden)]
+#[async_trait]
+pub trait Snapshots: Send + Sync + 'static {
+    /// Returns whether `partition` has no data.
+    async fn is_empty(&self, partition: PartitionId) -> Result<bool, Problem>;
+
+    /// Returns the next chunk of a snapshot that has every write acknowledged before the transfer. The last is empty.
+    async fn download(
+        &self,
+        partition: PartitionId,
+        transfer: u64,
+        offset: u64,
+    ) -> Result<Bytes, Problem>;
+
+    /// Takes the next chunk of a snapshot. An empty one replaces `partition`, and is repeated until this returns true.
+    /// `run` must be that of the [`RestoreMarker`](crate::api::backup::RestoreMarker).
+    async fn upload(
+        &self,
+        partition: PartitionId,
+        run: u64,
+        transfer: u64,
+        offset: u64,
+        chunk: Bytes,
+    ) -> Result<bool, Problem>;
+}
+
 /// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who requests a
 /// change; it is recorded in the Raft log and its events.
 #[async_trait]
@@ -204,6 +235,12 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(hidden)]
     fn registered_metrics(&self) -> Vec<crate::metrics::Metric> {
         Vec::new()
+    }
+
+    /// Returns the replicated partitions, if the application has them; none by default.
+    #[doc(hidden)]
+    fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
+        None
     }
 
     /// Returns whether the documents of the Go releases show addresses as `:port`, for old clients on this machine.

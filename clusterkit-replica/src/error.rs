@@ -91,6 +91,9 @@ pub enum Error {
         /// Why.
         reason: NoToken,
     },
+    /// The cluster is being restored from a backup. Nothing was written; a job was not run, or was cancelled.
+    #[error("the cluster is being restored from a backup")]
+    RestoreInProgress,
     /// The operation could not be encoded. Nothing was written.
     #[error("the operation cannot be encoded")]
     Encode(#[source] StoreError),
@@ -113,6 +116,7 @@ impl Error {
             Self::TooFewCopies { .. }
             | Self::Busy { .. }
             | Self::TooOld { .. }
+            | Self::RestoreInProgress
             | Self::Stopped { .. } => 503,
             Self::Unknown { .. } => 504,
             Self::DiskFull { .. } => 507,

@@ -21,6 +21,7 @@
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 
 mod ack;
+mod backup;
 mod check;
 mod engine;
 mod error;

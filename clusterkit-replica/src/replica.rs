@@ -273,6 +273,9 @@ impl<S: Store> Replica<S> {
         write: impl AsyncFnOnce(Epoch) -> Result<Written<A>, Error>,
     ) -> Result<Written<A>, Error> {
         let (begun, mut result) = (self.0.now(), None);
+        if let Err(error) = self.0.pass_fence().await {
+            return self.0.record_write(begun, Err(error));
+        }
         let guarded = self.cluster().guard(partition, async |token| {
             result = Some(write(token.epoch()).await);
         });
@@ -383,6 +386,7 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         fresh: Fresh,
     ) -> Result<Option<Position>, Error> {
+        self.0.pass_fence().await?;
         let position = match fresh {
             Fresh::Latest => return Ok(None),
             _ if self.0.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
@@ -453,6 +457,7 @@ impl<S: Store> Replica<S> {
     ///
     /// # Errors
     /// [`Error::NotPrimary`] when `job` was not run. [`Error::Stopped`] when it was cancelled.
+    /// [`Error::RestoreInProgress`] when a restore from a backup has prevented or cancelled it.
     ///
     /// # Cancel safety
     /// Dropping the future drops `job` at the point that it has reached.
@@ -461,10 +466,16 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         job: impl FnOnce(OwnedPartition<S>) -> F,
     ) -> Result<T, Error> {
+        self.0.pass_fence().await?;
         let replica = self.clone();
         let job = |owned| job(OwnedPartition::new(replica, owned));
         let done = self.cluster().run_while_owned(partition, job);
-        done.await.map_err(|error| match error {
+        let done = tokio::select! {
+            biased;
+            () = self.0.restore_begins() => return Err(Error::RestoreInProgress),
+            done = done => done,
+        };
+        done.map_err(|error| match error {
             GuardError::Lost(reason) => Error::Stopped { partition, reason },
             error => not_primary(partition, error),
         })
@@ -553,8 +564,22 @@ impl<S: Store> Replica<S> {
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
-        let replica = self.clone();
-        let job = move |owned| job(OwnedPartition::new(replica.clone(), owned));
+        let (replica, job) = (self.clone(), Arc::new(job));
+        let job = move |owned: clusterkit::Owned| {
+            let (replica, job) = (replica.clone(), Arc::clone(&job));
+            async move {
+                tokio::select! {
+                    biased;
+                    () = replica.0.restored() => {}
+                    () = owned.releasing() => return Ok(()),
+                }
+                tokio::select! {
+                    biased;
+                    () = replica.0.restore_begins() => Ok(()),
+                    done = job(OwnedPartition::new(replica.clone(), owned)) => done,
+                }
+            }
+        };
         self.cluster().run_each(job).await;
         Ok(())
     }
@@ -717,6 +742,7 @@ impl<S: Store> OwnedPartition<S> {
     /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
     async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
         let (engine, partition) = (&self.replica.0, self.partition());
+        engine.pass_fence().await?;
         let seen = engine.read_barrier(partition, self.epoch()).await?;
         let shared = match engine.is_blocking {
             true => Some(engine.share_data(partition, seen).await?),

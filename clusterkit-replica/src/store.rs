@@ -147,6 +147,15 @@ pub trait Store: Send + Sync + 'static {
     /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
 
+    /// Returns whether `partition` has no data. A restore from a backup does not replace other partitions unless the
+    /// operator says so. The default is whether its snapshot has no page.
+    ///
+    /// # Errors
+    /// Any error of the store. The restore fails.
+    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
+        Ok(self.snapshot(partition).next_page(PAGE_BYTES)?.is_none())
+    }
+
     /// Adds one page of a snapshot to `partition`, which [`Self::clear`] has emptied before the first page.
     ///
     /// # Errors
@@ -262,6 +271,11 @@ impl<T: State> Store for InMemory<T> {
         Box::new(SinglePage(Some(
             self.with(partition, |state| state.clone()),
         )))
+    }
+
+    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
+        let encoded = self.with(partition, |state| codec::encode("state", state))?;
+        Ok(encoded == codec::encode("state", &T::default())?)
     }
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {

@@ -134,6 +134,21 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Back up a running cluster: its settings, custom data and replicated partitions.
+    Backup {
+        /// An empty or new directory on this machine.
+        #[arg(value_parser = input::path)]
+        dir: PathBuf,
+    },
+    /// Fill a new cluster from a backup. If it is interrupted, run it again.
+    Restore {
+        /// The directory of the backup.
+        #[arg(value_parser = input::path)]
+        dir: PathBuf,
+        /// Delete the data that the cluster has, instead of refusing.
+        #[arg(long)]
+        overwrite: bool,
+    },
     /// Read and write the application's small values in the cluster state.
     #[command(subcommand)]
     Data(DataCommand),

@@ -1,5 +1,6 @@
 //! The commands. `args` defines their options, and `main` dispatches to them.
 
+pub(crate) mod backup;
 pub(crate) mod change;
 pub(crate) mod completions;
 pub(crate) mod data;

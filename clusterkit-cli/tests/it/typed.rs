@@ -122,3 +122,29 @@ async fn control_characters_in_the_text_of_users_are_escaped() {
     }
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_says_what_it_has_and_a_restore_what_it_refuses() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = start(&dir.path().join("old"), |it| it).await;
+    let new = start(&dir.path().join("new"), |it| it).await;
+    old.set_data("motd", &b"old"[..]).await.unwrap();
+    new.set_data("other\n", &b"new"[..]).await.unwrap();
+    let path = dir.path().join("a backup");
+    let [backup, restore] = ["backup", "restore"].map(|it| format!("{it}|{}", path.display()));
+    let overwrite = format!("{restore}|--overwrite|--format|json");
+    for (node, args, code, expected) in [
+        (&new, &restore, 1, "cannot access"),
+        (&old, &backup, 0, "its own data is not included"),
+        (&old, &backup, 1, "each backup needs a new directory"),
+        (&new, &restore, 1, "data with --overwrite"),
+        (&new, &overwrite, 0, r#""data_keys":1"#),
+        (&new, &restore, 0, "is restored"),
+    ] {
+        check(node, &[], args, code, expected);
+    }
+    assert_eq!(new.list_data("").len(), 1);
+    assert_eq!(&*new.get_data("motd").unwrap().value, b"old");
+    tokio::join!(old.shutdown(), new.shutdown());
+    check(&new, &[], &restore, 3, "cannot be reached");
+}

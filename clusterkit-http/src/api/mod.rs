@@ -4,6 +4,7 @@
 //! error document. The documents are plain data. Only [`TopologyDocument`] and [`TopologyDelta`] can be converted
 //! back, to a [`clusterkit_core::topology::Topology`].
 
+pub mod backup;
 pub mod compat;
 pub(crate) mod delta;
 mod events;

@@ -12,8 +12,10 @@ use clusterkit_core::config::{DATA_KEY_MAX_BYTES, DATA_KEYS_MAX};
 use clusterkit_core::id::LogIndex;
 use clusterkit_core::state::DataEntry;
 
+use super::endpoint::Endpoint;
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
+use crate::api::backup::RESTORE_KEY;
 use crate::api::v1::{ChangedDocument, DataKeyDocument, DataListDocument};
 use crate::api::{Problem, ProblemCode};
 use crate::headers;
@@ -72,6 +74,10 @@ impl ClusterApi {
         expected: Expected,
     ) -> Result<Applied, Problem> {
         check_key(&key)?;
+        if key == RESTORE_KEY {
+            // This key stops all replicated partitions, so it needs the same role as a restore.
+            self.check_access(head, Some(&Endpoint::Manifest))?;
+        }
         let formed = self.formed()?;
         let needs_key = value.is_none() && !matches!(expected, Expected::Version(_));
         if needs_key && formed.view.state.data(&key).is_none() {
@@ -93,12 +99,9 @@ impl ClusterApi {
         is_consistent: bool,
     ) -> Result<DataEntry, Problem> {
         check_key(key)?;
-        let formed = self.formed()?;
-        let view = if is_consistent {
-            formed.control.read_barrier().await?;
-            formed.control.view()
-        } else {
-            formed.view
+        let view = match is_consistent {
+            true => self.consistent_view().await?,
+            false => self.formed()?.view,
         };
         view.state.data(key).cloned().ok_or_else(|| unknown(key))
     }

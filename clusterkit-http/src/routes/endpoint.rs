@@ -1,6 +1,6 @@
 //! The paths of all endpoints, and the methods that each endpoint accepts.
 
-use clusterkit_core::id::NodeId;
+use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::pause::Work;
 use clusterkit_raft::transport::RpcKind;
 use percent_encoding::percent_decode_str;
@@ -51,6 +51,9 @@ pub(super) enum Endpoint {
     Pause(Work),
     DataList,
     Data(String),
+    Manifest,
+    AllData,
+    Snapshot(PartitionId),
     Authority,
     RotateAuthority,
     Tokens,
@@ -95,6 +98,8 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/authority/rotate", Endpoint::RotateAuthority),
     ("/v1/tokens", Endpoint::Tokens),
     ("/v1/data", Endpoint::DataList),
+    ("/v1/backup", Endpoint::Manifest),
+    ("/v1/backup/data", Endpoint::AllData),
     ("/v1/status", Endpoint::Status),
     ("/v1/nodes", Endpoint::Members),
     ("/v1/locate", Endpoint::Locate),
@@ -147,6 +152,13 @@ impl Endpoint {
             && !id.is_empty()
         {
             return Ok(Some(Self::Operation(decode("id", id)?)));
+        }
+        if let Some(number) = path.strip_prefix("/v1/backup/partitions/")
+            && !number.is_empty()
+        {
+            let parsed = number.trim_end_matches('/').parse();
+            let parsed = parsed.map_err(|_| Problem::invalid("partition", number, "a number"))?;
+            return Ok(Some(Self::Snapshot(PartitionId(parsed))));
         }
         if let Some(name) = path.strip_prefix("/v1/tokens/")
             && !name.is_empty()
@@ -201,6 +213,7 @@ impl Endpoint {
             Self::Operation(_) => "/v1/operations/ID",
             Self::Pause(_) => "/v1/pauses/WORK",
             Self::Data(_) => "/v1/data/KEY",
+            Self::Snapshot(_) => "/v1/backup/partitions/NUMBER",
             Self::Token(_) => "/v1/tokens/NAME",
             Self::Ui(_) => "/ui",
             #[cfg(feature = "grpc")]
@@ -239,7 +252,10 @@ impl Endpoint {
             | Self::MayStop
             | Self::Operations
             | Self::Authority
+            | Self::Manifest
+            | Self::AllData
             | Self::DataList => READ,
+            Self::Snapshot(_) => &[Method::Get, Method::Head, Method::Post, Method::Put],
             Self::Tokens => &[Method::Get, Method::Head, Method::Post],
             Self::Token(_) => &[Method::Delete],
             Self::Node(_) | Self::Config => &[Method::Get, Method::Head, Method::Post],
@@ -282,7 +298,12 @@ impl Endpoint {
             Self::Operations => &["limit"],
             Self::DataList => &["after", "limit", "prefix"],
             Self::Data(_) => &["consistent"],
+            Self::Snapshot(_) if matches!(method, Method::Put) => &["offset", "run", "transfer"],
+            Self::Snapshot(_) if !self.only_reads(method) => &["offset", "transfer"],
             Self::Topology
+            | Self::Manifest
+            | Self::AllData
+            | Self::Snapshot(_)
             | Self::Members
             | Self::Plans
             | Self::Pauses

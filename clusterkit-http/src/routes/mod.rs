@@ -6,6 +6,7 @@
 
 mod access;
 mod admin;
+mod backup;
 mod data;
 mod endpoint;
 #[cfg(feature = "grpc")]
@@ -303,6 +304,9 @@ impl ClusterApi {
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request),
             Endpoint::Data(key) => self.data(request, key).await,
+            Endpoint::Manifest => self.manifest().await,
+            Endpoint::AllData => self.all_data().await,
+            Endpoint::Snapshot(partition) => self.snapshot(request, partition).await,
             Endpoint::Authority => self.authority(),
             Endpoint::RotateAuthority => self.rotate_authority(request).await,
             Endpoint::Tokens => self.tokens(request).await,

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use super::endpoint::{Endpoint, FIXED};
 use super::permissions::Requirement;
 use crate::Method;
+use crate::api::backup::{ManifestDocument, PartitionContentDocument, UploadDocument};
 use crate::api::compat::{
     ClusterDocument, ConsensusStatsDocument, DetailedHealthDocument, HealthDocument, JoinDocument,
     JoinReplyDocument, KeyDocument, LeaderDocument, NodesDocument, PartitionStatsDocument,
@@ -24,7 +25,7 @@ use crate::api::v1::{
 use crate::api::{Problem, TopologyDocument};
 
 /// The paths with a value in them. [`FIXED`] has the others.
-const WITH_VALUE: [&str; 9] = [
+const WITH_VALUE: [&str; 10] = [
     "/v1/nodes/{id}",
     "/v1/nodes/{id}/drain",
     "/v1/nodes/{id}/remove",
@@ -33,6 +34,7 @@ const WITH_VALUE: [&str; 9] = [
     "/v1/operations/{id}",
     "/v1/pauses/{work}",
     "/v1/data/{key}",
+    "/v1/backup/partitions/{partition}",
     "/v1/tokens/{name}",
 ];
 
@@ -88,7 +90,8 @@ fn generator(contract: Contract) -> SchemaGenerator {
 }
 
 fn path_item(path: &str, schemas: &mut SchemaGenerator) -> Value {
-    let example = path.replace("{work}", "drain").replace(['{', '}'], "");
+    let example = path.replace("{work}", "drain").replace("{partition}", "0");
+    let example = example.replace(['{', '}'], "");
     let endpoint = Endpoint::resolve(&example).ok().flatten();
     let endpoint = endpoint.expect("invariant: each path is that of an endpoint");
     let mut item = Map::new();
@@ -195,13 +198,18 @@ fn parameter(name: &str) -> Value {
         "limit" => ("integer", "The maximum number of entries."),
         "node" => ("string", "The id of a node."),
         "nodes" => ("string", "The ids of nodes, separated by commas."),
-        "offset" => ("integer", "The number of entries to skip."),
+        "offset" => ("integer", "The number of entries or bytes to skip."),
         "partition" => ("integer", "The number of a partition."),
         "prefix" => ("string", "Only keys with this prefix."),
         "reserve" => (
             "boolean",
             "Refuse unless the cluster can spare the node and keep its quorum.",
         ),
+        "run" => (
+            "integer",
+            "The number of the restore's run, as in its marker.",
+        ),
+        "transfer" => ("integer", "A number that all chunks of one transfer share."),
         "ttl_ms" => ("integer", "How long the restart intent is valid."),
         "type" => ("string", "Only events of these kinds, separated by commas."),
         "wait_ms" => ("integer", "How long to wait for a change."),
@@ -295,6 +303,16 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Data(_) if deletes => ("Delete a value", done),
         Endpoint::Data(_) if sends => ("Write a value", done),
         Endpoint::Data(_) => ("Read a value", Value::Null),
+        Endpoint::Manifest => ("The manifest of a backup", schema::<ManifestDocument>(s)),
+        Endpoint::AllData => ("All custom data, for a backup", Value::Null),
+        Endpoint::Snapshot(_) if posts => ("Download a chunk of a snapshot", Value::Null),
+        Endpoint::Snapshot(_) if sends => {
+            ("Upload a chunk of a snapshot", schema::<UploadDocument>(s))
+        }
+        Endpoint::Snapshot(_) => (
+            "Whether a partition is empty",
+            schema::<PartitionContentDocument>(s),
+        ),
         Endpoint::Authority => ("The cluster's CA certificates", Value::Null),
         Endpoint::RotateAuthority => ("Rotate the cluster's CA", schema::<RotationDocument>(s)),
         Endpoint::Tokens if posts => ("Create a token", schema::<TokenMade>(s)),
@@ -331,6 +349,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::RotateAuthority => Some((JSON, body::<RotationRequest>())),
         Endpoint::Tokens if posts => Some((JSON, body::<TokenRequest>())),
         Endpoint::Data(_) if sends => Some((BYTES, json!({ "maxLength": DATA_VALUE_MAX_BYTES }))),
+        Endpoint::Snapshot(_) if method == Method::Put => Some((BYTES, json!({}))),
         _ => None,
     };
     let response = match endpoint {
@@ -338,6 +357,8 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Authority => Some(("application/x-pem-file", json!({ "type": "string" }))),
         Endpoint::Metrics => Some(("text/plain", json!({ "type": "string" }))),
         Endpoint::Data(_) if method == Method::Get => Some((BYTES, json!({}))),
+        Endpoint::AllData => Some((BYTES, json!({}))),
+        Endpoint::Snapshot(_) if posts => Some((BYTES, json!({}))),
         _ => Some((JSON, response)),
     };
     let mut outcomes = vec![(200, response.clone())];

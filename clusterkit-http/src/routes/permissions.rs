@@ -30,7 +30,9 @@ impl Requirement {
             Endpoint::Death => Self::Public,
             // Custom data may hold secrets.
             Endpoint::Data(_) | Endpoint::DataList => Self::Client(Permission::Data),
-            Endpoint::Tokens => Self::Client(Permission::Operate),
+            Endpoint::Tokens | Endpoint::Manifest | Endpoint::AllData | Endpoint::Snapshot(_) => {
+                Self::Client(Permission::Operate)
+            }
             #[cfg(feature = "grpc")]
             Endpoint::Grpc(rpc) => match rpc {
                 Rpc::HealthCheck | Rpc::HealthWatch => Self::Public,

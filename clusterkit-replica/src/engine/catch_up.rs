@@ -11,7 +11,8 @@ use bytes::BytesMut;
 use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
 
 use crate::engine::Engine;
-use crate::engine::install::{FetchedSnapshot, NOT_NEEDED};
+use crate::engine::fetched::FetchedSnapshot;
+use crate::engine::install::NOT_NEEDED;
 use crate::net::envelope::{Request, Response};
 use crate::persist::space::needs_full_replicas;
 use crate::position::Position;
@@ -211,7 +212,7 @@ impl<S: Store> Engine<S> {
         disk.is_none_or(|it| it.space().accepts_entries(bytes, is_needed))
     }
 
-    fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
+    pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
         let is_needed = self.is_needed(partition);
         let disk = self.disk.as_ref();
         disk.is_none_or(|it| it.space().accepts_snapshot(partition, bytes, is_needed))

@@ -9,8 +9,9 @@ use clusterkit::{
     RebalanceStarted, StartError, Subscriber,
 };
 
+use crate::backup::{self, BackupHandler};
+use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::handlers::{RequestHandler, STOPPED};
-use crate::engine::install::FetchedSnapshot;
 use crate::engine::{Engine, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
 use crate::store::Store;
@@ -29,7 +30,9 @@ impl<S: Store> Engine<S> {
                 engine,
                 application,
             })
-            .answer(PROTOCOL, RequestHandler(Arc::downgrade(self)));
+            .answer(PROTOCOL, RequestHandler(Arc::downgrade(self)))
+            .answer(backup::PROTOCOL, BackupHandler(Arc::downgrade(self)))
+            .snapshots(BackupHandler(Arc::downgrade(self)));
         ClusterKit::start(options).await
     }
 }

@@ -8,33 +8,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::PartitionId;
 use tokio::sync::oneshot;
 
+use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
 use crate::persist::record::Change;
 use crate::persist::spool::Spool;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
-use crate::protocol::log::Entry;
 use crate::store::{Store, StoreError};
 
 /// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the disk.
 const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_NEEDED: &str = "the replica is no longer needed";
-
-/// A snapshot of a partition at `position`, from another node. The default is an empty partition.
-#[derive(Default)]
-pub(crate) struct FetchedSnapshot {
-    pub(crate) position: Position,
-    pub(crate) time: UnixMillis,
-    /// The pages, unless they are in `spool`.
-    pages: Vec<Bytes>,
-    spool: Option<Spool>,
-    /// The log after it.
-    pub(crate) entries: Vec<Entry>,
-}
 
 impl<S: Store> Engine<S> {
     /// Adds the next page to `data`, which has its position. After an error, `data` is of no use.

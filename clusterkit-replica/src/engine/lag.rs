@@ -47,6 +47,7 @@ impl<S: Store> Engine<S> {
             published = lags;
             drop(released);
             self.drop_idle_transfers().await;
+            self.drop_idle_backups().await;
         }
     }
 }

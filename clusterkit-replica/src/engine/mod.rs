@@ -9,6 +9,7 @@
 mod apply;
 pub(crate) mod budget;
 pub(crate) mod catch_up;
+pub(crate) mod fetched;
 mod handlers;
 mod hooks;
 mod install;
@@ -27,11 +28,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
+use clusterkit_http::api::backup::RESTORE_KEY;
 use tokio::sync::{
     Mutex as AsyncMutex, Notify, OwnedSemaphorePermit, RwLock, Semaphore, oneshot, watch,
 };
 
 use crate::ack::Ack;
+use crate::backup::transfers::Backups;
 use crate::engine::budget::WriteBudget;
 use crate::engine::tasks::Tasks;
 use crate::monitor::calls::Watched;
@@ -91,6 +94,7 @@ pub(crate) struct Engine<S: Store> {
     replica_count: AtomicUsize,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
     pub(crate) transfers: Mutex<BTreeMap<(PartitionId, RaftId), SnapshotTransfer>>,
+    pub(crate) backups: Backups,
     /// Limits the snapshots that this node fetches at the same time.
     pub(crate) fetch_slots: Semaphore,
     /// The requests of peers that may be handled at the same time, each on a thread.
@@ -161,6 +165,8 @@ pub(crate) struct LocalPartition<A> {
     pub(crate) cached_read_index: Option<(Instant, Position)>,
     /// Whether the data is incomplete, because a snapshot is being restored or the store has failed.
     pub(crate) is_restoring: bool,
+    /// Whether a restore of the cluster from a backup is unfinished, so that writes are refused.
+    pub(crate) awaits_restore: bool,
     /// Whether the partition is in [`Engine::unapplied`], or about to be applied.
     awaits_apply: bool,
     /// The size of the log while this is a follower that waits for the store. Otherwise 0.
@@ -198,6 +204,7 @@ impl<S: Store> Engine<S> {
             replica_count: AtomicUsize::new(0),
             outboxes: Mutex::default(),
             transfers: Mutex::default(),
+            backups: Backups::default(),
             fetch_slots: Semaphore::new(FETCHES_MAX),
             handlers: Arc::new(Semaphore::new(HANDLERS_MAX as usize)),
             active: Outbox::default(),
@@ -236,6 +243,7 @@ impl<S: Store> Engine<S> {
                 in_flight: BTreeMap::new(),
                 cached_read_index: None,
                 is_restoring: false,
+                awaits_restore: false,
                 awaits_apply: false,
                 backlog: 0,
                 refused_bytes: 0,
@@ -399,6 +407,7 @@ impl<S: Store> Engine<S> {
         }
         loop {
             let next = node.log_changed(view.version).await;
+            self.cancel_jobs_for_restore();
             let (known, current) = (view.state.partitions(), next.state.partitions());
             for (partition, is, was) in current.unshared(known) {
                 if is != was {
@@ -468,6 +477,11 @@ impl<A> LocalPartition<A> {
         ack.needs(self.min_in_sync, self.members)
     }
 
+    /// Returns whether the ISR is large enough for a write with [`Ack::All`].
+    pub(crate) fn has_min_in_sync(&self) -> bool {
+        self.replica.isr_size() >= self.needs(Ack::All)
+    }
+
     /// Returns the shares of the write budget that the operations in flight hold.
     pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
         self.in_flight.values_mut().map(|it| &mut it.permit)
@@ -506,6 +520,7 @@ impl<A> LocalPartition<A> {
             return;
         }
         self.version = view.version;
+        self.awaits_restore = awaits_restore(view);
         let me = view.state.node_by_id(node.node_id().as_str());
         // This process has no assignments until the cluster state knows its incarnation.
         let me = me.filter(|me| me.incarnation == node.incarnation());
@@ -519,4 +534,9 @@ impl<A> LocalPartition<A> {
         self.min_in_sync = view.state.config().min_in_sync;
         self.replica.set_assignment(assignment, node.wall());
     }
+}
+
+/// Returns whether a restore is unfinished in `view`.
+pub(crate) fn awaits_restore(view: &View) -> bool {
+    view.state.data(RESTORE_KEY).is_some()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clusterkit::{PartitionId, View};
 use futures_util::future::join_all;
 
-use crate::engine::install::FetchedSnapshot;
+use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
 use crate::position::Position;
 use crate::store::Store;

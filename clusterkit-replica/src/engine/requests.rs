@@ -137,6 +137,9 @@ impl<S: Store> Engine<S> {
         let (wall, view) = (self.running().wall(), self.running().log_view());
         let (sender, answer) = oneshot::channel();
         let appended = self.update(partition, |local| {
+            if local.awaits_restore {
+                return Err(Error::RestoreInProgress);
+            }
             if !local.replica.is_primary_in(epoch) {
                 let reason = NoToken::NotPrimary { partition };
                 return Err(Error::NotPrimary { partition, reason });

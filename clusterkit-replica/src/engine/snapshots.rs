@@ -198,6 +198,11 @@ impl<S: Store> Engine<S> {
             .transfers()
             .extract_if(.., |key, it| is_over(key, it))
             .collect();
+        self.drop_blocking(ended).await;
+    }
+
+    /// Drops `ended` on the pool for blocking work: that closes snapshots of the store, and deletes files.
+    pub(crate) async fn drop_blocking<T: Send + 'static>(self: &Arc<Self>, ended: Vec<T>) {
         if !ended.is_empty() {
             let closing = self.call_store(|_| {
                 drop(ended);

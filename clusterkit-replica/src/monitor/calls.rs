@@ -125,6 +125,11 @@ impl<S: Store> Store for Watched<S> {
         })
     }
 
+    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
+        let _call = self.calls.begin("Store::is_partition_empty");
+        self.inner.is_partition_empty(partition)
+    }
+
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
         let _call = self.calls.begin("Store::restore");
         self.inner.restore(partition, page)

@@ -85,7 +85,7 @@ impl ReplicaState {
 
     /// Returns whether this replica has been named primary, but must first reconcile its log with the other members.
     pub(crate) const fn needs_reconciliation(&self) -> bool {
-        self.may_be_stale && self.assignment.is_primary
+        self.may_be_stale && self.assignment.is_primary && self.suspensions == 0
     }
 
     /// Handles the request of a reconciling primary of `epoch`, which fences earlier primaries. Returns the last

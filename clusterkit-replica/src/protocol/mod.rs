@@ -29,6 +29,7 @@
 //! | `follower` | accepting entries, and reconciliation |
 //! | `quorum` | further rules for `Ack::Quorum`, whose writes are acknowledged before they are committed |
 //! | `minimum` | further rules while the ISR is below `min_in_sync` |
+//! | `replace` | further rules for restoring a partition from a backup |
 
 mod follower;
 #[cfg(test)]
@@ -42,6 +43,7 @@ mod model;
 mod primary;
 mod progress;
 mod quorum;
+mod replace;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -59,7 +59,8 @@ impl ReplicaState {
         let commits_resume = self.is_held_back() && !assignment.is_below_minimum;
         self.max_epoch = self.max_epoch.max(epoch);
         self.assignment = assignment;
-        if !self.assignment.is_primary || self.max_epoch > epoch || self.may_be_stale {
+        let must_wait = self.may_be_stale || self.suspensions > 0;
+        if !self.assignment.is_primary || self.max_epoch > epoch || must_wait {
             self.primary = None;
             return;
         }

@@ -492,3 +492,58 @@ fn a_replica_that_catches_up_accepts_committed_entries_again() {
     second.trim_as_follower();
     assert_eq!(second.handle_append(append), first);
 }
+
+/// Returns the primary of epoch 1 and its followers on nodes 2 and 3. All have applied the operation `old`.
+fn three_with_data() -> [ReplicaState; 3] {
+    let mut primary = replica(assignment(1, true, &[2, 3], &[]));
+    let [mut second, mut third] = [(); 2].map(|()| replica(assignment(1, false, &[], &[])));
+    write(&mut primary, b"old");
+    for _ in 0..2 {
+        assert!(send(&mut primary, &mut second, 2) && send(&mut primary, &mut third, 3));
+    }
+    let mut all = [primary, second, third];
+    all.iter_mut().for_each(|it| assert_eq!(apply(it), ["old"]));
+    all
+}
+
+#[test]
+fn a_replacement_is_committed_only_when_the_whole_isr_has_it() {
+    let [mut primary, mut second, mut third] = three_with_data();
+    assert_eq!(primary.replacement_position(0).unwrap().seq, 3);
+    let position = primary.replacement_position(40).unwrap();
+    assert_eq!((position.epoch, position.seq), (Epoch(1), 41));
+    primary.suspend();
+    primary.set_assignment(assignment(1, true, &[2, 3], &[]), WALL);
+    assert!(!primary.is_primary());
+    for replica in [&mut primary, &mut second] {
+        assert!(replica.accepts_replacement(position));
+        replica.reset_to(position);
+        assert!(!replica.accepts_replacement(position));
+    }
+    primary.resume(WALL);
+    assert!(send(&mut primary, &mut second, 2));
+    assert!(!send(&mut primary, &mut third, 3), "it needs a snapshot");
+    apply(&mut primary);
+    assert!(!primary.is_established());
+    primary.set_assignment(assignment(1, true, &[2], &[(3, 9)]), WALL);
+    apply(&mut primary);
+    assert!(primary.is_established());
+    assert_eq!(primary.replacement_position(0), None, "node 3 catches up");
+}
+
+#[test]
+fn after_a_failover_no_replica_with_the_other_data_stays_in_the_isr() {
+    for promoted_has_it in [false, true] {
+        let [primary, mut second, mut third] = three_with_data();
+        let position = primary.replacement_position(0).unwrap();
+        match promoted_has_it {
+            true => second.reset_to(position),
+            false => third.reset_to(position),
+        }
+        second.set_assignment(assignment(2, true, &[3], &[]), WALL);
+        assert!(!send(&mut second, &mut third, 3), "{promoted_has_it}");
+        apply(&mut second);
+        assert!(!second.is_established());
+        assert!(!second.accepts_replacement(position) && !third.accepts_replacement(position));
+    }
+}

@@ -178,3 +178,36 @@ async fn a_node_stops_when_its_store_fails_and_loses_nothing() {
     assert_eq!(read(&node, Fresh::Latest, "").await, expected);
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_is_restored_on_all_replicas_without_passing_through_the_wal() {
+    let directory = tempfile::tempdir().unwrap();
+    let old = start(&Machine::large(), 1, None).await;
+    for key in 0..7 {
+        old.write(P, put(&key.to_string(), 500_000)).await.unwrap();
+    }
+    let expected = read(&old, Fresh::Latest, "").await;
+    let backups = old.cluster().admin().backups();
+    backups.backup(&directory).await.unwrap();
+    old.shutdown().await;
+
+    let machines = [Machine::large(), Machine::large()];
+    let one = start(&machines[0], 1, None).await;
+    let two = start(&machines[1], 2, Some(&one)).await;
+    two.cluster().wait_settled(LIMIT).await.unwrap();
+    let backups = two.cluster().admin().backups();
+    backups.restore(&directory).await.unwrap();
+    for machine in &machines {
+        let written = machine.wal_written.load(Ordering::SeqCst);
+        assert!(written < 1 << 20, "{written} bytes went through the WAL");
+    }
+    tokio::join!(one.shutdown(), two.shutdown());
+    drop((one, two));
+
+    let one = start(&machines[0], 1, None).await;
+    let two = start(&machines[1], 2, Some(&one)).await;
+    for node in [&one, &two] {
+        assert_eq!(read(node, Fresh::Within(LIMIT), "").await, expected);
+    }
+    tokio::join!(one.shutdown(), two.shutdown());
+}

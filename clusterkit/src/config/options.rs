@@ -560,6 +560,13 @@ impl Options {
         self
     }
 
+    /// Gives backups access to the replicated partitions. `clusterkit-replica` calls it.
+    #[doc(hidden)]
+    pub fn snapshots(mut self, snapshots: impl clusterkit_http::backend::Snapshots) -> Self {
+        self.answerers.snapshots = Some(Arc::new(snapshots));
+        self
+    }
+
     /// Sets the network, the clock, the source of randomness and the threads that the node uses.
     /// Default: those of the operating system.
     pub fn environment(mut self, environment: Environment) -> Self {

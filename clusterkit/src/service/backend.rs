@@ -28,7 +28,9 @@ use clusterkit_http::api::v1::{
     StatusDocument, TokenRequest,
 };
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::backend::{Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity};
+use clusterkit_http::backend::{
+    Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
+};
 use clusterkit_http::server::{Handler, Request};
 use clusterkit_raft::engine::ExternalLog;
 use clusterkit_raft::transport::PeerHandler;
@@ -304,6 +306,10 @@ impl Backend for NodeBackend {
     fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
         let registered = self.inner.measured.registered.lock();
         registered.map(|it| it.clone()).unwrap_or_default()
+    }
+
+    fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
+        self.inner.settings.answerers.snapshots.clone()
     }
 
     fn legacy_addresses(&self) -> bool {

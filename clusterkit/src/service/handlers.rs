@@ -7,6 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
+use clusterkit_http::backend::Snapshots;
 use clusterkit_http::server::Handler;
 
 use crate::rt::runtime::Runtimes;
@@ -28,22 +29,26 @@ pub trait Answerer: Send + Sync + 'static {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String>;
 }
 
-/// The application's message handlers, by protocol.
+/// The application's message handlers.
 #[derive(Clone, Default)]
-pub(crate) struct Answerers(BTreeMap<String, Arc<dyn Answerer>>);
+pub(crate) struct Answerers {
+    by_protocol: BTreeMap<String, Arc<dyn Answerer>>,
+    /// Handles the requests of backups for replicated partitions.
+    pub(crate) snapshots: Option<Arc<dyn Snapshots>>,
+}
 
 impl Answerers {
     pub(crate) fn set(&mut self, protocol: &str, answerer: Arc<dyn Answerer>) {
-        self.0.insert(protocol.to_owned(), answerer);
+        self.by_protocol.insert(protocol.to_owned(), answerer);
     }
 
     pub(crate) fn get(&self, protocol: &str) -> Option<&Arc<dyn Answerer>> {
-        self.0.get(protocol)
+        self.by_protocol.get(protocol)
     }
 }
 
 impl fmt::Debug for Answerers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set().entries(self.0.keys()).finish()
+        f.debug_set().entries(self.by_protocol.keys()).finish()
     }
 }

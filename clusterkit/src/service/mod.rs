@@ -1,6 +1,7 @@
 //! What the node serves on its port, and what applications send through it.
 
 pub(crate) mod backend;
+mod backup;
 pub(crate) mod bind;
 pub(crate) mod client;
 pub(crate) mod handlers;

@@ -27,7 +27,7 @@ fn the_openapi_document_is_that_of_the_types() {
 
 /// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
 /// body.
-const REQUESTS: [(Method, &str, &str, &str); 47] = [
+const REQUESTS: [(Method, &str, &str, &str); 48] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
     (Method::Get, "/ready", "", ""),
@@ -57,6 +57,7 @@ const REQUESTS: [(Method, &str, &str, &str); 47] = [
         "",
     ),
     (Method::Get, "/v1/tokens", "", ""),
+    (Method::Get, "/v1/backup", "", ""),
     (
         Method::Post,
         "/v1/config",
@@ -157,13 +158,18 @@ const REQUESTS: [(Method, &str, &str, &str); 47] = [
     (Method::Get, "/v1/events", "", ""),
 ];
 
-/// The others: they do not return JSON, or need a secured cluster or one without a quorum. Other tests use them.
-const NOT_TRIED: [(&str, &str); 9] = [
+/// The others: they do not return JSON, or need replicated partitions, a secured cluster or one without a quorum. Other
+/// tests use them.
+const NOT_TRIED: [(&str, &str); 13] = [
     ("get", "/metrics"),
     ("post", "/join"),
     ("get", "/v1/watch"),
     ("get", "/v1/authority"),
     ("get", "/v1/data/{key}"),
+    ("get", "/v1/backup/data"),
+    ("get", "/v1/backup/partitions/{partition}"),
+    ("post", "/v1/backup/partitions/{partition}"),
+    ("put", "/v1/backup/partitions/{partition}"),
     ("post", "/v1/recovery"),
     ("post", "/v1/authority/rotate"),
     ("post", "/v1/tokens"),

@@ -519,7 +519,10 @@ async fn without_encryption_a_node_tells_only_its_health() {
     let document: serde_json::Value = serde_json::from_str(document).unwrap();
     let (http, mut refused) = (HttpClient::default(), 0);
     for (path, item) in document["paths"].as_object().unwrap() {
-        let target = path.replace("{work}", "drain").replace(['{', '}'], "");
+        let target = path
+            .replace("{work}", "drain")
+            .replace("{partition}", "0")
+            .replace(['{', '}'], "");
         for method in [Method::Get, Method::Post, Method::Put, Method::Delete] {
             if item.get(method.as_str().to_lowercase()).is_none() {
                 continue;

@@ -136,7 +136,12 @@ fn may_touch_files(path: &str) -> bool {
     let of_a_program = ["xtask/", "clusterkit-cli/", "/bin/", "/examples/"]
         .iter()
         .any(|part| path.contains(part));
-    of_a_program || path.ends_with("/build.rs") || path == "clusterkit-raft/src/disk/os.rs"
+    // A client does not link clusterkit-raft, and a backup is not a node's data.
+    let modules = [
+        "clusterkit-raft/src/disk/os.rs",
+        "clusterkit-client/src/backup/files.rs",
+    ];
+    of_a_program || path.ends_with("/build.rs") || modules.contains(&path)
 }
 
 pub(super) fn is_punct(token: &TokenTree, wanted: char) -> bool {

@@ -1,0 +1,125 @@
+//! `backup` and `restore`. `clusterkit-client` implements them; this file shows their progress and results.
+
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use clusterkit_client::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
+use clusterkit_http::api::backup::RESTORE_KEY;
+use clusterkit_http::api::describe;
+use clusterkit_http::input::escaped;
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+
+use crate::args::common::Format;
+use crate::clock::Stopwatch;
+use crate::cluster::Cluster;
+use crate::failure::{Answer, Failure};
+use crate::output::{say, tell};
+
+/// How often the progress is printed if there is no terminal for a bar.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) async fn backup(cluster: &Cluster, directory: &Path) -> Result<Answer, Failure> {
+    let (client, bar) = with_progress(cluster.backups());
+    let result = client.backup(directory).await;
+    bar.finish_and_clear();
+    let summary = result.map_err(|error| failure(cluster, error))?;
+    let place = escaped(&directory.to_string_lossy());
+    show(
+        cluster,
+        &summary,
+        &format!("the backup in {place} is complete"),
+    );
+    Ok(Answer::Yes)
+}
+
+pub(crate) async fn restore(
+    cluster: &Cluster,
+    directory: &Path,
+    overwrite: bool,
+) -> Result<Answer, Failure> {
+    let (client, bar) = with_progress(cluster.backups().overwrite(overwrite));
+    let result = client.restore(directory).await;
+    bar.finish_and_clear();
+    let summary = result.map_err(|error| failure(cluster, error))?;
+    let created_at = escaped(&summary.created_at);
+    show(
+        cluster,
+        &summary,
+        &format!("the backup of {created_at} is restored"),
+    );
+    Ok(Answer::Yes)
+}
+
+/// Makes `client` draw a bar on standard error, or print lines if that is not a terminal.
+fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
+    let style = ProgressStyle::with_template("{prefix} {wide_bar} {pos}/{len} partitions, {msg}");
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = ProgressBar::no_length().with_style(style);
+    let (drawn, printed_at) = (bar.clone(), Mutex::new(Stopwatch::start()));
+    let client = client.on_progress(move |progress: BackupProgress| {
+        let phase = match progress.phase {
+            BackupPhase::Verifying => "verifying",
+            BackupPhase::Restoring => "restoring",
+            _ => "backing up",
+        };
+        let (done, all) = (progress.partitions_done, progress.partitions);
+        let bytes = HumanBytes(progress.bytes);
+        let mut printed_at = printed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if !drawn.is_hidden() {
+            drawn.update(|state| {
+                state.set_len(all.into());
+                state.set_pos(done.into());
+            });
+            drawn.set_prefix(phase);
+            drawn.set_message(bytes.to_string());
+        } else if printed_at.elapsed() >= LINE_INTERVAL {
+            *printed_at = Stopwatch::start();
+            tell(format_args!("  {phase}: {done}/{all} partitions, {bytes}"));
+        }
+    });
+    (client, bar)
+}
+
+fn show(cluster: &Cluster, summary: &BackupSummary, headline: &str) {
+    if cluster.format == Format::Json {
+        return say(serde_json::json!({
+            "created_at": summary.created_at,
+            "data_keys": summary.data_keys,
+            "partitions": summary.partitions,
+            "bytes": summary.bytes,
+        }));
+    }
+    let partitions = match summary.partitions {
+        0 => String::from(
+            "none: the application does not use clusterkit-replica, so its own data is not included",
+        ),
+        count => format!("{count}, with {}", HumanBytes(summary.bytes)),
+    };
+    let keys = summary.data_keys;
+    say(format_args!(
+        "{headline}\n  cluster     its settings, and keys of custom data: {keys}\n  partitions  {partitions}"
+    ));
+}
+
+fn failure(cluster: &Cluster, error: BackupError) -> Failure {
+    let text = describe(&error);
+    let give_up = format!("To give it up:  clusterkit data delete {RESTORE_KEY}");
+    match error {
+        BackupError::Request(error) => match cluster.explain(error) {
+            // Only an unfinished restore has changed anything.
+            Failure::Unknown(text) => Failure::Unreachable(text),
+            failure => failure,
+        },
+        BackupError::NotEmpty { .. } => Failure::Refused(format!(
+            "{text}. Restore into a new cluster, or delete this one's data with --overwrite"
+        )),
+        BackupError::OtherRestore => {
+            Failure::Refused(format!("{text}. Finish that first. {give_up}"))
+        }
+        BackupError::Unfinished(_) => Failure::Refused(format!(
+            "{text}. Until then, replicated partitions serve no requests. {give_up}"
+        )),
+        _ => Failure::Refused(text),
+    }
+}

@@ -1,0 +1,401 @@
+//! Restores a backup. `create` is the other direction.
+//!
+//! A marker in the custom data makes replicated partitions refuse the application's requests. So nothing but the restore
+//! changes them, and a second run can replace any of them again. The marker also records the progress. It is written
+//! only after the backup was verified and the cluster was found empty, and is deleted last.
+//!
+//! Each run puts its own number into the marker. That fences earlier runs: primaries refuse their snapshots, and they
+//! change or delete only a marker that they have written.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit_http::Method;
+use clusterkit_http::api::ProblemCode;
+use clusterkit_http::api::backup::{
+    FORMAT, ManifestDocument, PartitionContentDocument, RESTORE_KEY, RestoreMarker, UploadDocument,
+    decode_custom_data,
+};
+use clusterkit_http::client::{HttpRequest, HttpResponse};
+use clusterkit_http::query::escape;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::error::BackupError;
+use super::files::{CUSTOM_DATA, MANIFEST, Sealed, partition_file};
+use super::progress::{BackupPhase, BackupSummary, Tracker};
+use super::requests::{CONCURRENCY, Nodes, chunk_path, problem_code, snapshot_path};
+use crate::clock;
+
+/// How often the progress is recorded in the cluster.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A backup whose files have matched their checksums.
+struct Verified {
+    files: Sealed,
+    manifest: ManifestDocument,
+    data: BTreeMap<String, Bytes>,
+    summary: BackupSummary,
+}
+
+pub(super) async fn restore(
+    nodes: &Nodes<'_>,
+    directory: &Path,
+    overwrite: bool,
+    tracker: &Tracker,
+) -> Result<BackupSummary, BackupError> {
+    let backup = verify(directory, tracker).await?;
+    let (cluster, _) = nodes.manifest().await?;
+    check_compatible(&backup.manifest, &cluster)?;
+    let (mut existing, _) = nodes.custom_data().await?;
+    let (id, marker) = (backup.files.id(), existing.remove(RESTORE_KEY));
+    let parsed = marker
+        .as_deref()
+        .map(serde_json::from_slice::<RestoreMarker>);
+    let (restored, overwrite) = match parsed {
+        Some(Ok(earlier)) if earlier.backup == id => {
+            (earlier.restored, overwrite || earlier.overwrite)
+        }
+        Some(_) if !overwrite => return Err(BackupError::OtherRestore),
+        _ => (None, overwrite),
+    };
+    let restore = Restore {
+        nodes,
+        backup: &backup,
+        own: RestoreMarker::new(id, fastrand::u64(..), overwrite),
+        tracker,
+    };
+    // Before the marker, which would interrupt a cluster that is in use.
+    if restored.is_none() && (marker.is_none() || overwrite) {
+        restore.check_target(&existing).await?;
+    }
+    match restore.run(&cluster, &existing, marker, restored).await {
+        Ok(()) => Ok(backup.summary.clone()),
+        Err(error @ (BackupError::NotEmpty { .. } | BackupError::LastKeyMissing { .. })) => {
+            Err(error)
+        }
+        Err(error) => Err(BackupError::Unfinished(Box::new(error))),
+    }
+}
+
+async fn verify(directory: &Path, tracker: &Tracker) -> Result<Verified, BackupError> {
+    let files = Sealed::open(directory).await?;
+    let malformed = |name: &str| files.damaged(name, "is malformed");
+    let manifest = serde_json::from_slice::<serde_json::Value>(&files.read(MANIFEST).await?);
+    let manifest = manifest.map_err(|_| malformed(MANIFEST))?;
+    if manifest["format"] != FORMAT {
+        let found = &manifest["format"];
+        let reason = format!("the backup has format {found}, this build reads format {FORMAT}");
+        return Err(BackupError::Incompatible { reason });
+    }
+    let manifest = serde_json::from_value::<ManifestDocument>(manifest);
+    let manifest = manifest.map_err(|_| malformed(MANIFEST))?;
+    let data = decode_custom_data(files.read(CUSTOM_DATA).await?);
+    let data = data.ok_or_else(|| malformed(CUSTOM_DATA))?;
+    let mut summary = BackupSummary {
+        created_at: manifest.created_at.clone(),
+        data_keys: data.len(),
+        partitions: manifest.snapshot_count(),
+        bytes: 0,
+    };
+    tracker.begin(BackupPhase::Verifying, summary.partitions);
+    for partition in 0..summary.partitions {
+        let mut reader = files.reader(&partition_file(partition)).await?;
+        while let Some((chunk, rest)) = reader.next().await? {
+            summary.bytes += chunk.len() as u64;
+            tracker.add_bytes(chunk.len());
+            reader = rest;
+        }
+        tracker.add_partition();
+    }
+    Ok(Verified {
+        files,
+        manifest,
+        data,
+        summary,
+    })
+}
+
+/// Checks that `cluster` maps keys to the same partitions as `backup`, and can take their snapshots.
+fn check_compatible(
+    backup: &ManifestDocument,
+    cluster: &ManifestDocument,
+) -> Result<(), BackupError> {
+    let describe = |manifest: &ManifestDocument| {
+        let (count, hash) = (manifest.settings.partition_count, &manifest.hash.algorithm);
+        format!("{count} partitions and the hash {hash}")
+    };
+    let (expected, found) = (describe(backup), describe(cluster));
+    let reason = if expected != found {
+        let (count, name) = (backup.settings.partition_count, &backup.hash.algorithm);
+        let algorithm = name.strip_suffix("+groups").unwrap_or(name);
+        let has_groups = algorithm != name;
+        let hash = match algorithm.starts_with("custom:") {
+            true => format!("the key hasher {algorithm}"),
+            false => format!("CLUSTERKIT_HASH={algorithm}"),
+        };
+        format!(
+            "the backup has {expected}, the cluster has {found}: start a new cluster with \
+             CLUSTERKIT_PARTITIONS={count}, {hash} and CLUSTERKIT_KEY_GROUPS={has_groups}, or with these in `Options`"
+        )
+    } else if backup.replicated && !cluster.replicated {
+        String::from(
+            "the backup has replicated partitions, but the cluster's application does not use clusterkit-replica",
+        )
+    } else if cluster.replicated && !backup.replicated {
+        String::from(
+            "the backup has no partitions, but the cluster's application uses clusterkit-replica",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(BackupError::Incompatible { reason })
+}
+
+fn data_path(key: &str) -> String {
+    format!("/v1/data/{}", escape(key))
+}
+
+struct Restore<'a> {
+    nodes: &'a Nodes<'a>,
+    backup: &'a Verified,
+    /// The marker of this run, without its progress.
+    own: RestoreMarker,
+    tracker: &'a Tracker,
+}
+
+impl Restore<'_> {
+    /// Fills the cluster, which has the custom data `existing` and `marker`. An earlier run has `restored` partitions.
+    async fn run(
+        &self,
+        cluster: &ManifestDocument,
+        existing: &BTreeMap<String, Bytes>,
+        mut marker: Option<Bytes>,
+        restored: Option<u32>,
+    ) -> Result<(), BackupError> {
+        if restored.is_none() && !self.own.overwrite {
+            // The application may have written until the marker has stopped it.
+            self.advance_marker(&mut marker, None).await?;
+            let checked = self.check_target(existing).await;
+            if matches!(checked, Err(BackupError::NotEmpty { .. })) {
+                self.delete_marker(marker.as_ref()).await?;
+            }
+            checked?;
+        }
+        let restored = restored.unwrap_or(0);
+        self.advance_marker(&mut marker, Some(restored)).await?;
+        let settings = self.backup.manifest.settings.changeable;
+        if settings != cluster.settings.changeable {
+            let request = HttpRequest::post("/v1/config").json_body(&settings);
+            self.nodes.call(request, |_, _| Ok(())).await?;
+        }
+        self.restore_partitions(&mut marker, restored).await?;
+        self.restore_custom_data(existing, &mut marker).await
+    }
+
+    /// Checks that every primary takes snapshots and, unless it overwrites, that the restore would replace nothing.
+    /// Custom data that the backup has too is no obstacle.
+    async fn check_target(&self, existing: &BTreeMap<String, Bytes>) -> Result<(), BackupError> {
+        for (key, value) in existing {
+            if !self.own.overwrite && self.backup.data.get(key) != Some(value) {
+                let found = format!("it has other custom data under `{key}`");
+                return Err(BackupError::NotEmpty { found });
+            }
+        }
+        let mut checks = stream::iter(0..self.backup.summary.partitions)
+            .map(|partition| async move { (partition, self.is_empty(partition).await) })
+            .buffered(CONCURRENCY);
+        while let Some((partition, is_empty)) = checks.next().await {
+            if !is_empty? && !self.own.overwrite {
+                let found = format!("partition {partition} has data");
+                return Err(BackupError::NotEmpty { found });
+            }
+        }
+        Ok(())
+    }
+
+    async fn is_empty(&self, partition: u32) -> Result<bool, BackupError> {
+        let request = HttpRequest::get(snapshot_path(partition));
+        let content = self.nodes.call(request, HttpResponse::json);
+        content.await.map(|it: PartitionContentDocument| it.empty)
+    }
+
+    /// Replaces `marker`, the one that this run has last seen or written.
+    async fn advance_marker(
+        &self,
+        marker: &mut Option<Bytes>,
+        restored: Option<u32>,
+    ) -> Result<(), BackupError> {
+        let mut next = self.own.clone();
+        next.restored = restored;
+        let next = serde_json::to_vec(&next);
+        let next = Bytes::from(next.expect("invariant: a marker has only text and numbers"));
+        let known = marker.as_ref();
+        self.nodes.retry(|| self.swap_marker(known, &next)).await?;
+        *marker = Some(next);
+        Ok(())
+    }
+
+    async fn swap_marker(&self, known: Option<&Bytes>, next: &Bytes) -> Result<(), BackupError> {
+        let path = data_path(RESTORE_KEY);
+        let get = HttpRequest::get(format!("{path}?consistent=true"));
+        let put = HttpRequest::new(Method::Put, path).body(next.clone());
+        let put = match self.nodes.send(get, |it, _| Ok(it.clone())).await {
+            // The outcome of the last attempt was unknown.
+            Ok(found) if found.body() == next => return Ok(()),
+            Ok(found) if Some(found.body()) == known => {
+                put.header("if-match", found.header("etag").unwrap_or_default())
+            }
+            Err(error) if problem_code(&error) != Some(ProblemCode::UnknownKey) => {
+                return Err(error);
+            }
+            Err(_) if known.is_none() => put.header("if-none-match", "*"),
+            _ => return Err(superseded()),
+        };
+        self.nodes.send(put, |_, _| Ok(())).await
+    }
+
+    /// Deletes the marker if it is still `known`.
+    async fn delete_marker(&self, known: Option<&Bytes>) -> Result<(), BackupError> {
+        let (path, was_sent) = (data_path(RESTORE_KEY), AtomicBool::new(false));
+        let deleting = self.nodes.retry(|| async {
+            let get = HttpRequest::get(format!("{path}?consistent=true"));
+            let found = match self.nodes.send(get, |it, _| Ok(it.clone())).await {
+                Ok(found) if Some(found.body()) == known => found,
+                Err(error) if problem_code(&error) != Some(ProblemCode::UnknownKey) => {
+                    return Err(error);
+                }
+                // The outcome of the last attempt was unknown.
+                Err(_) if was_sent.load(Ordering::Relaxed) => return Ok(()),
+                _ => return Err(superseded()),
+            };
+            was_sent.store(true, Ordering::Relaxed);
+            let delete = HttpRequest::new(Method::Delete, path.clone());
+            let delete = delete.header("if-match", found.header("etag").unwrap_or_default());
+            self.nodes.send(delete, |_, _| Ok(())).await
+        });
+        deleting.await
+    }
+
+    async fn restore_partitions(
+        &self,
+        marker: &mut Option<Bytes>,
+        restored: u32,
+    ) -> Result<(), BackupError> {
+        let partitions = self.backup.summary.partitions;
+        self.tracker.begin(BackupPhase::Restoring, partitions);
+        let mut uploads = stream::iter(0..partitions)
+            .map(|partition| self.restore_partition(partition, partition < restored))
+            .buffered(CONCURRENCY);
+        let (mut done, mut checkpoint_at) = (0, clock::now());
+        while uploads.try_next().await?.is_some() {
+            done += 1;
+            if done > restored && clock::now() >= checkpoint_at {
+                self.advance_marker(marker, Some(done)).await?;
+                checkpoint_at = clock::deadline(CHECKPOINT_INTERVAL);
+            }
+            self.tracker.add_partition();
+        }
+        // A partition may have been lost during this run too.
+        let mut checks = stream::iter(0..partitions)
+            .map(|partition| self.restore_partition(partition, true))
+            .buffer_unordered(CONCURRENCY);
+        while checks.try_next().await?.is_some() {}
+        Ok(())
+    }
+
+    async fn restore_partition(&self, partition: u32, was_done: bool) -> Result<(), BackupError> {
+        // It may have been lost since, with the memory or the disks of its nodes.
+        if was_done && !self.is_empty(partition).await? {
+            return Ok(());
+        }
+        self.nodes.retry(|| self.upload(partition)).await
+    }
+
+    async fn upload(&self, partition: u32) -> Result<(), BackupError> {
+        let (transfer, mut offset) = (fastrand::u64(..), 0);
+        let send = |offset, chunk: Bytes| {
+            let (path, run) = (chunk_path(partition, transfer, offset), self.own.run);
+            let request = HttpRequest::new(Method::Put, format!("{path}&run={run}"));
+            let request = request.body(chunk);
+            self.nodes
+                .send(request, HttpResponse::json::<UploadDocument>)
+        };
+        let mut reader = self.backup.files.reader(&partition_file(partition)).await?;
+        while let Some((chunk, rest)) = reader.next().await? {
+            let length = chunk.len();
+            send(offset, chunk).await?;
+            self.tracker.add_bytes(length);
+            (offset, reader) = (offset + length as u64, rest);
+        }
+        // The file has matched its checksum again. An empty chunk installs the snapshot, and is a long poll.
+        while !send(offset, Bytes::new()).await?.done {}
+        Ok(())
+    }
+
+    /// Writes the custom data, and deletes the marker. Before each change, checks that no other run has taken over.
+    async fn restore_custom_data(
+        &self,
+        existing: &BTreeMap<String, Bytes>,
+        marker: &mut Option<Bytes>,
+    ) -> Result<(), BackupError> {
+        let all = Some(self.backup.summary.partitions);
+        for key in existing.keys() {
+            if self.own.overwrite && !self.backup.data.contains_key(key) {
+                self.advance_marker(marker, all).await?;
+                self.delete_value(key).await?;
+            }
+        }
+        let mut refused = None;
+        for (key, value) in &self.backup.data {
+            if existing.get(key) == Some(value) {
+                continue;
+            }
+            self.advance_marker(marker, all).await?;
+            let request = HttpRequest::new(Method::Put, data_path(key)).body(value.clone());
+            match self.nodes.call(request.clone(), |_, _| Ok(())).await {
+                // Custom data at its limit has no room for both the marker and the last value.
+                Err(error)
+                    if refused.is_none() && problem_code(&error).is_some_and(is_over_limit) =>
+                {
+                    refused = Some((key.clone(), request));
+                }
+                written => written?,
+            }
+        }
+        self.delete_marker(marker.as_ref()).await?;
+        let Some((key, request)) = refused else {
+            return Ok(());
+        };
+        let written = self.nodes.call(request, |_, _| Ok(())).await;
+        written
+            .map_err(Box::new)
+            .map_err(|source| BackupError::LastKeyMissing { key, source })
+    }
+
+    async fn delete_value(&self, key: &str) -> Result<(), BackupError> {
+        let path = data_path(key);
+        let deleting = self.nodes.retry(|| async {
+            // A node that lags would not find the key, and delete nothing.
+            let get = HttpRequest::get(format!("{path}?consistent=true"));
+            self.nodes.send(get, |_, _| Ok(())).await?;
+            let delete = HttpRequest::new(Method::Delete, path.clone());
+            self.nodes.send(delete, |_, _| Ok(())).await
+        });
+        match deleting.await {
+            Err(error) if problem_code(&error) == Some(ProblemCode::UnknownKey) => Ok(()),
+            deleted => deleted,
+        }
+    }
+}
+
+fn is_over_limit(code: ProblemCode) -> bool {
+    matches!(code, ProblemCode::Rejected | ProblemCode::InvalidArgument)
+}
+
+fn superseded() -> BackupError {
+    let reason = String::from("it was given up, or another run has taken over");
+    BackupError::Incompatible { reason }
+}

@@ -1,0 +1,79 @@
+//! The endpoints below `/v1/backup`. `clusterkit-client` makes a backup or a restore of them, and
+//! [`Snapshots`](crate::backend::Snapshots) reaches the replicated partitions.
+
+use std::sync::Arc;
+
+use clusterkit_core::control::View;
+use clusterkit_core::id::PartitionId;
+
+use super::{ClusterApi, RouteResult, params};
+use crate::Method;
+use crate::api::backup::{
+    FORMAT, ManifestDocument, PartitionContentDocument, UploadDocument, encode_custom_data,
+};
+use crate::api::compat::HashConfigDocument;
+use crate::api::{Problem, ProblemCode, rfc3339};
+use crate::server::{Request, Response};
+
+impl ClusterApi {
+    /// `GET /v1/backup`.
+    pub(super) async fn manifest(&self) -> RouteResult {
+        let view = self.consistent_view().await?;
+        let config = view.state.config();
+        let document = ManifestDocument {
+            format: FORMAT,
+            cluster: view.topology.cluster(),
+            created_at: rfc3339(self.backend.info().now),
+            settings: config.into(),
+            hash: HashConfigDocument::describe(config.hash, config.partition_count),
+            replicated: self.backend.snapshots().is_some(),
+        };
+        Ok(Response::json(200, &document))
+    }
+
+    /// `GET /v1/backup/data`.
+    pub(super) async fn all_data(&self) -> RouteResult {
+        let view = self.consistent_view().await?;
+        Ok(Response::binary(200, encode_custom_data(&view.state)))
+    }
+
+    /// `GET`, `POST` and `PUT /v1/backup/partitions/{partition}`.
+    pub(super) async fn snapshot(&self, request: &Request, partition: PartitionId) -> RouteResult {
+        let count = self.formed()?.view.topology.partition_count();
+        if partition.value() >= count {
+            let limit = format_args!("below {count}");
+            return Err(Problem::invalid("partition", partition.value(), limit));
+        }
+        let snapshots = self.backend.snapshots().ok_or_else(|| {
+            let message = "the application on this node does not use clusterkit-replica";
+            Problem::new(ProblemCode::Rejected, message)
+        })?;
+        let transfer = params::number(request, "transfer", 0, &(0..=u64::MAX))?;
+        let offset = params::number(request, "offset", 0, &(0..=u64::MAX))?;
+        Ok(match request.method() {
+            Method::Post => {
+                let chunk = snapshots.download(partition, transfer, offset);
+                Response::binary(200, chunk.await?)
+            }
+            Method::Put => {
+                let chunk = request.body().clone();
+                let run = params::number(request, "run", 0, &(0..=u64::MAX))?;
+                let done = snapshots
+                    .upload(partition, run, transfer, offset, chunk)
+                    .await?;
+                Response::json(200, &UploadDocument { done })
+            }
+            _ => {
+                let empty = snapshots.is_empty(partition).await?;
+                Response::json(200, &PartitionContentDocument { empty })
+            }
+        })
+    }
+
+    /// Returns a view with everything that was committed before the call.
+    pub(super) async fn consistent_view(&self) -> Result<Arc<View>, Problem> {
+        let control = self.formed()?.control;
+        control.read_barrier().await?;
+        Ok(control.view())
+    }
+}

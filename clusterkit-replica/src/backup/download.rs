@@ -1,0 +1,134 @@
+//! Reads a partition on its primary: its snapshot for a backup, or whether a restore would replace any data.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use clusterkit::{Epoch, PartitionId, describe};
+use clusterkit_http::api::{Problem, ProblemCode};
+
+use super::format::{encode_chunk, encode_header};
+use super::transfers::Download;
+use super::try_again;
+use crate::engine::Engine;
+use crate::net::outgoing::Chunks;
+use crate::position::Position;
+use crate::protocol::NotFollowed;
+use crate::store::{Store, StoreError};
+
+/// How many snapshots this node keeps open for backups.
+const DOWNLOADS_MAX: usize = 32;
+
+fn store_problem(partition: PartitionId, error: &StoreError) -> Problem {
+    if error.is::<NotFollowed>() {
+        return try_again(partition, error);
+    }
+    let error = describe(&**error);
+    let message = format_args!("the store cannot read partition {partition}: {error}");
+    Problem::new(ProblemCode::Internal, message)
+}
+
+impl<S: Store> Engine<S> {
+    /// Waits until this node, as the owner of `partition`, has applied every write that was acknowledged so far.
+    async fn catch_up_as_owner(
+        self: &Arc<Self>,
+        partition: PartitionId,
+    ) -> Result<(Epoch, Position), Problem> {
+        let token = self.running().ownership(partition);
+        let epoch = token
+            .map_err(|reason| try_again(partition, reason))?
+            .epoch();
+        let applied = self.read_barrier(partition, epoch).await;
+        Ok((epoch, applied.map_err(|error| try_again(partition, error))?))
+    }
+
+    pub(super) async fn is_empty(
+        self: &Arc<Self>,
+        partition: PartitionId,
+    ) -> Result<bool, Problem> {
+        // If a restore has begun, this primary accepts no write after this.
+        self.running()
+            .read_barrier()
+            .await
+            .map_err(|error| try_again(partition, error))?;
+        let (_, applied) = self.catch_up_as_owner(partition).await?;
+        let known = self.update(partition, |local| match &local.replica {
+            replica if replica.was_never_written() => Some(true),
+            replica if replica.has_operation_after(applied.seq) => Some(false),
+            _ => None,
+        });
+        if let Some(is_empty) = known.flatten() {
+            return Ok(is_empty);
+        }
+        // Includes the operations that the log has dropped since the barrier.
+        let shared = self.share_data(partition, applied).await;
+        let shared = shared.map_err(|error| try_again(partition, error))?;
+        let asking = self.call_store(move |engine| {
+            let _shared = shared;
+            let ask = |()| engine.store.is_partition_empty(partition);
+            let is_empty = engine.between_operations(partition, |_| (), ask);
+            is_empty.ok_or(NotFollowed::NotPrimary)?
+        });
+        asking
+            .await
+            .map_err(|error| store_problem(partition, &error))
+    }
+
+    pub(super) async fn download(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+        offset: u64,
+    ) -> Result<Bytes, Problem> {
+        let downloads = &self.backups.downloads;
+        let (mut encoded, chunks) = match downloads.take(partition, transfer) {
+            _ if offset == 0 => self.begin_download(partition).await?,
+            Some(download) if download.offset == offset => (BytesMut::new(), download.chunks),
+            _ => {
+                return Err(try_again(
+                    partition,
+                    "its primary does not know the transfer",
+                ));
+            }
+        };
+        let Some(mut chunks) = chunks else {
+            return Ok(Bytes::new());
+        };
+        let reading = self.call_store(move |_| {
+            let chunk = chunks.next_chunk()?;
+            encode_chunk(&chunk, &mut encoded);
+            Ok((encoded, (!chunk.is_last).then_some(chunks)))
+        });
+        let (encoded, chunks) = reading
+            .await
+            .map_err(|error| store_problem(partition, &error))?;
+        let offset = offset + encoded.len() as u64;
+        downloads.keep(partition, transfer, Download { offset, chunks }, self.now());
+        Ok(encoded.freeze())
+    }
+
+    /// Takes a snapshot. Returns its header, and its chunks.
+    async fn begin_download(
+        self: &Arc<Self>,
+        partition: PartitionId,
+    ) -> Result<(BytesMut, Option<Chunks>), Problem> {
+        if self.backups.downloads.len() >= DOWNLOADS_MAX {
+            let message =
+                format_args!("a node sends {DOWNLOADS_MAX} snapshots for backups already");
+            return Err(Problem::new(ProblemCode::TooMany, message));
+        }
+        let (epoch, _) = self.catch_up_as_owner(partition).await?;
+        if self.awaits_restore() {
+            let message = "the cluster is in the middle of a restore";
+            return Err(Problem::new(ProblemCode::Rejected, message));
+        }
+        let opening = self.open_snapshot(partition, (), move |replica| {
+            let is_current = replica.is_primary_in(epoch) && replica.is_established();
+            is_current.then_some(()).ok_or(NotFollowed::NotPrimary)
+        });
+        let snapshot = opening
+            .await
+            .map_err(|error| store_problem(partition, &error))?;
+        let header = encode_header(snapshot.position, snapshot.time);
+        Ok((header, Some(snapshot.chunks)))
+    }
+}

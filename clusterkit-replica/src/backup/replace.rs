@@ -1,0 +1,273 @@
+//! Replaces the data of a partition on its whole ISR by an uploaded snapshot. `protocol::replace` has the rules.
+//!
+//! The followers fetch the snapshot from the primary's store, as they do for catch-up, but stay in the ISR.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId, describe};
+use clusterkit_http::api::{Problem, ProblemCode};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+use super::transfers::Installation;
+use super::{Request, Response, stopped, try_again};
+use crate::engine::fetched::FetchedSnapshot;
+use crate::engine::{Engine, LocalPartition};
+use crate::position::Position;
+use crate::protocol::ReplicaState;
+use crate::store::{Store, StoreError};
+
+/// How long a request waits for an installation, before it responds that this is not done.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long an installation waits for another replica: to catch up, or to have a slot for a transfer.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
+
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+
+/// After so many failed requests, the primary leaves a follower to catch-up.
+const FAILURES_MAX: u32 = 3;
+
+pub(super) const NOT_READY: &str = "it is changing its primary, or a replica is catching up";
+
+/// What the primary tells its followers about its snapshot.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Replacement {
+    position: Position,
+    bytes: u64,
+}
+
+impl Installation {
+    /// Waits a moment for the end of the task. Call it again only if it has returned false.
+    pub(super) async fn is_done(&mut self) -> Result<bool, Problem> {
+        match tokio::time::timeout(POLL_TIMEOUT, &mut self.0).await {
+            Ok(ended) => ended.map_err(|_| stopped())?.map(|()| true),
+            Err(_) => Ok(false),
+        }
+    }
+}
+
+pub(super) fn no_space(partition: PartitionId) -> Problem {
+    try_again(partition, "the disk of its primary has no space for it")
+}
+
+impl<S: Store> Engine<S> {
+    fn spawn_installation(
+        &self,
+        work: impl Future<Output = Result<(), Problem>> + Send + 'static,
+    ) -> Installation {
+        let (done, result) = oneshot::channel();
+        self.tasks.spawn(async move { drop(done.send(work.await)) });
+        Installation(result)
+    }
+
+    /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
+    pub(super) fn is_whole(
+        &self,
+        partition: PartitionId,
+        local: &LocalPartition<S::Answer>,
+    ) -> bool {
+        let view = self.running().log_view();
+        let behind = view.state.partition(partition).into_iter();
+        let mut behind = behind.flat_map(|record| &record.behind);
+        local.has_min_in_sync() && !behind.any(|it| view.state.is_live(it.node))
+    }
+
+    /// Starts to replace `partition` by `data`, as its primary.
+    pub(super) fn lead_replacement(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        run: u64,
+        data: FetchedSnapshot,
+        bytes: u64,
+    ) -> Installation {
+        let engine = Arc::clone(self);
+        self.spawn_installation(
+            async move { engine.replace_on_isr(partition, run, data, bytes).await },
+        )
+    }
+
+    async fn replace_on_isr(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        run: u64,
+        data: FetchedSnapshot,
+        bytes: u64,
+    ) -> Result<(), Problem> {
+        let data = self.finish_pages(data).await;
+        let data = data.map_err(|error| try_again(partition, describe(&*error)))?;
+        let position = data.position;
+        // The restore may have been given up or taken over during the upload, or a move may have begun.
+        self.update(partition, |_| ());
+        let suspended = self.wait_for(partition, REPLICA_TIMEOUT, |local| {
+            if !self.is_current_run(run) || !local.replica.accepts_replacement(position) {
+                return Some(false);
+            }
+            local.replica.replacement_position(0)?;
+            local.replica.suspend();
+            Some(true)
+        });
+        if suspended.await != Some(true) {
+            return Err(try_again(partition, NOT_READY));
+        }
+        // The followers still have the old log, whose positions this primary must not use again.
+        let fallback = Position {
+            seq: position.seq + 1,
+            ..position
+        };
+        let installed = self.install_replacement(partition, data, fallback).await;
+        let found = self.peek(partition, |local| {
+            (local.replica.last(), local.replica.promotable().to_vec())
+        });
+        if let Some((last, followers)) = found.filter(|it| it.0 == position || it.0 == fallback) {
+            let replacement = Replacement {
+                position: last,
+                bytes,
+            };
+            let offer = |follower| self.offer_replacement(follower, partition, replacement);
+            join_all(followers.into_iter().map(offer)).await;
+        }
+        self.resume(partition);
+        installed?;
+        let committed = self.wait_for(partition, REPLICA_TIMEOUT, |local| {
+            if !local.replica.is_primary_in(position.epoch) {
+                return Some(false);
+            }
+            (local.replica.is_established() && self.is_whole(partition, local)).then_some(true)
+        });
+        match committed.await {
+            Some(true) => Ok(()),
+            _ => Err(try_again(partition, NOT_READY)),
+        }
+    }
+
+    /// Waits until `follower` has installed the snapshot, has failed to, or is no longer needed.
+    async fn offer_replacement(
+        &self,
+        follower: RaftId,
+        partition: PartitionId,
+        replacement: Replacement,
+    ) {
+        let is_needed = |local: &mut LocalPartition<S::Answer>| {
+            local.replica.epoch() == replacement.position.epoch
+                && local.replica.promotable().contains(&follower)
+        };
+        let mut failures = 0;
+        while failures < FAILURES_MAX && self.peek(partition, is_needed) == Some(true) {
+            let request = Request::Replace(replacement);
+            match self.send_backup_request(follower, partition, request).await {
+                Ok(Response::Done(false)) => {}
+                Ok(_) => return,
+                Err(problem) => {
+                    tracing::debug!(%partition, %follower, %problem, "replica has not installed a restored snapshot");
+                    failures += 1;
+                    tokio::time::sleep(RETRY_BACKOFF).await;
+                }
+            }
+        }
+    }
+
+    /// Fetches and installs the snapshot of `primary`, as a follower. Returns whether that is done.
+    pub(super) async fn follow_replacement(
+        self: &Arc<Self>,
+        primary: RaftId,
+        partition: PartitionId,
+        replacement: Replacement,
+    ) -> Result<bool, Problem> {
+        let (installations, position) = (&self.backups.installations, replacement.position);
+        let mut installation = installations.take(partition, position).unwrap_or_else(|| {
+            let engine = Arc::clone(self);
+            self.spawn_installation(async move {
+                let data = engine.fetch_replacement(primary, partition, replacement);
+                let data = data
+                    .await
+                    .map_err(|it| try_again(partition, describe(&*it)))?;
+                let suspended = engine.update(partition, |local| {
+                    let replica = &mut local.replica;
+                    replica
+                        .accepts_replacement(position)
+                        .then(|| replica.suspend())
+                });
+                suspended
+                    .flatten()
+                    .ok_or_else(|| try_again(partition, NOT_READY))?;
+                let installed = engine.install_replacement(partition, data, Position::START);
+                let installed = installed.await;
+                engine.resume(partition);
+                installed
+            })
+        });
+        let is_done = installation.is_done().await?;
+        if !is_done {
+            installations.keep(partition, position, installation, self.now());
+        }
+        Ok(is_done)
+    }
+
+    async fn fetch_replacement(
+        self: &Arc<Self>,
+        primary: RaftId,
+        partition: PartitionId,
+        Replacement { position, bytes }: Replacement,
+    ) -> Result<FetchedSnapshot, StoreError> {
+        if !self.has_space_for_snapshot(partition, usize::try_from(bytes)?) {
+            return Err("the disk has no space for the snapshot".into());
+        }
+        let _slot = self.fetch_slots.acquire().await?;
+        let deadline = self.now() + REPLICA_TIMEOUT;
+        while self.update(partition, |it| it.replica.accepts_replacement(position)) == Some(true) {
+            match self.fetch_snapshot(primary, partition, None).await {
+                Ok(data) if data.position == position => return Ok(data),
+                Ok(_) => break,
+                Err(error) if self.now() >= deadline => return Err(error),
+                Err(_) => {}
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+        Err("the snapshot is no longer needed".into())
+    }
+
+    /// Installs `data` on this suspended replica. If the store rejects it, leaves the replica empty, at `fallback`
+    /// unless the epoch has changed.
+    async fn install_replacement(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        data: FetchedSnapshot,
+        fallback: Position,
+    ) -> Result<(), Problem> {
+        let (position, time) = (data.position, data.time);
+        let is_due = |replica: &ReplicaState| replica.accepts_replacement(position);
+        let Err(error) = self.install_snapshot(partition, data, is_due).await else {
+            return Ok(());
+        };
+        let is_reset = |replica: &ReplicaState| replica.last() == Position::START;
+        let next_attempt = |local: &mut LocalPartition<S::Answer>| {
+            let accepts = local.replica.accepts_replacement(fallback);
+            let position = if accepts { fallback } else { Position::START };
+            (local.is_restoring && is_reset(&local.replica)).then_some(position)
+        };
+        if self.peek(partition, next_attempt).flatten().is_none() {
+            return Err(try_again(partition, NOT_READY));
+        }
+        while let Some(position) = self.peek(partition, next_attempt).flatten() {
+            let empty = FetchedSnapshot::empty_at(position, time);
+            if self
+                .install_snapshot(partition, empty, is_reset)
+                .await
+                .is_ok()
+            {
+                break;
+            }
+        }
+        let error = describe(&*error);
+        let message = format!("the application's store rejects partition {partition}: {error}");
+        Err(Problem::new(ProblemCode::Rejected, message))
+    }
+
+    fn resume(self: &Arc<Self>, partition: PartitionId) {
+        let wall = self.running().wall();
+        self.update(partition, |local| local.replica.resume(wall));
+    }
+}

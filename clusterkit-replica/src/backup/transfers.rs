@@ -1,0 +1,93 @@
+//! [`Backups`]: the state of downloads, uploads and installations between two requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit::PartitionId;
+use clusterkit_core::time::Instant;
+use clusterkit_http::api::Problem;
+use tokio::sync::{Notify, oneshot};
+
+use super::format::PageDecoder;
+use crate::engine::fetched::FetchedSnapshot;
+use crate::net::outgoing::Chunks;
+use crate::position::Position;
+
+/// How long the other side may take to send its next request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What backups and restores have in progress on this node.
+#[derive(Default)]
+pub(crate) struct Backups {
+    pub(super) downloads: Transfers<u64, Download>,
+    pub(super) uploads: Transfers<u64, Upload>,
+    /// The snapshots that this node installs as a follower.
+    pub(super) installations: Transfers<Position, Installation>,
+    /// Notifies running jobs of an unfinished restore.
+    pub(super) restore_seen: Notify,
+}
+
+pub(super) struct Download {
+    /// The number of bytes that were sent.
+    pub(super) offset: u64,
+    /// `None` after the last chunk.
+    pub(super) chunks: Option<Chunks>,
+}
+
+pub(super) enum Upload {
+    Receiving(Box<Receiving>),
+    Installing(Installation),
+}
+
+pub(super) struct Receiving {
+    /// The number of bytes that have arrived.
+    pub(super) offset: u64,
+    pub(super) decoder: PageDecoder,
+    pub(super) data: FetchedSnapshot,
+}
+
+/// The task that installs a snapshot. It runs to its end even if this is dropped.
+pub(super) struct Installation(pub(super) oneshot::Receiver<Result<(), Problem>>);
+
+/// Transfers of one kind, each under its partition and an id. A request takes its transfer out while it works on it.
+pub(super) struct Transfers<Id, T>(Mutex<BTreeMap<(PartitionId, Id), (Instant, T)>>);
+
+impl<Id, T> Default for Transfers<Id, T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<Id: Ord, T> Transfers<Id, T> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<(PartitionId, Id), (Instant, T)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all().len()
+    }
+
+    pub(super) fn take(&self, partition: PartitionId, id: Id) -> Option<T> {
+        Some(self.all().remove(&(partition, id))?.1)
+    }
+
+    /// Keeps `transfer` for the request that follows the one at `now`.
+    pub(super) fn keep(&self, partition: PartitionId, id: Id, transfer: T, now: Instant) {
+        self.all().insert((partition, id), (now, transfer));
+    }
+
+    /// Takes all transfers of `partition`.
+    pub(super) fn take_all(&self, partition: PartitionId) -> Vec<T> {
+        let mut all = self.all();
+        let taken = all.extract_if(.., |key, _| key.0 == partition);
+        taken.map(|(_, (_, transfer))| transfer).collect()
+    }
+
+    /// Takes the transfers whose other side has given up.
+    pub(super) fn take_idle(&self, now: Instant) -> Vec<T> {
+        let mut all = self.all();
+        let taken = all.extract_if(.., |_, it| now.saturating_since(it.0) >= IDLE_TIMEOUT);
+        taken.map(|(_, (_, transfer))| transfer).collect()
+    }
+}

@@ -1,0 +1,125 @@
+//! Receives a snapshot from a backup on the primary of its partition. `replace` installs it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use clusterkit::{PartitionId, describe};
+use clusterkit_http::api::{Problem, ProblemCode};
+
+use super::format::{PageDecoder, decode_header};
+use super::replace::{NOT_READY, no_space};
+use super::transfers::{Receiving, Upload};
+use super::try_again;
+use crate::engine::Engine;
+use crate::engine::fetched::FetchedSnapshot;
+use crate::store::Store;
+
+fn malformed(partition: PartitionId, reason: &str) -> Problem {
+    let message = format_args!("the snapshot of partition {partition} is malformed: {reason}");
+    Problem::new(ProblemCode::InvalidArgument, message)
+}
+
+impl<S: Store> Engine<S> {
+    /// Takes the next chunk. An empty one installs the snapshot. Returns whether that is committed.
+    pub(super) async fn upload(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        run: u64,
+        transfer: u64,
+        offset: u64,
+        mut chunk: Bytes,
+    ) -> Result<bool, Problem> {
+        let (uploads, length) = (&self.backups.uploads, chunk.len() as u64);
+        let upload = match offset {
+            0 => Some(self.begin_upload(partition, run, &mut chunk).await?),
+            _ => uploads.take(partition, transfer),
+        };
+        let mut installation = match upload {
+            Some(Upload::Receiving(mut upload)) if upload.offset == offset && length > 0 => {
+                upload.offset += length;
+                self.receive(partition, &mut upload, &chunk).await?;
+                uploads.keep(partition, transfer, Upload::Receiving(upload), self.now());
+                return Ok(false);
+            }
+            Some(Upload::Receiving(upload)) if upload.offset == offset => {
+                if !upload.decoder.is_complete() {
+                    return Err(malformed(partition, "it is truncated"));
+                }
+                self.lead_replacement(partition, run, upload.data, offset)
+            }
+            Some(Upload::Installing(installation)) if length == 0 => installation,
+            _ => {
+                return Err(try_again(
+                    partition,
+                    "its primary does not know the transfer",
+                ));
+            }
+        };
+        let is_done = installation.is_done().await?;
+        if !is_done {
+            uploads.keep(
+                partition,
+                transfer,
+                Upload::Installing(installation),
+                self.now(),
+            );
+        }
+        Ok(is_done)
+    }
+
+    /// Takes the header from `chunk`, and chooses the position of the snapshot.
+    async fn begin_upload(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        run: u64,
+        chunk: &mut Bytes,
+    ) -> Result<Upload, Problem> {
+        let (original, time) = decode_header(chunk).map_err(|it| malformed(partition, &it))?;
+        self.running()
+            .read_barrier()
+            .await
+            .map_err(|error| try_again(partition, error))?;
+        if !self.is_current_run(run) {
+            let message = "this restore was given up, or another run has taken over";
+            return Err(Problem::new(ProblemCode::Rejected, message));
+        }
+        self.cancel_jobs_for_restore();
+        // The uploads of an interrupted restore occupy spool files.
+        self.drop_blocking(self.backups.uploads.take_all(partition))
+            .await;
+        let position = self.update(partition, |local| {
+            let position = local.replica.replacement_position(original.seq);
+            position.filter(|_| self.is_whole(partition, local))
+        });
+        let position = position
+            .flatten()
+            .ok_or_else(|| try_again(partition, NOT_READY))?;
+        Ok(Upload::Receiving(Box::new(Receiving {
+            offset: 0,
+            decoder: PageDecoder::default(),
+            data: FetchedSnapshot::empty_at(position, time),
+        })))
+    }
+
+    async fn receive(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        upload: &mut Receiving,
+        chunk: &[u8],
+    ) -> Result<(), Problem> {
+        let bytes = usize::try_from(upload.offset).unwrap_or(usize::MAX);
+        if !self.has_space_for_snapshot(partition, bytes) {
+            return Err(no_space(partition));
+        }
+        upload.decoder.push(chunk);
+        while let Some(page) = upload
+            .decoder
+            .next_page()
+            .map_err(|it| malformed(partition, &it))?
+        {
+            let added = self.add_page(partition, &mut upload.data, page).await;
+            added.map_err(|error| try_again(partition, describe(&*error)))?;
+        }
+        Ok(())
+    }
+}

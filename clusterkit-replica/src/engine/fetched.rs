@@ -1,0 +1,31 @@
+//! [`FetchedSnapshot`]: a snapshot on its way into this node. `install` adds its pages, and installs it.
+
+use bytes::Bytes;
+use clusterkit::UnixMillis;
+
+use crate::persist::spool::Spool;
+use crate::position::Position;
+use crate::protocol::log::Entry;
+
+/// A snapshot of a partition at `position`, from another node or a backup. The default is an empty partition.
+#[derive(Default)]
+pub(crate) struct FetchedSnapshot {
+    pub(crate) position: Position,
+    pub(crate) time: UnixMillis,
+    /// The pages, unless they are in `spool`.
+    pub(super) pages: Vec<Bytes>,
+    pub(super) spool: Option<Spool>,
+    /// The log after it.
+    pub(crate) entries: Vec<Entry>,
+}
+
+impl FetchedSnapshot {
+    /// Returns a snapshot at `position` that has no pages yet.
+    pub(crate) fn empty_at(position: Position, time: UnixMillis) -> Self {
+        Self {
+            position,
+            time,
+            ..Self::default()
+        }
+    }
+}
