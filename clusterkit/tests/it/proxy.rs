@@ -624,7 +624,10 @@ async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
     cluster.add("node-2", second).await.unwrap();
     cluster.settled().await;
     let partition = cluster.nodes[0].partition(b"data");
-    let other = cluster.nodes.iter().find(|it| !it.is_primary(partition));
+    let other = cluster
+        .nodes
+        .iter()
+        .find(|it| !it.topology().is_primary(partition));
     let other = other.unwrap();
     // The layer also wraps the router's fallback, so it forwards every path.
     let app = Router::new().layer(OwnerLayer::by_segment(other, 1));
