@@ -22,7 +22,9 @@ use crate::storage::{Record, Storage};
 /// The name of this application's messages on the connections of the cluster.
 pub(crate) const PROTOCOL: &str = "records";
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long, because a copy starts over after a timeout.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longer than the cluster takes to remove a failed node from the write set.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -148,8 +150,12 @@ async fn replicate(node: &ClusterKit, partition: PartitionId, record: Record) {
 }
 
 async fn send(node: &ClusterKit, to: RaftId, request: &Request) -> anyhow::Result<Vec<Record>> {
+    let limit = match request {
+        Request::Store(..) => STORE_TIMEOUT,
+        Request::Page { .. } => PAGE_TIMEOUT,
+    };
     let request = serde_json::to_vec(request)?.into();
-    let response = node.ask(to, PROTOCOL, request, REQUEST_TIMEOUT).await?;
+    let response = node.ask(to, PROTOCOL, request, limit).await?;
     Ok(serde_json::from_slice(&response)?)
 }
 

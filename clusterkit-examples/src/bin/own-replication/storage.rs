@@ -10,7 +10,6 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use anyhow::Context as _;
 use clusterkit::{Epoch, Incarnation, PartitionId, ProgramStore};
 use serde::{Deserialize, Serialize};
 
@@ -34,27 +33,23 @@ struct Partition {
     length: u64,
 }
 
+/// A partition, once it is loaded. Its lock is asynchronous, so that an abandoned request leaves the queue.
+type Slot = Arc<tokio::sync::Mutex<Option<Partition>>>;
+
+/// Loads a partition on its first use. By then the node holds the lock of the data directory, so no earlier process
+/// still writes.
 #[derive(Clone)]
 pub(crate) struct Storage {
     directory: PathBuf,
-    partitions: Arc<Mutex<BTreeMap<PartitionId, Partition>>>,
+    partitions: Arc<Mutex<BTreeMap<PartitionId, Slot>>>,
 }
 
 impl Storage {
-    pub(crate) fn open(directory: PathBuf) -> anyhow::Result<Self> {
+    pub(crate) fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
-        let mut partitions = BTreeMap::new();
-        for entry in fs::read_dir(&directory)? {
-            let path = entry?.path();
-            if let Some(id) = path.file_name().and_then(|it| it.to_str()?.parse().ok()) {
-                let loaded = Partition::load(&path);
-                let loaded = loaded.with_context(|| format!("cannot read {}", path.display()))?;
-                partitions.insert(PartitionId(id), loaded);
-            }
-        }
         Ok(Self {
             directory,
-            partitions: Arc::new(Mutex::new(partitions)),
+            partitions: Arc::default(),
         })
     }
 
@@ -109,11 +104,21 @@ impl Storage {
         id: PartitionId,
         work: impl FnOnce(&mut Partition, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let partitions = Arc::clone(&self.partitions);
+        let slot = {
+            let mut slots = self
+                .partitions
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(slots.entry(id).or_default())
+        };
+        let mut slot = slot.lock_owned().await;
         let path = self.directory.join(id.value().to_string());
         let working = tokio::task::spawn_blocking(move || {
-            let mut partitions = partitions.lock().unwrap_or_else(PoisonError::into_inner);
-            work(partitions.entry(id).or_default(), &path)
+            let partition = match &mut *slot {
+                Some(partition) => partition,
+                unloaded => unloaded.insert(Partition::load(&path)?),
+            };
+            work(partition, &path)
         });
         working.await?
     }
@@ -122,7 +127,10 @@ impl Storage {
 impl Partition {
     fn load(path: &Path) -> io::Result<Self> {
         let mut partition = Self::default();
-        let content = fs::read(path)?;
+        let content = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(partition),
+            content => content?,
+        };
         let lines = content.split_inclusive(|byte| *byte == b'\n');
         // A line without its end was being written during a crash.
         for line in lines.filter(|line| line.ends_with(b"\n")) {

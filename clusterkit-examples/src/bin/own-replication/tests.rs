@@ -36,7 +36,7 @@ impl Writer {
         let request = HttpRequest::new(method, format!("/keys/{key}")).body(key.to_owned());
         let call = client.call(key.as_bytes()).idempotent(true);
         let call = call.deadline(LIMIT).attempt_timeout(LIMIT);
-        let response = call.send_http(&self.http, request).await;
+        let response = call.send_http(&self.http, request.within(LIMIT)).await;
         let response = response.unwrap_or_else(|error| panic!("{method} {key}: {error:?}"));
         String::from_utf8_lossy(response.body()).into_owned()
     }
