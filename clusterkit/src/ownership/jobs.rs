@@ -18,12 +18,15 @@ use crate::rt::tasks::{TaskSet, panic_message};
 /// The backoff before a job is restarted.
 const RESTART_BACKOFF: Duration = Duration::from_millis(50);
 
+/// The backoff after a panic, which is likely to repeat.
+const PANIC_BACKOFF: Duration = Duration::from_secs(5);
+
 impl ClusterKit {
     /// Runs `job` on one node of the cluster at a time: the owner of the key `name`. Call it on every node. It returns
     /// when this node has stopped.
     ///
-    /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new owner. If it returns,
-    /// fails or panics while this node is still the owner, it is restarted after 50 ms; a failure is logged. It must
+    /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new owner. If it returns
+    /// or fails while this node is still the owner, it is restarted after 50 ms, and after a panic after 5 s. It must
     /// return soon after [`Owned::releasing`]: until it does, the partition of `name` accepts no new work.
     ///
     /// # Cancel safety
@@ -96,10 +99,11 @@ impl ClusterKit {
     {
         while !self.inner().local.stopping.is_cancelled() {
             let run = self.run_while_owned(partition, |owned| run_logged(job, owned));
-            if let Err(GuardError::NotOwner(_)) = run.await {
+            let backoff = run.await;
+            if let Err(GuardError::NotOwner(_)) = backoff {
                 self.wait_until_primary(partition).await;
             }
-            tokio::time::sleep(RESTART_BACKOFF).await;
+            tokio::time::sleep(backoff.unwrap_or(RESTART_BACKOFF)).await;
         }
     }
 
@@ -111,8 +115,8 @@ impl ClusterKit {
     }
 }
 
-/// Runs `job` once, and logs its error or panic.
-async fn run_logged<F, E>(job: &impl Fn(Owned) -> F, owned: Owned)
+/// Runs `job` once, and logs its error or panic. Returns the backoff before the next run.
+async fn run_logged<F, E>(job: &impl Fn(Owned) -> F, owned: Owned) -> Duration
 where
     F: Future<Output = Result<(), E>>,
     E: Display,
@@ -125,6 +129,8 @@ where
         Err(panic) => {
             let panic = panic_message(panic.as_ref());
             tracing::error!(%partition, %panic, "job panicked; restarting it");
+            return PANIC_BACKOFF;
         }
     }
+    RESTART_BACKOFF
 }
