@@ -120,8 +120,8 @@ impl<'a> Call<'a> {
     /// [idempotent](Self::idempotent). Each attempt also has the timeout of `request`.
     ///
     /// # Errors
-    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404, and when the node does not
-    /// announce the [`service`](Self::service).
+    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404 or a redirect, and when the
+    /// node does not announce the [`service`](Self::service).
     ///
     /// # Cancel safety
     /// As [`Self::send`].

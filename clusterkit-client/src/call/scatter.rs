@@ -101,7 +101,8 @@ impl<'a, K> Scatter<'a, K> {
 
     /// Runs `attempt` concurrently for each node, with the keys that the node serves. Only the keys of a failed request
     /// are retried. A node must refuse the whole request, with status 421 or
-    /// [`CallOutcome::Moved`](crate::CallOutcome::Moved), if it does not serve one of its keys.
+    /// [`CallOutcome::Moved`](crate::CallOutcome::Moved), if it does not serve one of its keys. The statuses 421, 429
+    /// and 503 promise that no key was changed: after the first change, report failures per key, or respond with 504.
     ///
     /// Returns the keys of each final request with its result, in the order of completion. Every key is in exactly one
     /// entry. An error applies to all keys of its entry, and names the first of their partitions. The call is not
