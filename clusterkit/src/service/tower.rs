@@ -717,7 +717,9 @@ impl<H: Handler> Handler for OnAppRuntime<H> {
                 tracing::error!(%panic, "the application's service panicked");
                 self.refuse(500, "the service panicked")
             }
-            Ended::Aborted => self.refuse(503, "the application is stopping"),
+            Ended::Aborted => {
+                self.refuse(504, "the application stopped while it handled the request")
+            }
         }
     }
 }

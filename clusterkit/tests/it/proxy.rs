@@ -643,3 +643,24 @@ async fn a_forwarded_request_does_not_get_the_rights_of_the_forwarding_node() {
     assert!(refused.problem().unwrap().message.contains("forwarded"));
     cluster.stop().await;
 }
+
+#[test]
+fn a_handler_that_ends_with_its_runtime_has_an_unknown_outcome() {
+    let new_runtime = || tokio::runtime::Runtime::new().unwrap();
+    let (application, client) = (new_runtime(), new_runtime());
+    let cluster = application.block_on(Nodes::form(1, 4));
+    let (begins, mut begun) = mpsc::channel(1);
+    let handler = move || async move {
+        begins.send(()).await.unwrap();
+        std::future::pending::<()>().await;
+    };
+    cluster.nodes[0].serve(Router::new().route("/work", post(handler)));
+    let stopping = async {
+        begun.recv().await.unwrap();
+        application.shutdown_background();
+    };
+    let (http, request) = (HttpClient::default(), HttpRequest::post("/work"));
+    let sending = http.send(cluster.nodes[0].address(), request.within(LIMIT));
+    let (response, ()) = client.block_on(async { tokio::join!(sending, stopping) });
+    assert_eq!(response.unwrap().status(), 504);
+}
