@@ -290,7 +290,9 @@ impl Restore<'_> {
             .map(|partition| self.restore_partition(partition, partition < restored))
             .buffered(CONCURRENCY);
         let (mut done, mut checkpoint_at) = (0, clock::now());
-        while uploads.try_next().await?.is_some() {
+        let mut with_data = Vec::new();
+        while let Some(has_data) = uploads.try_next().await? {
+            with_data.extend(has_data.then_some(done));
             done += 1;
             if done > restored && clock::now() >= checkpoint_at {
                 self.advance_marker(marker, Some(done)).await?;
@@ -299,19 +301,21 @@ impl Restore<'_> {
             self.tracker.add_partition();
         }
         // A partition may have been lost during this run too.
-        let mut checks = stream::iter(0..partitions)
+        let mut checks = stream::iter(with_data)
             .map(|partition| self.restore_partition(partition, true))
             .buffer_unordered(CONCURRENCY);
         while checks.try_next().await?.is_some() {}
         Ok(())
     }
 
-    async fn restore_partition(&self, partition: u32, was_done: bool) -> Result<(), BackupError> {
+    /// Returns whether the partition has data afterwards.
+    async fn restore_partition(&self, partition: u32, was_done: bool) -> Result<bool, BackupError> {
         // It may have been lost since, with the memory or the disks of its nodes.
         if was_done && !self.is_empty(partition).await? {
-            return Ok(());
+            return Ok(true);
         }
-        self.nodes.retry(|| self.upload(partition)).await
+        self.nodes.retry(|| self.upload(partition)).await?;
+        Ok(!self.is_empty(partition).await?)
     }
 
     async fn upload(&self, partition: u32) -> Result<(), BackupError> {

@@ -582,3 +582,16 @@ async fn a_node_without_replication_prevents_a_restore_before_it_changes_anythin
     assert_eq!(nodes[0].cluster().list_data(""), []);
     tokio::join!(other.shutdown(), shutdown(nodes));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_partitions_are_sent_once() {
+    let backup = small_backup(64).await;
+    let nodes = cluster(&machines(1), |it| it.partitions(64)).await;
+    let (sender, progress) = watch::channel(BackupProgress::default());
+    let client = backups(&nodes[0]).on_progress(move |it| _ = sender.send_replace(it));
+    let bytes = client.restore(&backup).await.unwrap().bytes;
+    // More than half of the bytes are those of empty partitions. The margin is for retries.
+    let sent = progress.borrow().bytes;
+    assert!(sent < bytes * 5 / 4, "sent {sent} of {bytes} bytes");
+    shutdown(nodes).await;
+}
