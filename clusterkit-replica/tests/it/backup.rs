@@ -237,6 +237,10 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
         "{written:?}"
     );
     assert!(matches!(found, Err(Error::RestoreInProgress)), "{found:?}");
+    let (http, address) = (HttpClient::default(), nodes[0].cluster().address());
+    let status = http.send(address, HttpRequest::get("/v1/status")).await;
+    let status = String::from_utf8_lossy(status.unwrap().body()).into_owned();
+    assert!(status.contains("a restore is unfinished"), "{status}");
     for refused in [another_restore, another_backup] {
         assert!(
             matches!(refused, Err(BackupError::OtherRestore)),

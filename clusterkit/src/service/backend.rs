@@ -22,6 +22,7 @@ use clusterkit_core::security::Standing;
 use clusterkit_core::status::{Status, Verdict, Votes};
 use clusterkit_core::time::UnixMillis;
 use clusterkit_http::Durations;
+use clusterkit_http::api::backup::RestoreMarker;
 use clusterkit_http::api::compat::{JoinDocument, JoinReplyDocument};
 use clusterkit_http::api::v1::{
     ExplainDocument, MoveDocument, PlanDocument, PlansDocument, RebalanceDocument, RotationRequest,
@@ -215,6 +216,11 @@ impl Backend for NodeBackend {
         votes.standbys = standbys;
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
+        }
+        if RestoreMarker::of(&view.state).is_some() && status.verdict != Verdict::Unavailable {
+            status.verdict = Verdict::Degraded;
+            status.text = "a restore is unfinished: replicated partitions serve no requests".into();
+            status.next = Some("if `clusterkit restore` has ended, run it again".into());
         }
         let outage = external.and_then(ExternalLog::outage);
         let name = self.inner.settings.control_plane_name();
