@@ -34,7 +34,7 @@ pub(crate) struct Common {
     /// Output format. `json` prints the node's response unchanged.
     #[arg(long, global = true, value_parser = Lenient(EnumValueParser::<Format>::new()), default_value = "table")]
     pub(crate) format: Format,
-    /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`.
+    /// Timeout, such as `30s`. Default: 10 s per request, none with `--wait`, 60 s per step of a backup or restore.
     #[arg(long, global = true, value_parser = duration, value_name = "TIME")]
     pub(crate) timeout: Option<Duration>,
     /// File with a token, for a secured cluster. On a node's machine: DATA_DIR/operator.

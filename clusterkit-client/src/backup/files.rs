@@ -71,6 +71,9 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 pub(super) async fn claim(directory: &Path) -> Result<(), BackupError> {
     let is_claimed = access(directory, |directory| {
         let directory = std::path::absolute(directory)?;
+        if directory.is_file() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
         let missing = directory.ancestors().take_while(|it| !it.exists()).count();
         let mut builder = DirBuilder::new();
         #[cfg(unix)]
