@@ -133,9 +133,15 @@ fn is_codec(path: &str) -> bool {
 /// Returns true if this file may access the file system directly. Everywhere else such an access
 /// would have no defined durability, and the simulator could not replace it.
 fn may_touch_files(path: &str) -> bool {
-    let of_a_program = ["xtask/", "clusterkit-cli/", "/bin/", "/examples/"]
-        .iter()
-        .any(|part| path.contains(part));
+    let of_a_program = [
+        "xtask/",
+        "clusterkit-cli/",
+        "/bin/",
+        "/examples/",
+        "/benches/",
+    ]
+    .iter()
+    .any(|part| path.contains(part));
     // A client does not link clusterkit-raft, and a backup is not a node's data.
     let modules = [
         "clusterkit-raft/src/disk/os.rs",
