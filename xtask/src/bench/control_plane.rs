@@ -2,7 +2,8 @@
 //! transport, and measures the load of an idle cluster on etcd.
 //!
 //! Each measurement has a new cluster, and only one cluster runs at a time. The variants take turns, in an order that
-//! rotates with each round, so that a change in the load of the machine affects all of them.
+//! rotates with each round, so that a change in the load of the machine affects all of them. The exception is
+//! [`side_by_side`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -42,6 +43,9 @@ type Round = [f64; FIGURES.len()];
 const WRITERS: u16 = 64;
 /// Time for which writes open connections and create their keys before they are counted.
 const WARM_UP: Duration = Duration::from_secs(1);
+/// The number and the length of the turns that each cluster has in [`side_by_side`].
+const TURNS: usize = 60;
+const TURN: Duration = Duration::from_millis(500);
 /// Time without a new revision after which a new cluster counts as idle.
 const QUIET: Duration = Duration::from_secs(3);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -91,6 +95,13 @@ pub(crate) fn run(args: &ControlPlaneArgs) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     let rounds = runtime::run(compare(&binary, args))?;
     let mut document = report(&rounds);
+
+    let ratios = runtime::run(Box::pin(side_by_side(&binary, args.measured.node_args)))?;
+    let (ratio, low, high) = (median(&ratios), ratios[TURNS / 4], ratios[TURNS * 3 / 4]);
+    println!(
+        "\n  side by side, writes per second on etcd are {ratio:.2} of Raft's (quartiles {low:.2} and {high:.2})"
+    );
+    document.insert("side_by_side_etcd_ratio".into(), json!(ratio));
 
     let idle = runtime::run(idle(&binary, args))?;
     println!(
@@ -149,6 +160,37 @@ async fn measure(binary: &Path, node_args: NodeArgs, lasts: Duration) -> anyhow:
     let (rate, cpu_us) = (sample.per_second, sample.server_cpu_us);
     subject.cluster.check_alive()?;
     Ok([failover_ms(true)?, failover_ms(false)?, rate, cpu_us])
+}
+
+/// Returns the sorted ratios of writes per second on etcd to those on Raft, while both clusters run and take turns. Then
+/// etcd's own use of the cores and the disk burdens both alike. On machines of its own, it would burden neither.
+async fn side_by_side(binary: &Path, node_args: NodeArgs) -> anyhow::Result<Vec<f64>> {
+    let (mut subjects, mut loads) = (Vec::new(), Vec::new());
+    for control_plane in [ControlPlane::Raft, ControlPlane::Etcd] {
+        let node_args = NodeArgs {
+            control_plane,
+            ..node_args
+        };
+        let mut subject = Box::pin(Subject::form(binary, node_args, 3, false)).await?;
+        subject.lines.close();
+        let writes = record_writes(&subject, WRITERS)?;
+        block_in_place(|| writes.run(WARM_UP))?;
+        subjects.push(subject);
+        loads.push(writes);
+    }
+    let mut ratios = Vec::new();
+    for turn in 0..TURNS {
+        let mut rates = [0.0; 2];
+        for at in [turn % 2, 1 - turn % 2] {
+            rates[at] = block_in_place(|| loads[at].run(TURN))?.per_second;
+        }
+        ratios.push(rates[1] / rates[0]);
+    }
+    for subject in &mut subjects {
+        subject.cluster.check_alive()?;
+    }
+    ratios.sort_unstable_by(f64::total_cmp);
+    Ok(ratios)
 }
 
 /// Prints the medians, and the ratios of each variant to the baseline of the same round. Returns the same as JSON.
