@@ -81,8 +81,9 @@ impl HashAlgorithm {
         self.hash_key(key)
     }
 
-    // Takes a reference, so that a lookup does not copy the space of a `CustomHash`.
-    #[inline]
+    // Takes a reference, so that a lookup does not copy the space of a `CustomHash`. With a mere hint, the compiler
+    // leaves a call in every lookup.
+    #[inline(always)]
     fn hash_key(&self, key: &[u8]) -> u64 {
         match self {
             Self::Xxh3_64 => xxh3_64(key),
