@@ -456,6 +456,18 @@ impl Partitioner {
     #[must_use]
     #[inline]
     pub fn partition(&self, key: &[u8]) -> PartitionId {
+        // All algorithms together are too large to be inlined into a lookup, the default alone is not.
+        match (&self.config.algorithm, self.config.key_groups) {
+            (HashAlgorithm::Xxh3_64, false) => {
+                let reduction = HashAlgorithm::Xxh3_64.reduction();
+                reduction.apply(xxh3_64(key), self.count)
+            }
+            _ => self.partition_by_any_algorithm(key),
+        }
+    }
+
+    #[inline(never)]
+    fn partition_by_any_algorithm(&self, key: &[u8]) -> PartitionId {
         let key = self.config.hashed(key);
         self.config.algorithm.partition(key, self.count)
     }
