@@ -12,9 +12,6 @@ use clusterkit_core::lease::{LockId, ProcessRecord};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-/// The file that a node locks in its data directory.
-pub(super) const LOCK_FILE: &str = "clusterkit.lock";
-
 /// How often, and how many times, the lock is tried: a wrapper script may exit a moment before the application.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 const LOCK_TRIES: usize = 50;
@@ -42,7 +39,7 @@ pub(super) async fn report(directory: &Path) {
 /// identity of the lock.
 async fn read_under_lock(directory: &Path) -> Option<(ProcessRecord, LockId)> {
     let boot = std::fs::read_to_string(LockId::BOOT_ID_PATH).ok()?;
-    let lock = File::open(directory.join(LOCK_FILE)).ok()?;
+    let lock = File::open(directory.join(ProcessRecord::LOCK_FILE)).ok()?;
     for _ in 0..LOCK_TRIES {
         // A node's lock is exclusive. On NFS, only a shared one works on a file that is open for reading.
         match lock.try_lock_shared() {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use clusterkit_core::lease::ProcessRecord;
 use clusterkit_http::input;
 use futures_util::stream::{self, StreamExt};
 use nix::sys::signal::{Signal, kill};
@@ -17,7 +18,7 @@ use nix::unistd::Pid;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 
-use super::death::{self, LOCK_FILE};
+use super::death;
 use crate::failure::{Answer, Failure};
 use crate::output::tell;
 
@@ -143,7 +144,7 @@ fn find_directories(pid: &str, found: &mut BTreeSet<PathBuf>) {
         entries.into_iter().flatten().flatten().map(|it| it.path())
     };
     let files = entries("fd").filter_map(|link| std::fs::read_link(link).ok());
-    let locks = files.filter(|file| file.file_name() == Some(OsStr::new(LOCK_FILE)));
+    let locks = files.filter(|file| file.file_name() == Some(OsStr::new(ProcessRecord::LOCK_FILE)));
     found.extend(locks.filter_map(|lock| lock.parent().map(Path::to_path_buf)));
     for thread in entries("task") {
         let children = std::fs::read_to_string(thread.join("children")).unwrap_or_default();

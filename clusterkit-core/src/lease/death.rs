@@ -26,6 +26,9 @@ impl ProcessRecord {
     /// The name of the record's file in the data directory.
     pub const FILE: &'static str = "clusterkit.process";
 
+    /// The name of the file that a process locks in its data directory.
+    pub const LOCK_FILE: &'static str = "clusterkit.lock";
+
     /// Returns the record of the process that holds `lock`, without peers.
     #[must_use]
     pub const fn new(lock: LockId, notice: DeathNotice) -> Self {

@@ -15,6 +15,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::lease::ProcessRecord;
 use clusterkit_core::planted;
 use redb::{
     Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageBackend,
@@ -33,9 +34,6 @@ pub const DATABASE_FILE: &str = "clusterkit.redb";
 
 /// The name of a new file until its database is complete.
 const NEW_FILE: &str = "clusterkit.redb.new";
-
-/// The name of the file that is locked while the storage is open.
-const LOCK_FILE: &str = "clusterkit.lock";
 
 /// The name and size of a file that only holds space. It is deleted when the disk is full, so that the node can still
 /// start and commit. The next start with enough space creates it again.
@@ -95,7 +93,7 @@ impl RedbStorage {
     /// - [`StorageError::Io`] for other errors of the system, such as a full disk.
     pub fn open_in(directory: Arc<dyn Directory>) -> Result<Self, StorageError> {
         let path = directory.path().join(DATABASE_FILE);
-        let lock = lock(&*directory, LOCK_FILE)?;
+        let lock = lock(&*directory, ProcessRecord::LOCK_FILE)?;
         let unusable = |source| StorageError::of_file(&path, source);
         let found = directory.open(DATABASE_FILE).map_err(unusable)?;
         let made = found.is_some();
