@@ -18,7 +18,8 @@ use clusterkit_core::node::NodeSpec;
 use clusterkit_core::planted;
 use clusterkit_core::security::Proof;
 use clusterkit_core::time::UnixMillis;
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join};
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
@@ -35,6 +36,7 @@ use crate::log::store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
 use crate::log::writer::Writer;
 use crate::member::shared::{Local, Raft};
 use crate::member::supervise::supervise;
+use crate::member::timers;
 use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
@@ -252,9 +254,11 @@ impl RaftControlPlane {
             headroom: tokio::sync::Mutex::default(),
         });
         let tasks = Tasks::default();
-        tasks.spawn(supervise(Arc::clone(&node), writer.clone()));
+        // One task for both, because they wake for each change of openraft's metrics.
+        let supervising = supervise(Arc::clone(&node), writer.clone());
+        tasks.spawn(join(supervising, compaction::compact(Arc::clone(&node))).map(drop));
+        tasks.spawn(timers::run(Arc::clone(&node)));
         tasks.spawn(Arc::clone(writer.monitor()).detect_stalls(storage));
-        tasks.spawn(compaction::compact(Arc::clone(&node)));
         tasks.spawn(divergence::audit(Arc::clone(&node)));
         tasks.spawn(membership::reconcile(Arc::clone(&node)));
         tasks.spawn(follow::follow(Arc::clone(&node)));

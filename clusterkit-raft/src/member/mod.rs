@@ -5,4 +5,5 @@ pub(crate) mod election;
 pub(crate) mod propose;
 pub(crate) mod shared;
 pub(crate) mod supervise;
+pub(crate) mod timers;
 pub(crate) mod view;

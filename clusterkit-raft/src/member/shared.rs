@@ -64,7 +64,8 @@ impl Local {
         self.heard().is_some()
     }
 
-    fn heard(&self) -> Option<Instant> {
+    /// Returns the time of the last message from a leader.
+    pub(crate) fn heard(&self) -> Option<Instant> {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -8,6 +8,7 @@
 mod cluster;
 mod conformance;
 mod disks;
+mod elections;
 mod failing;
 mod golden;
 mod lab;
