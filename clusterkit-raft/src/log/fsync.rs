@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::rt::clock;
@@ -33,6 +33,7 @@ type Observer = Box<dyn Fn(Duration) + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct FsyncMonitor {
     is_writing: AtomicBool,
+    begun: Notify,
     completed: AtomicU64,
     /// The number of slow writes in a row, and the time of the last warning.
     slow: Mutex<(u32, Option<Instant>)>,
@@ -44,6 +45,7 @@ impl FsyncMonitor {
     /// Records that a write begins. Pass the result to [`Self::end`].
     pub(crate) fn begin(&self) -> Instant {
         self.is_writing.store(true, Ordering::Relaxed);
+        self.begun.notify_one();
         clock::now()
     }
 
@@ -84,6 +86,9 @@ impl FsyncMonitor {
     pub(crate) async fn detect_stalls(self: Arc<Self>, storage: Arc<dyn Storage>) {
         let (mut known, mut ticks) = ((0, 0), 0);
         loop {
+            if !self.is_writing() && !self.is_stalled() {
+                self.begun.notified().await;
+            }
             tokio::time::sleep(TICK).await;
             let progress = (self.completed.load(Ordering::Relaxed), storage.progress());
             let hangs = std::mem::replace(&mut known, progress) == progress && self.is_writing();

@@ -74,8 +74,13 @@ pub(crate) async fn reconcile(local: Arc<Local>) {
         } else if has_low_term && let Err(error) = hand_over(&local, &[]).await {
             tracing::warn!(%error, "a node has a higher term, and the leadership transfer failed");
         }
-        tokio::time::sleep(CHECK_INTERVAL_MIN).await;
-        let _ = tokio::time::timeout(CHECK_INTERVAL_MAX, views.changed()).await;
+        let checked_at = clock::now();
+        if local.view.read(|view| view.leadership.is_leader) {
+            let _ = tokio::time::timeout(CHECK_INTERVAL_MAX, views.changed()).await;
+        } else {
+            let _ = views.changed().await;
+        }
+        tokio::time::sleep_until(checked_at + CHECK_INTERVAL_MIN).await;
     }
 }
 
