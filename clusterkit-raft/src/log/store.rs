@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -60,8 +60,8 @@ struct Log {
     last: Option<LogId>,
     cache: BTreeMap<u64, Cached>,
     cached_bytes: usize,
-    /// The size of every entry of the log, in bytes.
-    sizes: BTreeMap<u64, usize>,
+    /// The bytes of every entry of the log, as if all entries since the start had been written to one file.
+    offsets: BTreeMap<u64, Range<u64>>,
     /// Entries before this index are durable.
     durable_until: u64,
 }
@@ -78,7 +78,7 @@ impl LogStore {
         let bounds = storage.log_bounds()?;
         let next = purged.as_ref().map_or(0, |id| id.index() + 1);
         let mut last = purged;
-        let mut sizes = BTreeMap::new();
+        let mut log = Log::default();
         if let Some((first, end)) = bounds {
             if first > next {
                 return Err(StorageError::damaged(
@@ -99,7 +99,9 @@ impl LogStore {
                 let records = storage.read_log(from, end.saturating_add(1), READ_MAX_BYTES)?;
                 let Some(read) = records.last() else { break };
                 from = read.index + 1;
-                sizes.extend(records.iter().map(|it| (it.index, it.bytes.len())));
+                for record in &records {
+                    log.note_size(record.index, record.bytes.len());
+                }
             }
         }
         let log = Log {
@@ -108,8 +110,7 @@ impl LogStore {
             purged,
             durable_until: last.as_ref().map_or(0, |id| id.index() + 1),
             last,
-            sizes,
-            ..Log::default()
+            ..log
         };
         Ok(Self {
             shared: Arc::new(Shared {
@@ -156,17 +157,20 @@ impl LogStore {
 
     /// Returns the size of the entries from `index` on, in bytes.
     pub(crate) fn bytes_from(&self, index: u64) -> usize {
-        self.lock().sizes.range(index..).map(|(_, size)| size).sum()
+        let log = self.lock();
+        let first = log.offsets.range(index..).next();
+        let bytes = first.map_or(0, |(_, first)| log.end_offset() - first.start);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Returns the last entry to purge, so that at most `entries` and `bytes` remain of the log up to `index`.
     pub(crate) fn purge_point(&self, index: u64, entries: u64, bytes: usize) -> Option<u64> {
         let mut kept = 0;
         let log = self.lock();
-        let mut newest_first = log.sizes.range(..=index).rev();
-        let found = newest_first.find(|(at, size)| {
-            kept += **size;
-            kept > bytes || index - **at >= entries
+        let mut newest_first = log.offsets.range(..=index).rev();
+        let found = newest_first.find(|(at, offsets)| {
+            kept += offsets.end - offsets.start;
+            kept > bytes as u64 || index - **at >= entries
         });
         found.map(|(at, _)| *at)
     }
@@ -273,9 +277,19 @@ impl Log {
     fn insert(&mut self, entry: Entry, bytes: usize) {
         self.last = Some(entry.log_id());
         self.cached_bytes += bytes;
-        self.sizes.insert(entry.log_id().index(), bytes);
+        self.note_size(entry.log_id().index(), bytes);
         self.cache
             .insert(entry.log_id().index(), Cached { entry, bytes });
+    }
+
+    fn note_size(&mut self, index: u64, bytes: usize) {
+        let start = self.end_offset();
+        self.offsets.insert(index, start..start + bytes as u64);
+    }
+
+    fn end_offset(&self) -> u64 {
+        let last = self.offsets.last_key_value();
+        last.map_or(0, |(_, offsets)| offsets.end)
     }
 
     /// Drops durable entries from the front of the cache while it is over its limits.
@@ -293,7 +307,7 @@ impl Log {
 
     fn forget(&mut self, keep: impl Fn(u64) -> bool) {
         self.cache.retain(|index, _| keep(*index));
-        self.sizes.retain(|index, _| keep(*index));
+        self.offsets.retain(|index, _| keep(*index));
         self.cached_bytes = self.cache.values().map(|cached| cached.bytes).sum();
     }
 }

@@ -205,7 +205,6 @@ impl Storage for RedbStorage {
             {
                 let mut log = transaction.open_table(LOG)?;
                 let mut meta = transaction.open_table(META)?;
-                let mut snapshot = transaction.open_table(SNAPSHOT)?;
                 for op in batch {
                     match op {
                         WriteOp::Append(record) => {
@@ -219,6 +218,7 @@ impl Storage for RedbStorage {
                         }
                         WriteOp::SaveSnapshot(bytes) => {
                             let sealed = seal(text_seed(SNAPSHOT_KEY), bytes);
+                            let mut snapshot = transaction.open_table(SNAPSHOT)?;
                             snapshot.insert(SNAPSHOT_KEY, sealed.as_slice())?;
                         }
                     }
