@@ -14,6 +14,7 @@ use alloc::vec::Vec;
 
 use super::io::ANSWER_INTERVALS;
 use super::message::{Probe, Sighting};
+use super::pace::Urgency;
 use super::parts::Purpose;
 use super::{
     IDENTIFY_LIMIT, Member, NoReply, Participation, PeerReply, PeerRequest, Receiver, Time,
@@ -33,7 +34,9 @@ impl Member {
             return self.probing.due;
         }
         let interval = self.settings.timing.heartbeat;
-        self.probing.due = time.now + interval;
+        // With the next heartbeat, so that an idle node wakes once for both.
+        let left = self.reporting.pace.left(Urgency::None, time.now);
+        self.probing.due = time.now + if left.is_zero() { interval } else { left };
         let asked_at = time.now;
         for target in self.targets(time.now) {
             if !self.probing.waiting.insert(target) {

@@ -286,6 +286,20 @@ fn a_lost_report_does_not_delay_the_next_one_and_few_wait_for_an_answer() {
 }
 
 #[test]
+fn an_idle_node_sends_its_probes_together_with_its_heartbeat() {
+    let mut node = Node::announced();
+    node.wait(INTERVAL / 3);
+    // The news of another term moves the heartbeats.
+    assert_eq!(reports(&node.see(RaftId::BOOTSTRAP, 2)).len(), 1);
+    node.wait(INTERVAL - INTERVAL / 3);
+    node.wait(INTERVAL / 3);
+    for _ in 0..3 {
+        assert_eq!(node.member.probing.due, node.now + INTERVAL);
+        assert_eq!(reports(&node.wait(INTERVAL)).len(), 1);
+    }
+}
+
+#[test]
 fn a_grant_for_an_answered_report_makes_the_lease_live() {
     let mut node = Node::announced();
     let ticket = reports(&node.wait(INTERVAL))[0];
