@@ -1,5 +1,5 @@
-//! The tasks of this crate: the accept loop of a server, and one task for each connection that it accepts or that
-//! speaks HTTP/2 as a client.
+//! The tasks of this crate: the accept loop of a server, one task for each connection that it accepts, and those of
+//! connections that outlive a request.
 //!
 //! The loop owns its connections and the server owns the loop, so each task ends with its owner.
 
@@ -9,21 +9,42 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use server::accept;
 
 /// A task that ends with its owner.
-pub(crate) struct OwnedTask(
+#[derive(Debug)]
+pub(crate) struct OwnedTask<T = ()>(
     #[cfg_attr(
         not(feature = "server"),
         allow(dead_code, reason = "dropping it aborts the task")
     )]
-    AbortOnDropHandle<()>,
+    AbortOnDropHandle<T>,
 );
 
-impl OwnedTask {
+impl<T: Send + 'static> OwnedTask<T> {
     #[allow(
         clippy::disallowed_methods,
         reason = "this is the file that spawns, and the handle is owned by the caller"
     )]
-    pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
+    pub(crate) fn spawn(task: impl Future<Output = T> + Send + 'static) -> Self {
         Self(AbortOnDropHandle::new(tokio::spawn(task)))
+    }
+
+    /// Spawns `task` on another runtime.
+    #[cfg(feature = "tower")]
+    pub(crate) fn spawn_on(
+        runtime: &tokio::runtime::Handle,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Self {
+        Self(AbortOnDropHandle::new(runtime.spawn(task)))
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.is_finished()
+    }
+
+    /// Waits for the output. Returns `None` if the task has panicked, or its runtime has ended.
+    #[cfg(feature = "server")]
+    pub(crate) async fn join(self) -> Option<T> {
+        self.0.await.ok()
     }
 }
 

@@ -22,6 +22,7 @@ pub use custom::{CustomTransport, FramedTransport};
 pub use grpc::GrpcTransport;
 pub use http1::HttpTransport;
 pub use inbox::Inbox;
+pub(crate) use linked::uses_link;
 pub(crate) use rpc::{PEER_PATH, SNAPSHOT_MAX_BYTES};
 
 /// How a node sends RPCs to other nodes.

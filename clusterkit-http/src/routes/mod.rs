@@ -49,7 +49,7 @@ use crate::clock;
 #[cfg(feature = "grpc")]
 use crate::grpc::{codec, method::PEER_SERVICE, method::Rpc, response};
 use crate::server::{EXEMPT_BODY_BYTES, Handler, Request, Response};
-use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES};
+use crate::transport::{PEER_PATH, SNAPSHOT_MAX_BYTES, uses_link};
 use crate::{Durations, Method, headers, input, trace};
 use endpoint::Endpoint;
 #[cfg(feature = "openapi")]
@@ -574,7 +574,7 @@ impl Handler for ClusterApi {
 
     fn takes_link(&self, head: &Request) -> bool {
         let endpoint = Endpoint::resolve(head.path());
-        matches!(endpoint, Ok(Some(Endpoint::Peer(RpcKind::Program))))
+        matches!(endpoint, Ok(Some(Endpoint::Peer(kind))) if uses_link(kind))
     }
 
     fn refuse(&self, status: u16, message: &str) -> Response {

@@ -115,7 +115,7 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, request: Request) -> Response;
 
     /// Returns whether the caller may repeat the request `head` with other bodies, without sending its head again.
-    /// Nodes do that for application messages. Each repetition goes through [`Self::accept`]; its response loses its
+    /// Nodes do that for frequent requests. Each repetition goes through [`Self::accept`]; its response loses its
     /// headers.
     fn takes_link(&self, head: &Request) -> bool {
         let _ = head;

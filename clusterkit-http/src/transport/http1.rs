@@ -8,7 +8,7 @@ use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use tokio::time::timeout;
 
-use super::linked::Links;
+use super::linked::{Links, uses_link};
 use super::rpc::{self, Identity, REQUEST_TIMEOUT, failure, refusal};
 use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::net::{Network, TcpNetwork};
@@ -23,7 +23,7 @@ pub struct HttpTransport {
     forwarded: HttpClient,
     /// For application messages, which may be large and frequent.
     application: HttpClient,
-    /// The fast path for most application messages.
+    /// The fast path for the frequent kinds of requests.
     links: Arc<Links>,
     identity: Identity,
 }
@@ -100,9 +100,10 @@ impl HttpTransport {
         body: Bytes,
     ) -> Result<HttpResponse, HttpError> {
         let client = self.client(kind);
-        if kind == RpcKind::Program {
+        if uses_link(kind) {
             let head = || self.request(to, kind, Bytes::new());
-            let sent = timeout(REQUEST_TIMEOUT, self.links.send(client, to, head, &body)).await;
+            let sending = self.links.send(client, (to, kind), head, &body);
+            let sent = timeout(REQUEST_TIMEOUT, sending).await;
             let timed_out = |_| HttpError::Timeout {
                 address: to.address.clone(),
                 after: REQUEST_TIMEOUT,

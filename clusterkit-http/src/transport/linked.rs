@@ -1,7 +1,8 @@
-//! [`Links`]: at most one [`Link`] to each member, for application messages.
+//! [`Links`]: at most one [`Link`] to each member for each frequent kind of request.
 //!
-//! A link is only a fast path. A message is sent as an ordinary request if the link is busy, or if the member accepts
-//! none: it may run an older build, or be behind a proxy.
+//! A link is only a fast path. It opens in the background, so that no heartbeat waits for a handshake. A message is sent
+//! as an ordinary request until then, while the link is busy, and if the member accepts none: it may run an older build,
+//! or be behind a proxy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::id::RaftId;
-use clusterkit_raft::transport::PeerAddress;
+use clusterkit_raft::transport::{PeerAddress, RpcKind};
 use futures_util::FutureExt;
 use hyper::HeaderMap;
 use tokio::time::Instant;
@@ -17,34 +18,114 @@ use tokio::time::Instant;
 use crate::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::clock;
 use crate::link::{Link, PROTOCOL};
+use crate::tasks::OwnedTask;
 
 /// Backoff before a member that has refused a link is asked again.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The number of ordinary requests before a link is opened. A short contact is not worth another connection.
+const REQUESTS_BEFORE_LINK: u8 = 8;
 
 /// The largest message on a link, in bytes. For larger ones the HTTP overhead is negligible, and HTTP reports why it
 /// rejects them.
 const MESSAGE_MAX_BYTES: usize = 4 << 20;
 
+/// Returns whether requests of this kind use links.
+pub(crate) const fn uses_link(kind: RpcKind) -> bool {
+    matches!(
+        kind,
+        RpcKind::Append | RpcKind::Heartbeat | RpcKind::Probe | RpcKind::Program
+    )
+}
+
+type Slots = BTreeMap<(RaftId, &'static str), Arc<LinkSlot>>;
+
 #[derive(Debug, Default)]
-pub(super) struct Links(Mutex<BTreeMap<RaftId, Arc<LinkSlot>>>);
+pub(super) struct Links(Mutex<Slots>);
 
 /// The slot for the link to one address. A message holds the lock until its response arrives.
 #[derive(Debug)]
 struct LinkSlot {
     address: String,
-    cached: tokio::sync::Mutex<Option<Cached>>,
+    state: tokio::sync::Mutex<Cached>,
 }
 
-/// The link state between two messages.
+/// The state between two messages.
 #[derive(Debug)]
 struct Cached {
-    /// `None`: the member has refused a link.
-    link: Option<Link>,
+    state: State,
+    /// When the state becomes [`State::CLOSED`].
     until: Instant,
+    /// When a message is sent as a request, to keep a pooled connection open. A pre-vote has no time for a handshake.
+    request_due: Instant,
+}
+
+#[derive(Debug)]
+enum State {
+    /// With the number of messages so far.
+    Closed(u8),
+    Opening(OwnedTask<Result<Option<Link>, HttpError>>),
+    Open(Link),
+    Refused,
+}
+
+impl State {
+    const CLOSED: Self = Self::Closed(0);
+}
+
+impl Cached {
+    fn set(&mut self, state: State, valid_for: Duration) {
+        (self.state, self.until) = (state, clock::deadline(valid_for));
+    }
+
+    /// Takes the link for one message. Opens one with the request `head` when that is due.
+    async fn take(
+        &mut self,
+        client: &HttpClient,
+        address: &str,
+        head: impl FnOnce() -> HttpRequest,
+    ) -> Option<Link> {
+        let (now, idle_timeout) = (clock::now(), client.limits().idle_timeout);
+        if self.until <= now {
+            self.set(State::CLOSED, idle_timeout);
+        }
+        if self.request_due <= now {
+            self.request_due = clock::deadline(idle_timeout / 2);
+            return None;
+        }
+        let mut link = match std::mem::replace(&mut self.state, State::CLOSED) {
+            State::Open(link) => link,
+            State::Opening(task) if task.is_finished() => {
+                // A member that cannot be reached has refused nothing.
+                let link = task.join().await?.ok()?;
+                // The backoff stays in force unless the first message gets a response: a proxy may let a link hang.
+                self.set(State::Refused, REFUSED_BACKOFF);
+                link?
+            }
+            State::Closed(REQUESTS_BEFORE_LINK) => {
+                let (client, address, head) = (client.clone(), address.to_owned(), head());
+                let task = OwnedTask::spawn(async move {
+                    let upgraded = client.upgrade(&address, head, PROTOCOL).await?;
+                    Ok(upgraded.map(Link::new))
+                });
+                self.set(State::Opening(task), idle_timeout);
+                return None;
+            }
+            State::Closed(messages) => {
+                self.state = State::Closed(messages + 1);
+                return None;
+            }
+            state @ (State::Opening(_) | State::Refused) => {
+                self.state = state;
+                return None;
+            }
+        };
+        link.broken().now_or_never().is_none().then_some(link)
+    }
 }
 
 impl Links {
-    fn slots(&self) -> MutexGuard<'_, BTreeMap<RaftId, Arc<LinkSlot>>> {
+    fn slots(&self) -> MutexGuard<'_, Slots> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -53,21 +134,24 @@ impl Links {
         self.slots().retain(|_, slot| !matches(&slot.address));
     }
 
-    fn slot(&self, member: RaftId, address: &str, now: Instant) -> Arc<LinkSlot> {
-        let mut slots = self.slots();
-        if let Some(slot) = slots.get(&member).filter(|it| it.address == address) {
+    fn slot(&self, member: RaftId, kind: RpcKind, address: &str) -> Arc<LinkSlot> {
+        let (mut slots, key) = (self.slots(), (member, kind.as_str()));
+        if let Some(slot) = slots.get(&key).filter(|it| it.address == address) {
             return Arc::clone(slot);
         }
         // Close the expired links whenever a new slot is created.
-        slots.retain(|_, slot| match slot.cached.try_lock() {
-            Ok(cached) => cached.as_ref().is_some_and(|cached| now < cached.until),
-            Err(_) => true,
-        });
+        let now = clock::now();
+        slots.retain(|_, slot| slot.state.try_lock().map_or(true, |it| now < it.until));
+        let cached = Cached {
+            state: State::CLOSED,
+            until: now,
+            request_due: now,
+        };
         let slot = Arc::new(LinkSlot {
             address: address.to_owned(),
-            cached: tokio::sync::Mutex::default(),
+            state: cached.into(),
         });
-        slots.insert(member, Arc::clone(&slot));
+        slots.insert(key, Arc::clone(&slot));
         slot
     }
 
@@ -79,41 +163,29 @@ impl Links {
     pub(super) async fn send(
         &self,
         client: &HttpClient,
-        to: &PeerAddress,
+        (to, kind): (&PeerAddress, RpcKind),
         head: impl FnOnce() -> HttpRequest,
         message: &[u8],
     ) -> Result<Option<HttpResponse>, HttpError> {
         let Some(member) = to.raft_id.filter(|_| message.len() <= MESSAGE_MAX_BYTES) else {
             return Ok(None);
         };
-        let (address, now) = (&to.address, clock::now());
-        let slot = self.slot(member, address, now);
-        let Ok(mut cached) = slot.cached.try_lock() else {
+        let slot = self.slot(member, kind, &to.address);
+        let Ok(mut cached) = slot.state.try_lock() else {
             return Ok(None);
         };
-        cached.take_if(|cached| cached.until <= now);
-        if cached.as_ref().is_some_and(|cached| cached.link.is_none()) {
-            return Ok(None);
-        }
-        let mut link = cached.take().and_then(|cached| cached.link);
-        link.take_if(|link| link.broken().now_or_never().is_some());
-        if link.is_none() {
-            // The backoff stays in force unless the first message gets a response: a proxy may let a link hang.
-            let until = clock::deadline(REFUSED_BACKOFF);
-            *cached = Some(Cached { link: None, until });
-            let upgraded = Box::pin(client.upgrade(address, head(), PROTOCOL)).await;
-            // A member that cannot be reached has refused nothing.
-            link = upgraded.inspect_err(|_| *cached = None)?.map(Link::new);
-        }
-        let Some(open) = &mut link else {
+        let Some(mut link) = cached.take(client, &to.address, head).await else {
             return Ok(None);
         };
         let limits = client.limits();
-        let response = exchange(open, message, limits.response_bytes).await;
-        let response = response.map_err(|error| HttpError::interrupted(address, error))?;
+        let response = exchange(&mut link, message, limits.response_bytes).await;
+        let response = response.map_err(|error| HttpError::interrupted(&to.address, error))?;
         // The server may close the link after a refusal.
-        let until = clock::deadline(limits.idle_timeout);
-        *cached = response.is_success().then_some(Cached { link, until });
+        let state = match response.is_success() {
+            true => State::Open(link),
+            false => State::CLOSED,
+        };
+        cached.set(state, limits.idle_timeout);
         Ok(Some(response))
     }
 }

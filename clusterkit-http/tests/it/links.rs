@@ -1,6 +1,7 @@
-//! Tests the links on which members send application messages.
+//! Tests the links on which members send their frequent requests.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::fake::{CLUSTER, Cluster};
 
@@ -26,6 +28,8 @@ struct Member {
     refuses: AtomicBool,
     /// For each message: the port of its link, if it came on one.
     ways: Mutex<Vec<Option<u16>>>,
+    /// The number of requests for a link.
+    upgrades: AtomicUsize,
     entered: Notify,
     release: Notify,
 }
@@ -40,6 +44,7 @@ impl Handler for Member {
     }
 
     fn takes_link(&self, _head: &Request) -> bool {
+        self.upgrades.fetch_add(1, Ordering::SeqCst);
         !self.is_old
     }
 
@@ -48,7 +53,7 @@ impl Handler for Member {
         let way = request.header("upgrade").map(|_| port);
         self.ways.lock().unwrap().push(way);
         assert_ne!(request.body(), "panic", "the test asks for it");
-        if request.body() == "wait" {
+        if request.body() == "wait" || (request.body() == "wait on a link" && way.is_some()) {
             self.entered.notify_one();
             self.release.notified().await;
         }
@@ -79,10 +84,26 @@ impl Pair {
     }
 
     async fn echo(&self, message: impl Into<Bytes>) -> Result<(), TransportError> {
-        let (kind, message) = (RpcKind::Program, message.into());
+        self.send(RpcKind::Program, message.into()).await
+    }
+
+    async fn send(&self, kind: RpcKind, message: Bytes) -> Result<(), TransportError> {
         let answer = self.transport.send(&self.to, kind, message.clone()).await?;
         assert!(answer == message, "the answer belongs to another message");
         Ok(())
+    }
+
+    /// Sends messages until one travels on a link. Returns its port, and forgets the ways so far.
+    async fn open_link(&self, kind: RpcKind) -> u16 {
+        let opening = async {
+            loop {
+                self.send(kind, Bytes::from("hello")).await.unwrap();
+                if let Some(port) = self.member.ways.lock().unwrap().drain(..).flatten().last() {
+                    return port;
+                }
+            }
+        };
+        timeout(LIMIT, opening).await.unwrap()
     }
 
     async fn give_up(&self) {
@@ -100,25 +121,58 @@ impl Pair {
 #[tokio::test]
 async fn messages_share_one_link_except_the_very_long() {
     let (pair, server) = Pair::start(false).await;
+    let link = Some(pair.open_link(RpcKind::Program).await);
     for size in [0, 1, 70_000, 5 << 20, 3 << 20] {
         pair.echo(vec![9; size]).await.unwrap();
     }
-    let link = Some(pair.ways()[0].unwrap());
     assert_eq!(pair.ways(), [link, link, link, None, link]);
     assert!(server.shutdown(LIMIT).await, "a link delays no stop");
 }
 
 #[tokio::test]
+async fn each_frequent_kind_has_its_own_link_and_a_short_contact_has_none() {
+    let (pair, _server) = Pair::start(false).await;
+    for kind in [RpcKind::Vote; 50].into_iter().chain([RpcKind::Probe; 5]) {
+        pair.send(kind, Bytes::new()).await.unwrap();
+    }
+    assert_eq!(pair.member.upgrades.load(Ordering::SeqCst), 0);
+    let mut ports = BTreeSet::new();
+    for kind in [RpcKind::Append, RpcKind::Heartbeat, RpcKind::Probe] {
+        assert!(ports.insert(pair.open_link(kind).await));
+    }
+}
+
+#[tokio::test]
+async fn a_link_keeps_a_pooled_connection_open_for_elections() {
+    let (mut pair, _server) = Pair::start(false).await;
+    let mut limits = ClientLimits::default();
+    limits.idle_timeout = Duration::from_secs(2);
+    pair.transport = HttpTransport::new(&limits);
+    pair.open_link(RpcKind::Probe).await;
+    let probing = async {
+        while pair.member.ways.lock().unwrap().pop() != Some(None) {
+            pair.send(RpcKind::Probe, Bytes::new()).await.unwrap();
+        }
+    };
+    timeout(LIMIT, probing).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_member_that_refuses_a_link_is_asked_once_and_gets_requests() {
     let (pair, _server) = Pair::start(true).await;
-    pair.echo("one").await.unwrap();
-    pair.echo("two").await.unwrap();
-    assert!(matches!(pair.ways()[..], [Some(_), None, None]));
+    while pair.member.upgrades.load(Ordering::SeqCst) == 0 {
+        pair.echo("before").await.unwrap();
+    }
+    for _ in 0..50 {
+        pair.echo("after").await.unwrap();
+    }
+    assert_eq!(pair.ways().into_iter().flatten().count(), 1);
 }
 
 #[tokio::test]
 async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops() {
     let (pair, server) = Pair::start(false).await;
+    pair.open_link(RpcKind::Program).await;
     let beside = async {
         pair.member.entered.notified().await;
         pair.echo("quick").await.unwrap();
@@ -132,24 +186,30 @@ async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops()
 #[tokio::test]
 async fn a_cancelled_message_ends_its_link_and_its_handler() {
     let (pair, server) = Pair::start(false).await;
-    pair.echo("first").await.unwrap();
+    let first = pair.open_link(RpcKind::Program).await;
     pair.give_up().await;
-    pair.echo("next").await.unwrap();
-    assert!(matches!(pair.ways()[..], [_, Some(one), Some(two)] if one != two));
+    assert_eq!(pair.member.ways.lock().unwrap().pop(), Some(Some(first)));
+    assert_ne!(pair.open_link(RpcKind::Program).await, first);
     assert!(server.shutdown(LIMIT).await, "the handler still waits");
 }
 
 #[tokio::test]
 async fn messages_go_as_requests_after_a_link_that_never_answered() {
     let (pair, _server) = Pair::start(false).await;
-    pair.give_up().await;
-    pair.echo("next").await.unwrap();
-    assert!(matches!(pair.ways()[..], [Some(_), None]));
+    tokio::select! {
+        () = async { loop { pair.echo("wait on a link").await.unwrap() } } => {}
+        () = pair.member.entered.notified() => {}
+    }
+    for _ in 0..50 {
+        pair.echo("next").await.unwrap();
+    }
+    assert_eq!(pair.ways().into_iter().flatten().count(), 1);
 }
 
 #[tokio::test]
 async fn each_message_on_a_link_is_authorised_and_a_panic_fails_only_one() {
     let (pair, _server) = Pair::start(false).await;
+    pair.open_link(RpcKind::Program).await;
     let error = pair.echo("panic").await.unwrap_err().to_string();
     assert!(error.contains("status 500"), "{error}");
     pair.echo("one").await.unwrap();
