@@ -40,7 +40,7 @@ use clusterkit_core::id::{Epoch, LogIndex, NodeId, RaftId};
 use clusterkit_core::placement::NodeShare;
 use clusterkit_raft::transport::RpcKind;
 use tokio::sync::Semaphore;
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, Span};
 
 use crate::api::{LeaderHint, Problem, ProblemCode};
@@ -245,9 +245,6 @@ impl ClusterApi {
     }
 
     async fn route(&self, request: &Request) -> RouteResult {
-        if let Some(application) = self.application(request.path()) {
-            return Ok(application.handle(request.clone()).await);
-        }
         let Some(endpoint) = self.endpoint(request.path())? else {
             if let Some(redirect) = ui::redirect_root(request.path()) {
                 return Ok(redirect);
@@ -429,6 +426,19 @@ impl ClusterApi {
             .header("allow", allowed)
     }
 
+    /// Counts the response to a request that was handled from `begun_at` on, and records its duration.
+    fn record(&self, endpoint: &str, status: u16, begun_at: Instant) {
+        self.count(status);
+        let class = match status {
+            ..300 => "2xx",
+            300..400 => "3xx",
+            400..500 => "4xx",
+            500.. => "5xx",
+        };
+        let labels = [("endpoint", endpoint), ("status", class)];
+        self.durations.record(&labels, begun_at.elapsed());
+    }
+
     /// Counts a response. A failed gRPC call counts with the HTTP status of its problem.
     fn count(&self, status: u16) {
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -476,9 +486,9 @@ fn leader_hint(view: &View) -> Option<LeaderHint> {
 /// Waits until [`CLOSING_GRACE`] after shutdown has begun, and returns the error for `request`. This node no longer
 /// receives Raft entries, so a request that waits for one would only delay the shutdown.
 ///
-/// Peer and application requests wait for no entry. They get until the server's own shutdown timeout.
-async fn abort_on_shutdown(request: &Request, is_application: bool, only_reads: bool) -> Problem {
-    if is_application || is_peer_path(request.path()) {
+/// Peer requests wait for no entry. They get until the server's own shutdown timeout.
+async fn abort_on_shutdown(request: &Request, only_reads: bool) -> Problem {
+    if is_peer_path(request.path()) {
         return pending().await;
     }
     request.closing().closed().await;
@@ -528,6 +538,13 @@ impl Handler for ClusterApi {
 
     async fn handle(&self, request: Request) -> Response {
         let begun_at = clock::now();
+        if let Some(application) = self.application(request.path()) {
+            let span = tracing::info_span!("request", endpoint = APPLICATION_LABEL);
+            trace::adopt(&span, &request.headers);
+            let response = application.handle(request).instrument(span).await;
+            self.record(APPLICATION_LABEL, response.status(), begun_at);
+            return response;
+        }
         let found = self.endpoint(request.path());
         let only_reads = matches!(&found, Ok(Some(it)) if it.only_reads(request.method()));
         // Peers know each other already, and unauthenticated callers need not learn node ids.
@@ -535,7 +552,6 @@ impl Handler for ClusterApi {
             if matches!(Requirement::of(endpoint, request.method()), Requirement::Client(_)));
         let endpoint = match found {
             Ok(Some(endpoint)) => endpoint.name(),
-            Ok(None) if self.application(request.path()).is_some() => APPLICATION_LABEL,
             _ => "none",
         };
         // Peer messages are too frequent to trace, and no client waits for them.
@@ -544,28 +560,20 @@ impl Handler for ClusterApi {
             false => tracing::info_span!("request", endpoint),
         };
         trace::adopt(&span, &request.headers);
-        let is_application = endpoint == APPLICATION_LABEL;
         let result = async {
             tokio::select! {
                 biased;
                 result = self.route(&request) => result,
-                problem = abort_on_shutdown(&request, is_application, only_reads) => Err(problem),
+                problem = abort_on_shutdown(&request, only_reads) => Err(problem),
             }
         };
-        let result = result.instrument(span).await;
+        // The box keeps the future of an application's request small.
+        let result = Box::pin(result).instrument(span).await;
         let (status, response) = match result {
             Ok(response) => (response.status(), response),
             Err(problem) => (problem.status(), self.problem_response(&request, problem)),
         };
-        self.count(status);
-        let class = match status {
-            ..300 => "2xx",
-            300..400 => "3xx",
-            400..500 => "4xx",
-            500.. => "5xx",
-        };
-        let labels = [("endpoint", endpoint), ("status", class)];
-        self.durations.record(&labels, begun_at.elapsed());
+        self.record(endpoint, status, begun_at);
         match is_named {
             true => response.header(headers::NODE, self.backend.info().id.as_str()),
             false => response,
