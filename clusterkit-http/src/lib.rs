@@ -27,6 +27,8 @@ mod method;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod metrics;
+#[cfg(feature = "tower")]
+mod mux;
 pub mod net;
 pub mod query;
 #[cfg(feature = "server")]

@@ -6,6 +6,7 @@
 
 mod ending;
 mod fields;
+mod multiplexed;
 #[doc(hidden)]
 pub mod proxy;
 mod upload;

@@ -122,6 +122,12 @@ pub trait Handler: Send + Sync + 'static {
         false
     }
 
+    /// Returns the runtime that serves the multiplexed connections of forwarding nodes, if this handler takes them.
+    #[doc(hidden)]
+    fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
+
     /// Creates the response for a request that the server itself refuses, for example with status 413 or 408.
     fn refuse(&self, status: u16, message: &str) -> Response {
         Response::text(status, format!("{message}\n"))

@@ -1,6 +1,8 @@
 //! Serves connections: converts hyper's requests and responses, and enforces the limits.
 
 mod linked;
+#[cfg(feature = "tower")]
+mod multiplexed;
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +17,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue, UPGRADE};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{StatusCode, Version};
@@ -34,7 +36,7 @@ use super::stall::StallGuard;
 use super::tunnel::Tunnel;
 use super::usage::{InFlight, TrackedBody, Usage};
 use crate::Method;
-use crate::headers::UNSEEN;
+use crate::headers::{FORWARDED, UNSEEN};
 use crate::link;
 use crate::net::{Arrival, Caller};
 use linked::PendingLink;
@@ -66,6 +68,8 @@ struct Shared {
     budget: Budget,
     /// A logical clock that counts requests, to find the longest-idle connection.
     clock: Arc<AtomicU64>,
+    #[cfg(feature = "tower")]
+    parked: multiplexed::Parked,
 }
 
 /// What the requests of one connection share.
@@ -80,6 +84,9 @@ enum Upgrade {
     Link(Box<PendingLink>),
     #[cfg(feature = "tower")]
     Tunnel(Tunnel),
+    /// With the runtime that serves it.
+    #[cfg(feature = "tower")]
+    Multiplexed(hyper::upgrade::OnUpgrade, tokio::runtime::Handle),
 }
 
 impl ConnectionState {
@@ -107,6 +114,8 @@ impl Service {
                 closing,
                 http,
                 clock: Arc::default(),
+                #[cfg(feature = "tower")]
+                parked: multiplexed::Parked::default(),
             }),
         }
     }
@@ -234,6 +243,14 @@ impl Service {
                     () = ending.cancelled().then(goodbye) => {}
                 }
             }
+            #[cfg(feature = "tower")]
+            Some(Upgrade::Multiplexed(upgrade, runtime)) => {
+                let serving = multiplexed::serve(self.shared, upgrade, state.caller.clone(), usage);
+                let task = crate::tasks::OwnedTask::spawn_on(&runtime, serving);
+                if let Some(Err(error)) = task.join().await {
+                    tracing::trace!(%address, %error, "a multiplexed connection ended");
+                }
+            }
             None => {}
         }
     }
@@ -261,6 +278,13 @@ impl Shared {
         state: &ConnectionState,
         in_flight: &mut InFlight,
     ) -> hyper::Response<ResponseBody> {
+        #[cfg(feature = "tower")]
+        if let Some(parked) = self.parked.take(&request, &state.caller)
+            && in_flight.admit(super::RequestClass::Client)
+        {
+            in_flight.begin();
+            return parked;
+        }
         let method = Method::from_hyper(request.method());
         // After a panic, this request still gets a response, and other requests continue.
         let result = AssertUnwindSafe(self.dispatch(method, request, state, in_flight))
@@ -293,6 +317,31 @@ impl Shared {
         self.handler.refuse_body(head, 413, &message)
     }
 
+    /// Accepts the upgrade to one of the protocols between nodes, if `head` asks for it.
+    #[cfg_attr(
+        not(feature = "tower"),
+        allow(unused_variables, reason = "only forwarding needs it")
+    )]
+    fn upgrade(&self, head: &mut Request, in_flight: &InFlight) -> Option<(Upgrade, &'static str)> {
+        let protocol = head.headers.get(UPGRADE)?;
+        // Through a forwarding node, a client would send requests of its own choice with that node's key.
+        if head.headers.contains_key(FORWARDED) {
+            return None;
+        }
+        if protocol == link::PROTOCOL && self.handler.takes_link(head) {
+            let (upgrade, head) = (head.upgrade.take()?, head.clone());
+            let pending = Box::new(PendingLink { head, upgrade });
+            return Some((Upgrade::Link(pending), link::PROTOCOL));
+        }
+        #[cfg(feature = "tower")]
+        if protocol == crate::mux::PROTOCOL && in_flight.admit(super::RequestClass::Client) {
+            let runtime = self.handler.multiplexes_on()?;
+            let upgrade = Upgrade::Multiplexed(head.upgrade.take()?, runtime);
+            return Some((upgrade, crate::mux::PROTOCOL));
+        }
+        None
+    }
+
     async fn dispatch(
         &self,
         method: Method,
@@ -323,14 +372,11 @@ impl Shared {
             }
         };
         if incoming.is_end_stream()
-            && request.header("upgrade") == Some(link::PROTOCOL)
-            && self.handler.takes_link(&request)
-            && let Some(upgrade) = request.upgrade.take()
+            && let Some((upgrade, protocol)) = self.upgrade(&mut request, in_flight)
         {
-            let head = request;
-            *state.upgrade() = Some(Upgrade::Link(Box::new(PendingLink { head, upgrade })));
+            *state.upgrade() = Some(upgrade);
             let response = Response::empty(101).header("connection", "upgrade");
-            return response.header("upgrade", link::PROTOCOL);
+            return response.header("upgrade", protocol);
         }
         // A body that announces more than the limit is refused below, like any other.
         if is_streamed && incoming.size_hint().lower() <= limit as u64 {

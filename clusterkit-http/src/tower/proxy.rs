@@ -1,9 +1,9 @@
 //! [`Proxy`]: forwards a request to another node over HTTP/1.1, with its streams and its upgrade. `OwnerLayer` in the
 //! crate `clusterkit` chooses the node, and decides when a stream ends.
 //!
-//! Each exchange has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other.
-//! Small exchanges share a bounded pool for each address. A stream takes a stream slot instead, so that it cannot starve
-//! them.
+//! A stream has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other. Small
+//! exchanges share a bounded pool for each address, and under load one connection (`multiplexed.rs`). A stream takes a
+//! stream slot instead, so that it cannot starve them.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
 pub use super::ending::{until, without_errors};
+use super::multiplexed::{Call, Muxes, Outcome};
 use super::upload::{SMALL_BYTES, Upload};
 use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc};
 use crate::api::{Problem, ProblemCode};
@@ -36,13 +37,16 @@ use crate::client::{ClientLimits, Download, HttpClient, HttpError};
 use crate::net::{Caller, Network, Proof};
 pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
-use crate::{clock, headers, trace};
+use crate::{clock, headers, mux, trace};
 
 /// The time from the end of a request to the head of its response, or to the end of a small response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of stream slots.
 const STREAMS_MAX: usize = 8_192;
+
+/// The number of concurrent small exchanges with one node from which on they are multiplexed. Fewer gain nothing.
+const MULTIPLEX_FROM: usize = 4;
 
 const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth of its open-file limit (ulimit -n)";
 
@@ -68,6 +72,7 @@ impl StreamSlots {
 pub struct Proxy {
     client: HttpClient,
     slots: StreamSlots,
+    muxes: Option<Arc<Muxes>>,
 }
 
 /// A request that is ready to be forwarded, perhaps several times.
@@ -140,7 +145,18 @@ impl Proxy {
             limits.connections_per_address = limits.connections_per_address.min(files / 16);
         }
         let client = HttpClient::over(network, limits);
-        Self { client, slots }
+        Self {
+            client,
+            slots,
+            muxes: None,
+        }
+    }
+
+    /// Multiplexes small requests under load. Only for requests to cluster ports.
+    #[must_use]
+    pub fn multiplexed(mut self) -> Self {
+        self.muxes = Some(Arc::default());
+        self
     }
 
     /// Prepares a request for forwarding by the node `by`. `client` is the sender's address, unless the extensions have
@@ -272,8 +288,89 @@ impl Proxy {
             Some(_) => None,
             None => Some(self.client.permit(address, RESPONSE_TIMEOUT).await?),
         };
-        let message = request.message(address)?;
-        let response = self.client.begin(address, message, is_sent).await?;
+        let mut fetched = None;
+        if let Some(mut call) = self.multiplex(address, request, permit.as_ref()) {
+            is_sent.store(true, Ordering::Relaxed);
+            let broken = |error| HttpError::interrupted(address, error);
+            match call.outcome().await.map_err(broken)? {
+                Outcome::Whole(mut response) => {
+                    fields::remove_hop_by_hop(response.headers_mut(), false);
+                    return Ok(response.map(|it| Reply::Whole(Full::new(it).boxed_unsync())));
+                }
+                Outcome::Parked(ticket) => {
+                    let fetching = Box::pin(self.fetch(address, ticket));
+                    fetched = Some(fetching.await.map_err(broken)?);
+                }
+                Outcome::Refused => is_sent.store(false, Ordering::Relaxed),
+            }
+        }
+        // The box keeps the future of a multiplexed request small.
+        Box::pin(async {
+            let response = match fetched {
+                Some(response) => response,
+                None => {
+                    let message = request.message(address)?;
+                    self.client.begin(address, message, is_sent).await?
+                }
+            };
+            self.reply(address, request, response, permit).await
+        })
+        .await
+    }
+
+    /// Sends `request` on the multiplexed connection, if there is one and the request is simple enough.
+    fn multiplex(
+        &self,
+        address: &str,
+        request: &Outgoing,
+        permit: Option<&OwnedSemaphorePermit>,
+    ) -> Option<Call> {
+        let (Upload::Whole(body), headers) = (&request.upload, &request.headers) else {
+            return None;
+        };
+        let (muxes, free) = (
+            self.muxes.as_ref()?,
+            permit?.semaphore().available_permits(),
+        );
+        if request.method == Method::HEAD || headers.contains_key(TE) || !headers.contains_key(HOST)
+        {
+            return None;
+        }
+        let is_busy = free + MULTIPLEX_FROM <= self.client.limits().connections_per_address;
+        let target = request.target.path_and_query()?.as_str();
+        let mux = muxes.get(&self.client, address, is_busy)?;
+        mux.send((request.method.as_str(), target), headers, body)
+    }
+
+    /// Fetches a parked response. Its handler has run, so no error means that the request was not sent.
+    async fn fetch(&self, address: &str, ticket: HeaderValue) -> io::Result<Response<Download>> {
+        let attempt = || async {
+            let message = Request::get(mux::PATH).header(HOST, address);
+            let message = message.header(mux::TICKET, &ticket);
+            let message = message.body(StreamedBody::default());
+            let (message, is_sent) = (message.map_err(io::Error::other)?, AtomicBool::new(false));
+            let response = self.client.begin(address, message, &is_sent).await;
+            response.map_err(|error| io::Error::other(error.to_string()))
+        };
+        let mut response = match attempt().await {
+            Ok(response) => response,
+            // The pooled connection may have been stale. A ticket works only once.
+            Err(_) => attempt().await?,
+        };
+        match response.headers_mut().remove(mux::TICKET) == Some(ticket) {
+            true => Ok(response),
+            false => Err(io::Error::other("the owner has lost the response")),
+        }
+    }
+
+    /// Receives a small body, or hands over a stream or an upgraded connection.
+    async fn reply(
+        &self,
+        address: &str,
+        request: &mut Outgoing,
+        response: Response<Download>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<Response<Reply>, HttpError> {
         let (mut head, mut body) = response.into_parts();
         let broken = |error: io::Error| HttpError::interrupted(address, error);
         let is_upgraded = head.status == StatusCode::SWITCHING_PROTOCOLS;

@@ -20,6 +20,7 @@ mod grpc_client;
 mod grpc_watch;
 mod http2;
 mod links;
+mod multiplexed;
 mod net;
 mod operations;
 mod peers;

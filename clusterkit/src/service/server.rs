@@ -91,6 +91,11 @@ impl Handler for NodeHandler {
         self.api.takes_link(head)
     }
 
+    fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
+        // Forwarded requests are the application's, and then need no hop between the runtimes.
+        Some(self.inner.runtimes.program.clone())
+    }
+
     fn refuse(&self, status: u16, message: &str) -> Response {
         self.api.refuse(status, message)
     }

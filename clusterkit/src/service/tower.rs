@@ -33,6 +33,7 @@ use http::header::LOCATION;
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Uri};
 use http_body_util::{Either, Full};
+use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
@@ -171,7 +172,7 @@ impl OwnerLayer {
             redirects: false,
             keeps_prefix: false,
             unwinds: cfg!(panic = "unwind"),
-            proxy: Proxy::new(network, streams.slots.clone()),
+            proxy: Proxy::new(network, streams.slots.clone()).multiplexed(),
             streams,
         }
     }
@@ -703,7 +704,7 @@ impl<H: Handler> Handler for OnAppRuntime<H> {
     }
 
     async fn handle(&self, request: ServerRequest) -> ServerResponse {
-        if self.runtimes.is_shared() {
+        if Handle::current().id() == self.runtimes.program.id() {
             return self.handler.handle(request).await;
         }
         let handler = Arc::clone(&self.handler);

@@ -1,6 +1,7 @@
 //! `OwnerLayer` as a reverse proxy: streams, upgrades, the fidelity of requests, and the end of streams with the
 //! ownership. The client writes HTTP/1.1 itself, so that the tests see and stall every byte.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::io;
@@ -12,7 +13,7 @@ use std::task::{Context, Poll};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::ws::{Message, WebSocketUpgrade};
-use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::extract::{DefaultBodyLimit, Extension, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::middleware::map_request;
@@ -25,14 +26,16 @@ use clusterkit::{
 };
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::http2::Http2Connection;
+use clusterkit_http::net::Caller;
 use clusterkit_http::server::{Server, ServerLimits};
 use clusterkit_http::tower::{TowerHandler, forward};
 use clusterkit_tls::Secured;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Barrier, Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tower_layer::Layer;
@@ -48,6 +51,8 @@ const LARGE: usize = 64 << 20;
 /// What may be on its way to a reader that stalls. Most of it is in the socket buffers of the two connections.
 const IN_FLIGHT_MAX: usize = 32 << 20;
 
+const CONCURRENT: usize = 8;
+
 const UPGRADE: &str = "connection: keep-alive, Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
     sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
@@ -59,6 +64,7 @@ struct Probe {
     produced: AtomicUsize,
     /// How many handlers have seen `lost`.
     lost: AtomicUsize,
+    concurrent: Barrier,
 }
 
 /// Two nodes. The first one owns `key`.
@@ -109,6 +115,7 @@ impl Pair {
             may_read: Semaphore::new(0),
             produced: AtomicUsize::new(0),
             lost: AtomicUsize::new(0),
+            concurrent: Barrier::new(CONCURRENT),
         });
         let (mut own_ports, mut servers) = (Vec::new(), JoinSet::new());
         for node in &cluster.nodes {
@@ -184,6 +191,7 @@ fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
     let routes = Router::new()
         .route("/{key}/echo", any(echo))
         .route("/{key}/length", get("twelve bytes"))
+        .route("/{key}/port", get(port))
         .route("/{key}/small", small)
         .route("/{key}/upload", post(upload))
         .route("/{key}/download", get(download))
@@ -232,6 +240,12 @@ async fn echo(mut head: Parts, body: Body) -> Response {
     let body = to_bytes(body, 1 << 20).await.unwrap();
     let text = format!("{} {} {lines:?} {body:?}", head.method, head.uri);
     (headers, text).into_response()
+}
+
+/// Names the connection on which the request has arrived, once [`CONCURRENT`] requests are in flight.
+async fn port(State(probe): State<Arc<Probe>>, Extension(caller): Extension<Caller>) -> String {
+    probe.concurrent.wait().await;
+    format!("{} is the port\n", caller.address.port())
 }
 
 async fn upload(State(probe): State<Arc<Probe>>, body: Body) -> String {
@@ -436,6 +450,22 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
 async fn streams_and_upgrades_are_forwarded_under_tls() {
     let pair = Pair::start(true).await;
     check_streams(&pair, pair.cluster_ports()[1]).await;
+    pair.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_are_forwarded_under_tls_while_requests_are_multiplexed() {
+    let pair = Pair::start(true).await;
+    let address = pair.cluster_ports()[1];
+    let port = async |_| {
+        let mut wire = pair.open(address, "GET port", "").await;
+        wire.head().await;
+        wire.read_until("is the port\n").await
+    };
+    let multiplexing =
+        async { while BTreeSet::from_iter(join_all((0..CONCURRENT).map(port)).await).len() > 1 {} };
+    timeout(LIMIT, multiplexing).await.unwrap();
+    check_streams(&pair, address).await;
     pair.cluster.stop().await;
 }
 

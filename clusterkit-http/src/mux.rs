@@ -1,0 +1,328 @@
+//! The frames of a multiplexed connection, on which a node forwards many small requests to another one at once.
+//!
+//! One write carries all frames that are ready, which saves most system calls and wake-ups under load. Responses come
+//! in any order. There is no flow control: a response that is large or a stream is *parked*, and the forwarding node
+//! fetches it on a connection of its own. docs/formats.md has the bytes.
+//!
+//! `tower/multiplexed.rs` and `server/service/multiplexed.rs` are the two ends.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::upgrade::Upgraded;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWrite;
+use tokio_util::io::poll_read_buf;
+
+use crate::server::EXEMPT_BODY_BYTES;
+
+/// The value of the header `upgrade`.
+pub(crate) const PROTOCOL: &str = "clusterkit-mux-1";
+
+/// The path of the upgrade, and of the fetch of a parked response. It is harmless on a node that knows neither.
+pub(crate) const PATH: &str = "/health";
+
+/// The header with the ticket of a parked response, on the fetch and on its response.
+pub(crate) const TICKET: &str = "x-clusterkit-parked";
+
+/// The largest payload of a request. It needs no share of the body budget.
+pub(crate) const REQUEST_MAX_BYTES: usize = EXEMPT_BODY_BYTES;
+
+/// The largest payload of a response. It keeps every length within a payload below 2^16.
+pub(crate) const RESPONSE_MAX_BYTES: usize = u16::MAX as usize;
+
+/// The kind, the id and the length of the payload.
+const HEADER_BYTES: usize = 1 + 8 + 2;
+
+/// The free space for one read.
+const READ_BYTES: usize = 16 << 10;
+
+/// Nothing is read while this much is unsent, so that a peer that does not read cannot make it grow.
+const UNSENT_MAX_BYTES: usize = 4 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Request = 1,
+    /// From the client: it waits no more. From the server: the response has failed, with an unknown outcome.
+    Cancel = 2,
+    Response = 3,
+    /// The payload is the ticket of the response.
+    Parked = 4,
+    /// No handler has seen the request, and the server takes no more. With the id 0, only the latter.
+    Refused = 5,
+    /// The server sends it back.
+    Ping = 6,
+}
+
+impl Kind {
+    const ALL: [Self; 6] = [
+        Self::Request,
+        Self::Cancel,
+        Self::Response,
+        Self::Parked,
+        Self::Refused,
+        Self::Ping,
+    ];
+}
+
+#[derive(Debug)]
+pub(crate) struct Frame {
+    pub(crate) kind: Kind,
+    /// The number of the request on its connection, from 1.
+    pub(crate) id: u64,
+    pub(crate) payload: Bytes,
+}
+
+/// Encoded frames.
+#[derive(Debug, Default)]
+pub(crate) struct Frames(BytesMut);
+
+impl Frames {
+    /// Adds a frame without a payload.
+    pub(crate) fn signal(&mut self, kind: Kind, id: u64) {
+        self.begin(kind, id, 0);
+    }
+
+    pub(crate) fn parked(&mut self, id: u64, ticket: &str) {
+        self.begin(Kind::Parked, id, ticket.len());
+        self.0.put_slice(ticket.as_bytes());
+    }
+
+    /// Adds a request. Returns `false` if it is too large.
+    pub(crate) fn request(
+        &mut self,
+        id: u64,
+        (method, target): (&str, &str),
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> bool {
+        let length = 4 + method.len() + target.len() + fields_bytes(headers) + body.len();
+        if length > REQUEST_MAX_BYTES {
+            return false;
+        }
+        self.begin(Kind::Request, id, length);
+        self.put_text(method.as_bytes());
+        self.put_text(target.as_bytes());
+        self.put_fields(headers);
+        self.0.put_slice(body);
+        true
+    }
+
+    /// Adds a response that [`fits`].
+    pub(crate) fn response(&mut self, id: u64, response: &Response<Bytes>) {
+        let (headers, body) = (response.headers(), response.body());
+        self.begin(Kind::Response, id, 2 + fields_bytes(headers) + body.len());
+        self.0.put_u16(response.status().as_u16());
+        self.put_fields(headers);
+        self.0.put_slice(body);
+    }
+
+    /// Moves all frames of `other` here.
+    pub(crate) fn append(&mut self, other: &mut Self) {
+        self.0.put_slice(&other.0);
+        other.0.clear();
+    }
+
+    fn begin(&mut self, kind: Kind, id: u64, length: usize) {
+        self.0.reserve(HEADER_BYTES + length);
+        self.0.put_u8(kind as u8);
+        self.0.put_u64(id);
+        self.put_length(length);
+    }
+
+    fn put_fields(&mut self, headers: &HeaderMap) {
+        self.put_length(headers.len());
+        for (name, value) in headers {
+            self.put_text(name.as_ref());
+            self.put_text(value.as_bytes());
+        }
+    }
+
+    fn put_text(&mut self, text: &[u8]) {
+        self.put_length(text.len());
+        self.0.put_slice(text);
+    }
+
+    fn put_length(&mut self, length: usize) {
+        let length = u16::try_from(length).expect("invariant: the size of a payload was checked");
+        self.0.put_u16(length);
+    }
+}
+
+/// Returns whether a response with these headers and this length fits into a frame.
+pub(crate) fn fits(headers: &HeaderMap, body_bytes: u64) -> bool {
+    let room = RESPONSE_MAX_BYTES.checked_sub(2 + fields_bytes(headers));
+    room.is_some_and(|room| body_bytes <= room as u64)
+}
+
+fn fields_bytes(headers: &HeaderMap) -> usize {
+    let field = |(name, value): (&HeaderName, &HeaderValue)| 4 + name.as_str().len() + value.len();
+    2 + headers.iter().map(field).sum::<usize>()
+}
+
+pub(crate) fn decode_request(mut payload: Bytes) -> Option<Request<Bytes>> {
+    let method = Method::from_bytes(&take_text(&mut payload)?).ok()?;
+    let target = Uri::from_maybe_shared(take_text(&mut payload)?).ok()?;
+    let headers = take_fields(&mut payload)?;
+    let mut request = Request::new(payload);
+    *request.method_mut() = method;
+    *request.uri_mut() = target;
+    *request.headers_mut() = headers;
+    Some(request)
+}
+
+pub(crate) fn decode_response(mut payload: Bytes) -> Option<Response<Bytes>> {
+    let status = StatusCode::from_u16(payload.try_get_u16().ok()?).ok()?;
+    let headers = take_fields(&mut payload)?;
+    let mut response = Response::new(payload);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+    Some(response)
+}
+
+fn take_fields(payload: &mut Bytes) -> Option<HeaderMap> {
+    let count = usize::from(payload.try_get_u16().ok()?);
+    let mut headers = HeaderMap::try_with_capacity(count.min(payload.len() / 4)).ok()?;
+    for _ in 0..count {
+        let name = HeaderName::from_bytes(&take_text(payload)?).ok()?;
+        let value = HeaderValue::from_maybe_shared(take_text(payload)?).ok()?;
+        headers.try_append(name, value).ok()?;
+    }
+    Some(headers)
+}
+
+fn take_text(payload: &mut Bytes) -> Option<Bytes> {
+    let length = usize::from(payload.try_get_u16().ok()?);
+    (length <= payload.len()).then(|| payload.split_to(length))
+}
+
+/// Returns the error for a frame that breaks the protocol.
+pub(crate) fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "an invalid frame")
+}
+
+/// One end of a multiplexed connection.
+pub(crate) struct Connection {
+    stream: TokioIo<Upgraded>,
+    input: BytesMut,
+    /// Sent while [`Self::next`] waits.
+    pub(crate) output: Frames,
+}
+
+impl Connection {
+    pub(crate) fn new(upgraded: Upgraded) -> Self {
+        Self {
+            stream: TokioIo::new(upgraded),
+            input: BytesMut::new(),
+            output: Frames::default(),
+        }
+    }
+
+    /// Returns the next frame, and sends the output while there is none.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) -> io::Result<Frame> {
+        poll_fn(|cx| {
+            loop {
+                if let Some(frame) = self.take_frame()? {
+                    return Poll::Ready(Ok(frame));
+                }
+                if self.poll_flush(cx)?.is_pending() && self.output.0.len() > UNSENT_MAX_BYTES {
+                    return Poll::Pending;
+                }
+                self.input.reserve(READ_BYTES);
+                let stream = Pin::new(&mut self.stream);
+                if ready!(poll_read_buf(stream, cx, &mut self.input))? == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+                }
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_flush(cx)).await
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.0.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output.0))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.output.0.advance(written),
+            }
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn take_frame(&mut self) -> io::Result<Option<Frame>> {
+        let Some((mut header, rest)) = self.input.split_at_checked(HEADER_BYTES) else {
+            return Ok(None);
+        };
+        let (code, id, length) = (header.get_u8(), header.get_u64(), header.get_u16());
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
+        let kind = kind.ok_or_else(invalid)?;
+        let Some(payload) = rest.get(..usize::from(length)) else {
+            return Ok(None);
+        };
+        // A copy, so that a value that the application keeps does not hold the whole buffer.
+        let payload = Bytes::copy_from_slice(payload);
+        self.input.advance(HEADER_BYTES + payload.len());
+        Ok(Some(Frame { kind, id, payload }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_raft::testing::damaged;
+
+    use super::*;
+
+    fn headers() -> HeaderMap {
+        let field = |value| {
+            (
+                HeaderName::from_static("a"),
+                HeaderValue::from_static(value),
+            )
+        };
+        HeaderMap::from_iter([field("1"), field("")])
+    }
+
+    /// Nodes of different releases exchange these frames.
+    #[test]
+    fn the_bytes_of_frames_do_not_change() {
+        let mut frames = Frames::default();
+        assert!(frames.request(7, ("PUT", "/k"), &headers(), b"v"));
+        let payload = b"\0\x03PUT\0\x02/k\0\x02\0\x01a\0\x011\0\x01a\0\0v";
+        assert_eq!(frames.0.split_to(11), b"\x01\0\0\0\0\0\0\0\x07\0\x17"[..]);
+        assert_eq!(frames.0.split(), payload[..]);
+        let request = decode_request(Bytes::from_static(payload)).unwrap();
+        assert_eq!(format!("{} {}", request.method(), request.uri()), "PUT /k");
+        assert_eq!(
+            (request.headers(), &request.body()[..]),
+            (&headers(), &b"v"[..])
+        );
+
+        frames.response(7, &Response::new(Bytes::from_static(b"v")));
+        assert_eq!(frames.0, b"\x03\0\0\0\0\0\0\0\x07\0\x05\0\xc8\0\0v"[..]);
+
+        for payload in damaged(payload).map(Bytes::from) {
+            let _ = (decode_request(payload.clone()), decode_response(payload));
+        }
+    }
+
+    #[test]
+    fn the_largest_response_that_fits_fills_its_frame() {
+        let largest = (0..=u64::from(u16::MAX)).rfind(|it| fits(&headers(), *it));
+        let mut response = Response::new(vec![0; largest.unwrap().try_into().unwrap()].into());
+        *response.headers_mut() = headers();
+        let mut frames = Frames::default();
+        frames.response(1, &response);
+        assert_eq!(frames.0.len(), HEADER_BYTES + RESPONSE_MAX_BYTES);
+    }
+}

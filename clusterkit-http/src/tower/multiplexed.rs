@@ -1,0 +1,256 @@
+//! [`Muxes`]: at most one multiplexed connection ([`crate::mux`]) to each node, for the small requests of `proxy.rs`.
+//!
+//! It is only a fast path. It opens in the background, and requests have connections of their own until then, and if
+//! the node accepts none.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::header::HeaderValue;
+use hyper::{HeaderMap, Response};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::client::{HttpClient, HttpRequest};
+use crate::clock;
+use crate::mux::{self, Connection, Frame, Frames, Kind};
+use crate::tasks::OwnedTask;
+
+/// Backoff after a node has refused the upgrade, and after its connection has closed.
+const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
+const CLOSED_BACKOFF: Duration = Duration::from_secs(1);
+
+/// If no frame arrives this long after a request, the connection takes no more until one does. The node may have lost
+/// power, and a request that is sent to it cannot go to the next owner.
+const SILENCE_MAX: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Default)]
+pub(super) struct Muxes(Mutex<BTreeMap<String, Arc<Mux>>>);
+
+/// A connection. It closes when the last request on it has ended, and [`Muxes`] has dropped it.
+#[derive(Debug)]
+pub(super) struct Mux {
+    shared: Arc<Shared>,
+    _task: OwnedTask,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Wakes the task.
+    changed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    phase: Phase,
+    queued: Frames,
+    last_id: u64,
+    /// The last request that is no longer in `queued`.
+    written_id: u64,
+    /// The requests that the server holds. One with a parked response has no sender.
+    waiting: BTreeMap<u64, Option<oneshot::Sender<Frame>>>,
+    /// When the first request after the last frame that has arrived was sent.
+    silent_since: Option<Instant>,
+    /// Whether a ping was sent since then.
+    has_pinged: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Opening,
+    Open,
+    /// It takes no more requests. Another connection may be opened from this time on.
+    Closed(Instant),
+}
+
+/// A request that was sent. Dropping it cancels the request, and its parked response.
+pub(super) struct Call {
+    mux: Arc<Mux>,
+    id: u64,
+    response: oneshot::Receiver<Frame>,
+}
+
+/// What the server has made of a request.
+pub(super) enum Outcome {
+    Whole(Response<Bytes>),
+    /// With the ticket of the response.
+    Parked(HeaderValue),
+    /// No handler has seen the request.
+    Refused,
+}
+
+impl Muxes {
+    /// Returns the open connection to `address`. If there is none and it `is_busy`, begins to open one.
+    pub(super) fn get(
+        &self,
+        client: &HttpClient,
+        address: &str,
+        is_busy: bool,
+    ) -> Option<Arc<Mux>> {
+        let mut muxes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_spent = |phase| matches!(phase, Phase::Closed(at) if at <= clock::now());
+        if let Some(mux) = muxes.get(address) {
+            let phase = mux.shared.lock().phase;
+            if !is_spent(phase) {
+                return (phase == Phase::Open).then(|| Arc::clone(mux));
+            }
+        }
+        if is_busy {
+            muxes.retain(|_, mux| !is_spent(mux.shared.lock().phase));
+            let shared = Arc::<Shared>::default();
+            let running = Driver(Arc::clone(&shared)).run(client.clone(), address.to_owned());
+            let _task = OwnedTask::spawn(running);
+            muxes.insert(address.to_owned(), Arc::new(Mux { shared, _task }));
+        }
+        None
+    }
+}
+
+impl Mux {
+    /// Queues a request. Returns `None` if it is too large, or the connection takes no more.
+    pub(super) fn send(
+        self: Arc<Self>,
+        line: (&str, &str),
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> Option<Call> {
+        let mut state = self.shared.lock();
+        let (id, now) = (state.last_id + 1, clock::now());
+        if state.silent_since.is_some_and(|at| at + SILENCE_MAX <= now) {
+            // Perhaps only the handlers are slow.
+            if !std::mem::replace(&mut state.has_pinged, true) {
+                state.queued.signal(Kind::Ping, 0);
+                self.shared.changed.notify_one();
+            }
+            return None;
+        }
+        if state.phase != Phase::Open || !state.queued.request(id, line, headers, body) {
+            return None;
+        }
+        let (sender, response) = oneshot::channel();
+        state.last_id = id;
+        state.silent_since.get_or_insert(now);
+        state.waiting.insert(id, Some(sender));
+        drop(state);
+        self.shared.changed.notify_one();
+        Some(Call {
+            mux: self,
+            id,
+            response,
+        })
+    }
+}
+
+impl Call {
+    /// Waits for the outcome. After an error, it is unknown.
+    pub(super) async fn outcome(&mut self) -> io::Result<Outcome> {
+        let closed = |_| io::Error::other("the connection has closed");
+        let frame = (&mut self.response).await.map_err(closed)?;
+        let outcome = match frame.kind {
+            Kind::Response => mux::decode_response(frame.payload).map(Outcome::Whole),
+            Kind::Parked => HeaderValue::from_maybe_shared(frame.payload)
+                .ok()
+                .map(Outcome::Parked),
+            Kind::Refused => Some(Outcome::Refused),
+            Kind::Cancel => return Err(io::Error::other("the response has failed")),
+            Kind::Request | Kind::Ping => None,
+        };
+        outcome.ok_or_else(mux::invalid)
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let shared = &self.mux.shared;
+        let mut state = shared.lock();
+        if state.waiting.remove(&self.id).is_none() {
+            return;
+        }
+        state.queued.signal(Kind::Cancel, self.id);
+        shared.changed.notify_one();
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn close(&mut self, backoff: Duration) {
+        if !matches!(self.phase, Phase::Closed(_)) {
+            self.phase = Phase::Closed(clock::deadline(backoff));
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.phase != Phase::Open && self.waiting.is_empty()
+    }
+
+    fn receive(&mut self, frame: Frame) {
+        (self.silent_since, self.has_pinged) = (None, false);
+        if frame.kind == Kind::Refused {
+            self.close(CLOSED_BACKOFF);
+        }
+        let sender = match frame.kind {
+            Kind::Parked => self.waiting.get_mut(&frame.id).and_then(Option::take),
+            _ => self.waiting.remove(&frame.id).flatten(),
+        };
+        if let Some(sender) = sender {
+            // The caller may be about to cancel.
+            let _ = sender.send(frame);
+        }
+    }
+}
+
+/// The task of a connection. However it ends, the requests that were written and still wait fail.
+struct Driver(Arc<Shared>);
+
+impl Driver {
+    async fn run(self, client: HttpClient, address: String) {
+        let shared = &self.0;
+        let upgrading = client.upgrade(&address, HttpRequest::get(mux::PATH), mux::PROTOCOL);
+        let mut connection = match upgrading.await {
+            Ok(Some(upgraded)) => Connection::new(upgraded),
+            Ok(None) => return shared.lock().close(REFUSED_BACKOFF),
+            Err(_) => return,
+        };
+        shared.lock().phase = Phase::Open;
+        while !shared.lock().is_done() {
+            let idle = async { sleep(client.limits().idle_timeout).await };
+            tokio::select! {
+                biased;
+                frame = connection.next() => match frame {
+                    Ok(frame) => shared.lock().receive(frame),
+                    Err(error) => return tracing::debug!(address, %error, "a multiplexed connection ended"),
+                },
+                () = shared.changed.notified() => {
+                    // Requests that have arrived already join this write.
+                    tokio::task::yield_now().await;
+                    let mut state = shared.lock();
+                    state.written_id = state.last_id;
+                    connection.output.append(&mut state.queued);
+                }
+                () = idle => shared.lock().close(Duration::ZERO),
+            }
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.close(CLOSED_BACKOFF);
+        for id in state.written_id + 1..=state.last_id {
+            let (kind, payload) = (Kind::Refused, Bytes::new());
+            state.receive(Frame { kind, id, payload });
+        }
+        state.waiting.clear();
+    }
+}

@@ -1,0 +1,352 @@
+//! Tests the multiplexed connection on which a node forwards small requests under load.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
+use clusterkit_http::net::TcpNetwork;
+use clusterkit_http::server::{Handler, Request, Response, RunningServer, Server, ServerLimits};
+use clusterkit_http::tower::proxy::{Proxy, Reply, StreamSlots, streamed};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, Full};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// After this long without a frame, a node doubts its connection.
+const SILENCE: Duration = Duration::from_millis(50);
+
+/// Echoes bodies. The header `port` of a response names the connection of its request.
+#[derive(Default)]
+struct Owner {
+    is_old: bool,
+    refuses: AtomicBool,
+    handled: AtomicUsize,
+    upgrades: AtomicUsize,
+    entered: Notify,
+    release: Notify,
+}
+
+#[async_trait]
+impl Handler for Owner {
+    fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
+        match self.refuses.load(Ordering::SeqCst) {
+            true => Err(Box::new(Response::empty(403))),
+            false => Ok(100_000),
+        }
+    }
+
+    fn multiplexes_on(&self) -> Option<Handle> {
+        self.upgrades.fetch_add(1, Ordering::SeqCst);
+        (!self.is_old).then(Handle::current)
+    }
+
+    async fn handle(&self, request: Request) -> Response {
+        self.handled.fetch_add(1, Ordering::SeqCst);
+        if request.query().text("wait").is_some() {
+            self.entered.notify_one();
+            self.release.notified().await;
+        }
+        let response = match request.path() {
+            "/panic" => panic!("the test asks for it"),
+            "/large" => Response::binary(200, vec![7; 1 << 20]),
+            "/stream" => {
+                let endless = stream::iter([Bytes::from("hello")]).chain(stream::pending());
+                Response::stream(200, "text/plain", endless)
+            }
+            _ => Response::binary(200, request.body().clone()),
+        };
+        response.header("port", request.caller().address.port().to_string())
+    }
+}
+
+struct Pair {
+    owner: Arc<Owner>,
+    address: String,
+    proxy: Proxy,
+}
+
+impl Pair {
+    async fn start(is_old: bool) -> (Self, RunningServer) {
+        Self::start_with(is_old, ServerLimits::default()).await
+    }
+
+    async fn start_with(is_old: bool, limits: ServerLimits) -> (Self, RunningServer) {
+        let owner = Arc::new(Owner {
+            is_old,
+            ..Owner::default()
+        });
+        let server = Server::bind("127.0.0.1:0").await.unwrap();
+        let server = server.serve(Arc::<Owner>::clone(&owner), limits);
+        let network = TcpNetwork::shared();
+        let slots = StreamSlots::new(&*network);
+        let pair = Self {
+            owner,
+            address: server.local_addr().to_string(),
+            proxy: Proxy::new(network, slots).multiplexed(),
+        };
+        (pair, server)
+    }
+
+    async fn send(&self, target: &str, body: &[u8]) -> Result<hyper::Response<Reply>, HttpError> {
+        let request = hyper::Request::post(target).header("host", "shop.example");
+        let (head, ()) = request.body(()).unwrap().into_parts();
+        let body = streamed(Full::new(Bytes::copy_from_slice(body)));
+        let mut request = self.proxy.prepare(head, body, None, "a").await.unwrap();
+        (self.proxy.send(&self.address, &mut request, pending())).await
+    }
+
+    /// Returns the port of the connection that has carried the request.
+    async fn echo(&self, target: &str, body: &[u8]) -> u16 {
+        let response = self.send(target, body).await.unwrap();
+        let port = port(&response);
+        assert!(whole(response).await == body, "another request's response");
+        port
+    }
+
+    /// Sends concurrent requests. Returns the port if they have shared a connection.
+    async fn burst(&self) -> Option<u16> {
+        let ports = join_all((0..16).map(async |it| self.echo("/", &[it]).await)).await;
+        ports.iter().all(|it| *it == ports[0]).then_some(ports[0])
+    }
+
+    /// Returns the port of the multiplexed connection, once it is open.
+    async fn multiplex(&self) -> u16 {
+        let opening = async {
+            loop {
+                if let Some(port) = self.burst().await {
+                    return port;
+                }
+            }
+        };
+        timeout(LIMIT, opening).await.unwrap()
+    }
+
+    /// Sends the request for the upgrade by hand. Returns the connection and the head of the response.
+    async fn upgrade(&self, headers: &str) -> (TcpStream, String) {
+        let mut stream = TcpStream::connect(&self.address).await.unwrap();
+        let head = format!(
+            "GET /health HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-mux-1\r\n{headers}\r\n"
+        );
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        (stream, String::from_utf8(head).unwrap())
+    }
+}
+
+fn port(response: &hyper::Response<Reply>) -> u16 {
+    let port = response.headers()["port"].to_str().unwrap();
+    port.parse().unwrap()
+}
+
+async fn whole(response: hyper::Response<Reply>) -> Bytes {
+    match response.into_body() {
+        Reply::Whole(body) => body.collect().await.unwrap().to_bytes(),
+        Reply::Stream(body) => body.collect().await.unwrap().to_bytes(),
+        Reply::Upgrade(..) => panic!("no upgrade was requested"),
+    }
+}
+
+/// Writes a frame whose payload is `GET target` for the kind 1.
+async fn write_frame(stream: &mut TcpStream, kind: u8, id: u8, target: &str) {
+    let length = u8::try_from(target.len()).unwrap();
+    let payload = [b"\0\x03GET\0", &[length][..], target.as_bytes(), b"\0\0"].concat();
+    let header = [kind, 0, 0, 0, 0, 0, 0, 0, id, 0, length + 9];
+    let frame = [&header[..], &payload].concat();
+    stream.write_all(&frame).await.unwrap();
+}
+
+async fn read_frame(stream: &mut TcpStream) -> (u8, u64, Vec<u8>) {
+    let kind = stream.read_u8().await.unwrap();
+    let id = stream.read_u64().await.unwrap();
+    let mut payload = vec![0; stream.read_u16().await.unwrap().into()];
+    stream.read_exact(&mut payload).await.unwrap();
+    (kind, id, payload)
+}
+
+#[tokio::test]
+async fn only_concurrent_small_requests_share_a_connection_and_a_slow_one_delays_no_other() {
+    let (pair, server) = Pair::start(false).await;
+    for _ in 0..50 {
+        pair.echo("/", b"alone").await;
+    }
+    assert_eq!(pair.owner.upgrades.load(Ordering::SeqCst), 0);
+    let shared = pair.multiplex().await;
+    assert_eq!(pair.echo("/", &[1; 16_000]).await, shared);
+    assert_ne!(pair.echo("/", &[1; 17_000]).await, shared);
+    let beside = async {
+        pair.owner.entered.notified().await;
+        assert_eq!(pair.multiplex().await, shared);
+        pair.owner.release.notify_one();
+    };
+    assert_eq!(tokio::join!(pair.echo("/?wait", b"slow"), beside).0, shared);
+    assert!(server.shutdown(LIMIT).await, "it delays no stop");
+}
+
+#[tokio::test]
+async fn a_large_response_and_a_stream_are_fetched_without_a_second_call_of_the_handler() {
+    let (pair, _server) = Pair::start(false).await;
+    let shared = pair.multiplex().await;
+    let before = pair.owner.handled.load(Ordering::SeqCst);
+    let stream = pair.send("/stream", b"").await.unwrap();
+    let large = pair.send("/large", b"").await.unwrap();
+    assert_eq!(pair.owner.handled.load(Ordering::SeqCst), before + 2);
+    assert_eq!((port(&stream), port(&large)), (shared, shared));
+    assert!(!large.headers().contains_key("x-clusterkit-parked"));
+    // Nothing reads the two yet.
+    assert_eq!(pair.multiplex().await, shared);
+    assert!(whole(large).await == vec![7; 1 << 20]);
+    let Reply::Stream(mut stream) = stream.into_body() else {
+        panic!("an endless response must be a stream");
+    };
+    let first = stream.frame().await.unwrap().unwrap();
+    assert_eq!(first.into_data().unwrap(), "hello");
+}
+
+#[tokio::test]
+async fn each_request_is_authorised_and_a_panic_fails_only_one() {
+    let (pair, _server) = Pair::start(false).await;
+    let shared = pair.multiplex().await;
+    assert_eq!(pair.send("/panic", b"").await.unwrap().status(), 500);
+    pair.owner.refuses.store(true, Ordering::SeqCst);
+    assert_eq!(pair.send("/", b"").await.unwrap().status(), 403);
+    pair.owner.refuses.store(false, Ordering::SeqCst);
+    assert_eq!(pair.multiplex().await, shared);
+}
+
+#[tokio::test]
+async fn a_cancelled_request_ends_its_handler() {
+    let (pair, server) = Pair::start(false).await;
+    let shared = pair.multiplex().await;
+    tokio::select! {
+        _ = pair.send("/?wait", b"") => panic!("it must wait"),
+        () = pair.owner.entered.notified() => {}
+    }
+    assert_eq!(pair.multiplex().await, shared);
+    assert!(server.shutdown(LIMIT).await, "the handler still waits");
+}
+
+#[tokio::test]
+async fn a_graceful_shutdown_answers_requests_in_flight_and_leaves_later_ones_unsent() {
+    let (pair, server) = Pair::start(false).await;
+    pair.multiplex().await;
+    let stopping = async {
+        pair.owner.entered.notified().await;
+        pair.multiplex().await;
+        let later = async {
+            let error = pair.send("/", b"").await.unwrap_err();
+            pair.owner.release.notify_one();
+            error
+        };
+        let before = pair.owner.handled.load(Ordering::SeqCst);
+        let (is_graceful, error) = tokio::join!(biased; server.shutdown(LIMIT), later);
+        assert!(is_graceful);
+        assert!(matches!(error, HttpError::Unreachable { .. }), "{error}");
+        assert_eq!(pair.owner.handled.load(Ordering::SeqCst), before);
+    };
+    tokio::join!(pair.echo("/?wait", b"in flight"), stopping);
+}
+
+#[tokio::test]
+async fn the_outcome_is_unknown_if_the_server_dies_or_a_parked_response_cannot_be_fetched() {
+    for grace in [Duration::ZERO, LIMIT] {
+        let (pair, server) = Pair::start(false).await;
+        pair.multiplex().await;
+        let stopping = async {
+            pair.owner.entered.notified().await;
+            let release = async {
+                if !grace.is_zero() {
+                    while TcpStream::connect(&pair.address).await.is_ok() {}
+                    pair.owner.release.notify_one();
+                }
+            };
+            tokio::join!(biased; server.shutdown(grace), release);
+        };
+        let error = tokio::join!(pair.send("/large?wait", b""), stopping).0;
+        let error = error.unwrap_err();
+        assert!(matches!(error, HttpError::Interrupted { .. }), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_connection_takes_no_requests_until_it_responds_to_a_ping() {
+    let (pair, _server) = Pair::start(false).await;
+    let shared = pair.multiplex().await;
+    let beside = async {
+        pair.owner.entered.notified().await;
+        assert!(timeout(SILENCE, pending::<()>()).await.is_err());
+        assert_ne!(pair.echo("/", b"").await, shared);
+        assert_eq!(pair.multiplex().await, shared);
+        pair.owner.release.notify_one();
+    };
+    tokio::join!(pair.echo("/?wait", b""), beside);
+}
+
+#[tokio::test]
+async fn a_parked_response_that_is_not_fetched_expires() {
+    let mut limits = ServerLimits::default();
+    limits.write_stall_timeout = SILENCE;
+    let (pair, _server) = Pair::start_with(false, limits).await;
+    let (mut stream, _) = pair.upgrade("").await;
+    write_frame(&mut stream, 1, 1, "/stream").await;
+    assert_eq!(read_frame(&mut stream).await.0, 4);
+    assert_eq!(read_frame(&mut stream).await, (2, 1, Vec::new()));
+}
+
+#[tokio::test]
+async fn a_node_that_refuses_the_upgrade_is_asked_once() {
+    let (pair, _server) = Pair::start(true).await;
+    while pair.owner.upgrades.load(Ordering::SeqCst) == 0 {
+        pair.burst().await;
+    }
+    for _ in 0..10 {
+        assert_eq!(pair.burst().await, None);
+    }
+    assert_eq!(pair.owner.upgrades.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn a_client_can_neither_upgrade_nor_fetch_through_a_forwarding_node() {
+    let (pair, _server) = Pair::start(false).await;
+    let (_, head) = pair.upgrade("x-clusterkit-forwarded: a\r\n").await;
+    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+
+    let (mut stream, _) = pair.upgrade("").await;
+    write_frame(&mut stream, 1, 1, "/large").await;
+    let (kind, id, ticket) = read_frame(&mut stream).await;
+    assert_eq!((kind, id), (4, 1));
+    let ticket = String::from_utf8(ticket).unwrap();
+    let fetch = HttpRequest::get("/health").header("x-clusterkit-parked", ticket);
+    let forwarded = fetch.clone().header("x-clusterkit-forwarded", "a");
+    for (request, length) in [(forwarded, 0), (fetch.clone(), 1 << 20), (fetch, 0)] {
+        let response = HttpClient::default().send(&pair.address, request).await;
+        assert_eq!(response.unwrap().body().len(), length);
+    }
+}
+
+#[tokio::test]
+async fn an_unknown_frame_closes_the_connection_and_too_many_requests_are_refused() {
+    let (pair, _server) = Pair::start(false).await;
+    let (mut stream, _) = pair.upgrade("").await;
+    write_frame(&mut stream, 9, 1, "/").await;
+    assert!(timeout(LIMIT, stream.read_u8()).await.unwrap().is_err());
+
+    let (mut stream, _) = pair.upgrade("").await;
+    for id in 0..=255 {
+        write_frame(&mut stream, 1, id, "/?wait").await;
+    }
+    write_frame(&mut stream, 1, 7, "/").await;
+    assert_eq!(read_frame(&mut stream).await, (5, 7, Vec::new()));
+}
