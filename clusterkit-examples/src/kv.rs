@@ -4,7 +4,7 @@
 //! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
 //! port if the cluster is secured.
 //!
-//! A request passes three layers before its handler:
+//! A request passes three steps before its handler:
 //! 1. `normalize_request` validates it, and moves the key into the query string.
 //! 2. `encode_response` asks for raw values, and encodes them as JSON on the way back.
 //! 3. `OwnerLayer` forwards it to the node that owns the key, unless that is this node.
@@ -19,7 +19,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{self, DefaultBodyLimit, Extension, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::{Next, from_fn_with_state, map_request_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -162,8 +162,7 @@ fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Router {
         .layer((
             // `normalize_request` limits the body.
             DefaultBodyLimit::disable(),
-            map_request_with_state(limits, normalize_request),
-            from_fn_with_state(replica.cluster().clone(), encode_response),
+            from_fn_with_state((replica.cluster().clone(), limits), translate),
             OwnerLayer::by(replica.cluster(), routing_key),
         ))
         .with_state(replica)
@@ -355,11 +354,18 @@ struct Document {
     value: String,
 }
 
-/// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
-async fn normalize_request(
-    limits: extract::State<KvLimits>,
+/// Translates between the API of the clients and that of the handlers.
+async fn translate(
+    extract::State((cluster, limits)): extract::State<(ClusterKit, KvLimits)>,
     request: Request,
-) -> Result<Request, Rejection> {
+    next: Next,
+) -> Result<Response, Rejection> {
+    let request = normalize_request(limits, request).await?;
+    Ok(encode_response(&cluster, request, next).await)
+}
+
+/// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
+async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request, Rejection> {
     let (mut head, mut body) = request.into_parts();
     let query = Query::new(head.uri.query().unwrap_or_default());
     if let Some(Err(error)) = query.bytes("key").map(String::from_utf8) {
@@ -407,11 +413,7 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
 /// Adds the epoch to a response, and encodes a value as JSON unless the client accepts raw bytes.
 ///
 /// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
-async fn encode_response(
-    cluster: extract::State<ClusterKit>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+async fn encode_response(cluster: &ClusterKit, mut request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let accepts_raw = request.headers().get(header::ACCEPT).is_some_and(|accept| {
         accept
@@ -430,7 +432,7 @@ async fn encode_response(
     let mut response = next.run(request).await;
     if wants_json && response.status() == StatusCode::OK {
         response = match to_bytes(response.into_body(), usize::MAX).await {
-            Ok(value) => value_as_json(&cluster, &uri, &value),
+            Ok(value) => value_as_json(cluster, &uri, &value),
             Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
         };
     }
@@ -443,13 +445,18 @@ async fn encode_response(
     response
 }
 
+#[derive(Serialize)]
+struct GetResponse<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
 fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
     let Ok(value) = std::str::from_utf8(value) else {
         let message = format!("the value is not text: ask for it with `accept: {OCTET_STREAM}`");
         return bad_request(message).into_response();
     };
     let key = query_parameter(uri, "key");
-    let mut document = json!({"key": key, "value": value});
     if is_local_read(uri) {
         let topology = cluster.topology();
         let partition = topology.partition(key.as_bytes());
@@ -460,10 +467,11 @@ fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
         } else {
             "joining"
         };
-        document["node_id"] = json!(cluster.node_id());
-        document["role"] = json!(role);
+        let node_id = cluster.node_id();
+        let document = json!({"key": key, "value": value, "node_id": node_id, "role": role});
+        return Json(document).into_response();
     }
-    Json(document).into_response()
+    Json(GetResponse { key: &key, value }).into_response()
 }
 
 /// Where values are kept.
