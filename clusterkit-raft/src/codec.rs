@@ -8,6 +8,7 @@
 
 use std::error::Error;
 
+use clusterkit_core::state::ClusterState;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
@@ -110,6 +111,20 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     // This one counts them. With `T` in place of `IgnoredAny`, binaries would have the code to decode each type twice.
     let IgnoredAny = rmp_serde::from_read(&mut rest).map_err(malformed)?;
     whole(what, rest.len(), value)
+}
+
+/// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
+#[doc(hidden)]
+#[inline(never)]
+pub fn encode_state(what: &'static str, state: &ClusterState) -> Result<Vec<u8>, CodecError> {
+    encode(what, state)
+}
+
+/// [`decode`] for the cluster state, for the reason of [`encode_state`].
+#[doc(hidden)]
+#[inline(never)]
+pub fn decode_state(what: &'static str, bytes: &[u8]) -> Result<ClusterState, CodecError> {
+    decode(what, bytes)
 }
 
 /// Encodes `value` as a frame.

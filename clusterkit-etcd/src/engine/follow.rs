@@ -8,7 +8,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use clusterkit_core::id::LogIndex;
-use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
 use clusterkit_raft::codec;
 use clusterkit_raft::engine::EngineError;
@@ -222,7 +221,7 @@ impl Follower {
         if let Some(snapshot) = self.needed_snapshot(&root.value) {
             let current = [holds(&keys.root, Some(root))];
             let bytes = blob::read(&shared, &snapshot.blob, &current).await?;
-            let decode = move || codec::decode::<ClusterState>("the snapshot in etcd", &bytes);
+            let decode = move || codec::decode_state("the snapshot in etcd", &bytes);
             let state = shared.context.execution.run(decode).await?;
             let state = state.map_err(|error| describe(&error))?;
             shared.begin_applying();

@@ -100,7 +100,7 @@ pub(super) fn trim(keys: &Keys, kept: u64) -> Vec<RequestOp> {
 
 /// Returns the snapshot of `state`.
 pub(super) async fn encode(shared: &Shared, state: Arc<ClusterState>) -> Result<Bytes, String> {
-    let encode = move || codec::encode("snapshot", &*state);
+    let encode = move || codec::encode_state("snapshot", &state);
     let bytes = shared.context.execution.run(encode).await?;
     bytes.map(Bytes::from).map_err(|error| describe(&error))
 }
