@@ -58,6 +58,12 @@ impl ProgramArgs {
     }
 }
 
+/// Builds `program` in release mode, optimised for size.
+pub(crate) fn build_small(program: &str) -> anyhow::Result<PathBuf> {
+    headline("build");
+    build(&root()?, program, &["--profile", "small"])
+}
+
 /// Builds `program`, one of the examples of the workspace in `workspace`, with these further options
 /// of cargo.
 pub(super) fn build(workspace: &Path, program: &str, options: &[&str]) -> anyhow::Result<PathBuf> {

@@ -12,7 +12,11 @@ use crate::harness::installed;
 use crate::workspace::{cargo, root};
 
 pub(super) fn rows(programs: &Programs) -> Vec<Row> {
-    let mut rows = vec![Row::new("`embed`, stripped, MB", embed_size(programs)).at_most(13.0)];
+    let row = |what: &str, program| Row::new(what, size(programs, program));
+    let mut rows = vec![
+        row("`embed` optimised for size, stripped, MB", Program::Embed).at_most(13.0),
+        row("`hooks` optimised for speed, stripped, MB", Program::Hooks),
+    ];
     for package in ["clusterkit", "clusterkit-replica", "clusterkit-client"] {
         let count = crates(package).map_err(Missing::from);
         rows.push(Row::new(format!("crates compiled for `{package}`"), count));
@@ -20,9 +24,9 @@ pub(super) fn rows(programs: &Programs) -> Vec<Row> {
     rows
 }
 
-fn embed_size(programs: &Programs) -> Outcome<f64> {
+fn size(programs: &Programs, program: Program) -> Outcome<f64> {
     let strip = installed("strip", "binutils").map_err(Missing::skipped)?;
-    Ok(stripped_megabytes(&strip, programs.path(Program::Embed)?)?)
+    Ok(stripped_megabytes(&strip, programs.path(program)?)?)
 }
 
 fn stripped_megabytes(strip: &Path, binary: &Path) -> anyhow::Result<f64> {

@@ -85,7 +85,7 @@ impl Section {
             Self::Failover => &[Program::Kv, Program::Cli],
             Self::Placement => &[Program::Measure],
             Self::Formation => &[Program::Kv, Program::Hooks],
-            Self::Footprint => &[Program::Embed],
+            Self::Footprint => &[Program::Embed, Program::Hooks],
         }
     }
 

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 
 use super::row::{Missing, Outcome};
-use crate::harness::{ProgramArgs, build_first_kv};
+use crate::harness::{ProgramArgs, build_first_kv, build_small};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Program {
     Kv,
     Hooks,
+    /// Optimised for size.
     Embed,
     Measure,
     Cli,
@@ -34,6 +35,7 @@ impl Program {
     fn build(self) -> Outcome<PathBuf> {
         Ok(match self {
             Self::FirstKv => build_first_kv()?,
+            Self::Embed => build_small(self.name())?,
             _ => ProgramArgs::of(true, None).prepare_program(self.name())?,
         })
     }
