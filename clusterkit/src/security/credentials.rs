@@ -5,7 +5,7 @@
 //! and it goes only to voters and standbys.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -99,6 +99,10 @@ pub(crate) struct Credentials {
     known: ArcSwap<Known>,
     /// The private keys of CAs: the newest, and those whose proposal is still undecided.
     ca_secrets: ArcSwap<Vec<Vec<u8>>>,
+    /// Held from reading `known` or `ca_secrets` until they are saved, so that the newest value is saved last.
+    saving: Mutex<()>,
+    /// The same for the keyring. A handshake takes it, and must not wait for the disk.
+    showing: Mutex<()>,
     /// The keys of the members when the node last ran. They are trusted until it has opened its Raft log.
     members: Vec<(RaftId, KeyId)>,
     /// Lets local tools operate the cluster, if they can read the data directory.
@@ -240,6 +244,8 @@ impl Credentials {
             shown: ArcSwap::default(),
             known: ArcSwap::from_pointee(known),
             ca_secrets: ArcSwap::from_pointee(secrets),
+            saving: Mutex::default(),
+            showing: Mutex::default(),
             members,
             operator_id: operator.id(),
             operator,
@@ -310,15 +316,22 @@ impl Credentials {
         control.map_or_else(Arc::default, |control| Arc::clone(&control.view().state))
     }
 
-    fn change(&self, change: impl FnOnce(&mut Kept)) -> Result<(), CredentialsError> {
-        let mut kept = self.known.load().kept.clone();
-        change(&mut kept);
-        self.known.store(Arc::new(Known::new(kept)));
+    fn change(&self, change: impl Fn(&mut Kept)) -> Result<(), CredentialsError> {
+        self.change_in_memory(change);
         self.save()?;
         self.update_keyring()
     }
 
+    fn change_in_memory(&self, change: impl Fn(&mut Kept)) {
+        self.known.rcu(|known| {
+            let mut kept = known.kept.clone();
+            change(&mut kept);
+            Known::new(kept)
+        });
+    }
+
     fn save(&self) -> Result<(), StorageError> {
+        let _saving = lock(&self.saving);
         save(&*self.storage, KEYS, &self.known.load().kept)
     }
 
@@ -341,6 +354,7 @@ impl Credentials {
 
     /// Makes TLS present the current certificates from now on, also to holders of new tokens.
     fn update_keyring(&self) -> Result<(), CredentialsError> {
+        let _showing = lock(&self.showing);
         let (state, now) = (self.state(), self.clock.wall());
         let known = self.known.load();
         let mut shown = shown(&self.key, &known, &state, now)?;
@@ -374,10 +388,10 @@ impl Credentials {
         authorities.map(|it| pem(&it.certificate)).collect()
     }
 
-    pub(crate) fn store_certificate(&self, certified: Certified) -> Result<(), CredentialsError> {
+    pub(crate) fn store_certificate(&self, certified: &Certified) -> Result<(), CredentialsError> {
         self.change(|kept| {
             kept.authorities.clone_from(&certified.authorities);
-            kept.certified = Some(certified);
+            kept.certified = Some(certified.clone());
         })
     }
 
@@ -441,6 +455,10 @@ impl Credentials {
     pub(crate) fn introduce(&self, token: &Token) -> Option<Vec<u8>> {
         introduction(&self.known.load(), &self.state(), token, self.clock.wall())
     }
+}
+
+fn lock(mutex: &Mutex<()>) -> MutexGuard<'_, ()> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn save<T: Serialize>(

@@ -102,7 +102,7 @@ fn log_authority(former: Option<&Security>, now: &Security) {
 fn store_certificate(credentials: &Credentials, response: &Bytes) -> Result<(), String> {
     let certified: Result<Certified, _> = decode(RpcKind::Certificate, response);
     let certified = certified.map_err(|error| error.to_string())?;
-    let kept = credentials.store_certificate(certified);
+    let kept = credentials.store_certificate(&certified);
     kept.map_err(|error| describe(&error))
 }
 
@@ -182,7 +182,7 @@ impl SecurityManager {
         if credentials.renews_at() <= at || credentials.needs_reissue(at) {
             let (kind, public) = (RpcKind::Certificate, credentials.key().public());
             if credentials.authority().is_some() {
-                let kept = credentials.store_certificate(credentials.certify(&public)?);
+                let kept = credentials.store_certificate(&credentials.certify(&public)?);
                 kept.map_err(|error| describe(&error))?;
             } else {
                 let response = self.send_to_any_member(view, kind, public.into()).await?;

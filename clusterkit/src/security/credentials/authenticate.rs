@@ -2,8 +2,6 @@
 //!
 //! The rules are in `clusterkit_core::security`.
 
-use std::sync::Arc;
-
 use clusterkit_core::id::TokenId;
 use clusterkit_core::security::{
     Authority, Grant, KeyProof, Proof, Signer, Standing, Stranger, TokenFlaw, Trust,
@@ -14,7 +12,7 @@ use clusterkit_http::net::Expect;
 use clusterkit_http::server::Request;
 use clusterkit_tls::{Anchors, Authenticator, Token};
 
-use super::{Credentials, Known};
+use super::Credentials;
 
 impl Credentials {
     /// Returns the principal that holds the key in `proof`.
@@ -128,9 +126,7 @@ impl Authenticator for Credentials {
     fn introduced(&self, authority: Authority) {
         // A member learns its CAs only from the Raft log.
         if !self.is_certified() {
-            let mut kept = self.known.load().kept.clone();
-            kept.authorities = vec![authority];
-            self.known.store(Arc::new(Known::new(kept)));
+            self.change_in_memory(|kept| kept.authorities = vec![authority.clone()]);
         }
     }
 

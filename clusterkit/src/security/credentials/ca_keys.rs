@@ -7,7 +7,7 @@ use clusterkit_core::security::{Authority, Claim};
 use clusterkit_raft::storage::StorageError;
 use clusterkit_tls::{AuthorityKey, KeyError, MemberCertificate, NodeKey};
 
-use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, save};
+use super::{AUTHORITY, Certified, Credentials, CredentialsError, authorities, lock, save};
 use crate::security::keygen::new_key;
 
 /// The maximum number of CA keys that a node stores.
@@ -38,13 +38,10 @@ impl Credentials {
         };
         let certificate = authority.issue(&member, now)?;
         self.add_ca_secret(&authority.key().secret())?;
-        self.change(|kept| {
-            kept.authorities.clone_from(&authorities);
-            kept.certified = Some(Certified {
-                certificate,
-                at: now,
-                authorities,
-            });
+        self.store_certificate(&Certified {
+            certificate,
+            at: now,
+            authorities,
         })
     }
 
@@ -103,16 +100,19 @@ impl Credentials {
             let key = NodeKey::read(secret).map(|key| key.id());
             key.is_ok_and(|key| !state.security().is_former(&key))
         };
-        let known = self.ca_secrets.load();
-        let left: Vec<_> = known.iter().filter(is_current).cloned().collect();
-        if left.len() == known.len() {
+        if self.ca_secrets.load().iter().all(|it| is_current(&it)) {
             return Ok(());
         }
-        self.ca_secrets.store(Arc::new(left));
+        // A rotation on another thread may add its key meanwhile.
+        self.ca_secrets.rcu(|known| {
+            let left = known.iter().filter(is_current);
+            left.cloned().collect::<Vec<_>>()
+        });
         Ok(self.save_ca_secrets()?)
     }
 
     pub(super) fn save_ca_secrets(&self) -> Result<(), StorageError> {
+        let _saving = lock(&self.saving);
         save(&*self.storage, AUTHORITY, &**self.ca_secrets.load())
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that the persisted records of every feature level can be read.
+//! Tests the records that the credentials persist.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -51,6 +51,34 @@ fn records_of_every_feature_level_can_be_read() {
         fence: Epoch(9),
     };
     check("farewell", (cluster, farewell));
+}
+
+#[test]
+fn a_new_ca_key_survives_the_concurrent_removal_of_a_retired_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let directory: Arc<dyn Directory> = Arc::new(OsDirectory::new(dir.path()));
+    let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new());
+    let opened = Credentials::open(&storage, &directory, &Environment::default(), None, false);
+    let credentials = opened.unwrap();
+    let secret = NodeKey::generate().unwrap().secret();
+    let undecided = NodeKey::generate().unwrap().secret();
+    for _ in 0..300 {
+        // A key that cannot be read is removed like a retired one.
+        let before = vec![undecided.clone(), undecided.clone(), vec![0]];
+        credentials.ca_secrets.store(Arc::new(before));
+        let start = std::sync::Barrier::new(2);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                start.wait();
+                credentials.remove_retired_ca_keys().unwrap();
+            });
+            start.wait();
+            credentials.add_ca_secret(&secret).unwrap();
+        });
+        let bytes = storage.meta(AUTHORITY).unwrap().unwrap();
+        let saved: Vec<Vec<u8>> = codec::decode(AUTHORITY, &bytes).unwrap();
+        assert!(saved == [&undecided[..], &undecided, &secret]);
+    }
 }
 
 /// Records below feature level 4 have the CA key beside that of the node.
