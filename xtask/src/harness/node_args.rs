@@ -90,12 +90,12 @@ impl NodeArgs {
 
     /// Returns the command-line arguments of a node.
     pub(super) fn args(self) -> [&'static str; 4] {
-        [
-            "--store",
-            self.store.name(),
-            "--profile",
-            self.profile.name(),
-        ]
+        let store = match self.store {
+            // The name that every release knows.
+            Store::Disk => "redb",
+            store => store.name(),
+        };
+        ["--store", store, "--profile", self.profile.name()]
     }
 
     /// Returns the options that differ from the defaults, as text to repeat the command.
@@ -169,5 +169,6 @@ mod tests {
             " --store memory --profile fast --partitions 64 --control-plane etcd --peer-transport grpc"
         );
         assert_eq!(other.args(), ["--store", "memory", "--profile", "fast"]);
+        assert_eq!(NodeArgs::default().args()[..2], ["--store", "redb"]);
     }
 }
