@@ -1,12 +1,10 @@
-//! The tasks of this crate: the accept loop of a server, one task for each connection that it accepts, and those of
-//! connections that outlive a request.
-//!
-//! The loop owns its connections and the server owns the loop, so each task ends with its owner.
+//! Starts the tasks of this crate. Each one ends with its owner.
 
 use tokio_util::task::AbortOnDropHandle;
 
+/// Tasks that end with their owner.
 #[cfg(feature = "server")]
-pub(crate) use server::accept;
+pub(crate) type TaskSet = tokio::task::JoinSet<()>;
 
 /// A task that ends with its owner.
 #[derive(Debug)]
@@ -49,93 +47,15 @@ impl<T: Send + 'static> OwnedTask<T> {
 }
 
 #[cfg(feature = "server")]
-mod server {
-    use std::pin::pin;
-    use std::time::Duration;
-
-    use tokio::task::JoinSet;
-    use tokio::time::{sleep, timeout};
-
-    use super::OwnedTask;
-    use crate::net::{Listener, site};
-    use crate::server::{Service, Slot, Slots};
-
-    /// Backoff after a failed accept, for example because no file descriptor is free.
-    const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
-
-    /// `ENFILE` and `EMFILE`, which have no `ErrorKind`.
-    const OUT_OF_FILES: [i32; 2] = [23, 24];
-
-    impl OwnedTask {
-        /// Waits for the end of the task. Aborts it after `limit`. Returns whether it ended by itself.
-        pub(crate) async fn join_within(self, limit: Duration) -> bool {
-            let mut handle = self.0;
-            if timeout(limit, &mut handle).await.is_ok() {
-                return true;
-            }
-            handle.abort();
-            let _ = handle.await;
-            false
+impl OwnedTask {
+    /// Waits for the end of the task. Aborts it after `limit`. Returns whether it ended by itself.
+    pub(crate) async fn join_within(self, limit: std::time::Duration) -> bool {
+        let mut handle = self.0;
+        if tokio::time::timeout(limit, &mut handle).await.is_ok() {
+            return true;
         }
-    }
-
-    /// Accepts and serves connections until the service closes, then waits until the last connection has ended.
-    pub(crate) fn accept(listener: Box<dyn Listener>, service: Service) -> OwnedTask {
-        OwnedTask::spawn(accept_loop(listener, service))
-    }
-
-    async fn accept_loop(listener: Box<dyn Listener>, service: Service) {
-        let mut slots = Slots::new(service.clone());
-        let mut connections = JoinSet::new();
-        loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                Some(_) = connections.join_next() => continue,
-                () = service.closing().cancelled() => break,
-            };
-            let arrival = match accepted {
-                Ok(arrival) => arrival,
-                Err(error) => {
-                    tracing::warn!(%error, "a connection could not be accepted");
-                    if error
-                        .raw_os_error()
-                        .is_some_and(|code| OUT_OF_FILES.contains(&code))
-                    {
-                        slots.shed();
-                    }
-                    sleep(ACCEPT_BACKOFF).await;
-                    continue;
-                }
-            };
-            let Some(Slot {
-                usage,
-                lifetime,
-                permit,
-            }) = slots.acquire(site(arrival.address.ip())).await
-            else {
-                Service::reject(arrival);
-                continue;
-            };
-            let service = service.clone();
-            connections.spawn(async move {
-                let mut served = pin!(service.connection(arrival, usage.clone()));
-                if let Some(lifetime) = lifetime
-                    && timeout(lifetime, &mut served).await.is_err()
-                {
-                    // A request in progress gets some more time.
-                    let has_finished =
-                        usage.has_request() && timeout(2 * lifetime, &mut served).await.is_ok();
-                    if !has_finished {
-                        usage.end();
-                        let _ = timeout(lifetime, served).await;
-                    }
-                } else if lifetime.is_none() {
-                    served.await;
-                }
-                drop(permit);
-            });
-        }
-        drop(listener);
-        while connections.join_next().await.is_some() {}
+        handle.abort();
+        let _ = handle.await;
+        false
     }
 }

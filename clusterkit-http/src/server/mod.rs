@@ -5,6 +5,7 @@
 //! Call [`Server::bind`], then [`Server::serve`]. The server itself does not depend on clusters. The handler
 //! in [`crate::routes`] has the endpoints of a node, and an application may serve its own handler.
 
+mod accept;
 mod bind;
 mod body;
 mod budget;
@@ -21,10 +22,8 @@ mod usage;
 
 #[cfg(feature = "tower")]
 pub(crate) use message::Content;
-pub(crate) use service::Service;
 #[cfg(feature = "tower")]
 pub(crate) use service::finish;
-pub(crate) use slots::{Slot, Slots};
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -34,11 +33,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::net::{Listener, Merged, Network, TcpNetwork};
-use crate::tasks::{self, OwnedTask};
+use crate::tasks::OwnedTask;
 pub use bind::BindError;
 pub(crate) use budget::EXEMPT_BODY_BYTES;
 pub use handler::{Handler, RequestClass, ServerLimits};
 pub use message::{Closing, Request, Response};
+use service::Service;
 
 /// A server that is bound to its address but does not serve yet.
 ///
@@ -114,7 +114,7 @@ impl Server {
         let closing = CancellationToken::new();
         let limits = limits.within(self.open_file_limit);
         let service = Service::new(handler, limits, closing.clone());
-        let accepting = tasks::accept(self.listener, service);
+        let accepting = accept::accept(self.listener, service);
         RunningServer {
             local: self.local,
             closing,
