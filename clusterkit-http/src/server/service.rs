@@ -3,34 +3,36 @@
 mod linked;
 #[cfg(feature = "tower")]
 mod multiplexed;
+#[cfg(feature = "tower")]
+mod parked;
+mod shared;
 
 use std::convert::Infallible;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use http_body_util::BodyExt;
+use hyper::Version;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue, UPGRADE};
+use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::body::{self, ApplicationBody, ReadError, ResponseBody};
+use super::body::{self, ReadError, ResponseBody};
 use super::budget::Budget;
 use super::handler::{HEAD_BYTES, Handler, ServerLimits};
 #[cfg(feature = "tower")]
 use super::http2;
-use super::message::{Closing, Content, Request, Response};
+#[cfg(feature = "tower")]
+use super::message::Content;
+use super::message::{Closing, Request, Response};
 use super::stall::StallGuard;
 #[cfg(feature = "tower")]
 use super::tunnel::Tunnel;
@@ -40,6 +42,8 @@ use crate::headers::{FORWARDED, UNSEEN};
 use crate::link;
 use crate::net::{Arrival, Caller};
 use linked::PendingLink;
+pub(crate) use shared::finish;
+use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
 
 /// The response to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
@@ -48,28 +52,10 @@ const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: clos
 /// further bodies get 429.
 const BODY_BUDGET_BYTES: usize = 512 << 20;
 
-/// Timeout for receiving a request body, or the next data of a streamed one.
-const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long a rejected request may continue to send its body.
-const REJECTED_BODY_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Serves connections. Clones share the handler and the limits.
 #[derive(Clone)]
 pub(crate) struct Service {
     shared: Arc<Shared>,
-}
-
-struct Shared {
-    handler: Arc<dyn Handler>,
-    limits: ServerLimits,
-    closing: CancellationToken,
-    http: http1::Builder,
-    budget: Budget,
-    /// A logical clock that counts requests, to find the longest-idle connection.
-    clock: Arc<AtomicU64>,
-    #[cfg(feature = "tower")]
-    parked: multiplexed::Parked,
 }
 
 /// What the requests of one connection share.
@@ -115,7 +101,7 @@ impl Service {
                 http,
                 clock: Arc::default(),
                 #[cfg(feature = "tower")]
-                parked: multiplexed::Parked::default(),
+                parked: parked::Parked::default(),
             }),
         }
     }
@@ -295,7 +281,7 @@ impl Shared {
         let response = match response.content {
             Content::Tunnel(tunnel) => {
                 *state.upgrade() = Some(Upgrade::Tunnel(tunnel));
-                let content = Content::Whole(Bytes::new());
+                let content = Content::Whole(bytes::Bytes::new());
                 Response {
                     content,
                     ..response
@@ -304,17 +290,6 @@ impl Shared {
             _ => response,
         };
         finish(method, response, &self.closing)
-    }
-
-    fn panicked(&self, address: SocketAddr, method: Method) -> Response {
-        tracing::error!(%address, %method, "a request handler panicked");
-        let message = "the handler of this request panicked, this is a bug";
-        self.handler.refuse(500, message)
-    }
-
-    fn too_large(&self, head: &Request, limit: usize) -> Response {
-        let message = format!("the body is larger than {limit} bytes");
-        self.handler.refuse_body(head, 413, &message)
     }
 
     /// Accepts the upgrade to one of the protocols between nodes, if `head` asks for it.
@@ -425,41 +400,6 @@ fn overloaded() -> Box<Response> {
             .header(UNSEEN, "1")
             .closing(),
     )
-}
-
-/// Converts `response` to hyper's type. Endless streams end when shutdown begins.
-pub(crate) fn finish(
-    method: Method,
-    response: Response,
-    closing: &CancellationToken,
-) -> hyper::Response<ResponseBody> {
-    let Response {
-        status,
-        mut headers,
-        content,
-    } = response;
-    let body = match content {
-        Content::Whole(body) if method == Method::Head => {
-            headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
-            ResponseBody::whole(Bytes::new())
-        }
-        _ if method == Method::Head => ResponseBody::whole(Bytes::new()),
-        Content::Whole(body) => ResponseBody::whole(body),
-        Content::Body(body) => {
-            ResponseBody::Application(ApplicationBody::new(body, closing.clone()))
-        }
-        #[cfg(feature = "tower")]
-        Content::Tunnel(_) => ResponseBody::whole(Bytes::new()),
-        Content::Stream(parts) => {
-            let closed = closing.clone().cancelled_owned();
-            ResponseBody::Stream(parts.take_until(closed).boxed())
-        }
-    };
-    let mut converted = hyper::Response::new(body);
-    *converted.status_mut() =
-        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    *converted.headers_mut() = headers;
-    converted
 }
 
 impl Response {

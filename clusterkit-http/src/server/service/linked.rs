@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use hyper::upgrade::OnUpgrade;
 use tokio::time::timeout;
 
-use super::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
+use super::shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
 use crate::link::Link;
 use crate::server::message::{Content, Request, Response};
 use crate::server::usage::Usage;

@@ -4,24 +4,22 @@ use std::collections::BTreeMap;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit_core::id::KeyId;
 use futures_util::FutureExt;
 use http_body_util::{BodyExt, Collected, Limited};
 use hyper::Response;
 use hyper::body::Body;
-use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
-use super::{Shared, finish};
+use super::parked::{Parked, Ticket, key_of};
+use super::shared::{Shared, finish};
 use crate::Method;
-use crate::headers::FORWARDED;
 use crate::mux::{self, Connection, Frame, Kind};
-use crate::net::{Caller, Proof};
+use crate::net::Caller;
 use crate::server::body::{ResponseBody, SHUTDOWN_IDLE_TIMEOUT};
 use crate::server::message::{Closing, Request};
 use crate::server::usage::{InFlight, Usage};
@@ -29,42 +27,6 @@ use crate::tasks::OwnedTask;
 
 /// The most requests in flight on one connection. A node sends at most half as many.
 const REQUESTS_MAX: usize = 256;
-
-/// The parked responses of a server, by ticket and by the key of their caller.
-#[derive(Default)]
-pub(super) struct Parked(Mutex<BTreeMap<Ticket, Response<ResponseBody>>>);
-
-type Ticket = (String, Option<KeyId>);
-
-impl Parked {
-    /// Takes the response that `request` fetches.
-    pub(super) fn take<B>(
-        &self,
-        request: &hyper::Request<B>,
-        caller: &Caller,
-    ) -> Option<Response<ResponseBody>> {
-        // A client must not fetch through a node, with the node's key.
-        if request.uri().path() != mux::PATH || request.headers().contains_key(FORWARDED) {
-            return None;
-        }
-        let ticket = request.headers().get(mux::TICKET)?.to_str().ok()?;
-        let mut response = self.lock().remove(&(ticket.to_owned(), key_of(caller)))?;
-        let ticket = HeaderValue::from_str(ticket).ok()?;
-        response.headers_mut().insert(mux::TICKET, ticket);
-        Some(response)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Ticket, Response<ResponseBody>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-const fn key_of(caller: &Caller) -> Option<KeyId> {
-    match &caller.proof {
-        Proof::Key(proof) => Some(proof.key),
-        _ => None,
-    }
-}
 
 /// What a handler has made of a request.
 enum Outcome {

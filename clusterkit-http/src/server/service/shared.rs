@@ -1,0 +1,85 @@
+//! [`Shared`]: what all connections of a server have in common, whatever their protocol.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::server::conn::http1;
+use tokio_util::sync::CancellationToken;
+
+use crate::Method;
+use crate::server::body::{ApplicationBody, ResponseBody};
+use crate::server::budget::Budget;
+use crate::server::handler::{Handler, ServerLimits};
+use crate::server::message::{Content, Request, Response};
+
+/// Timeout for receiving a request body, or the next data of a streamed one.
+pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a rejected request may continue to send its body.
+pub(super) const REJECTED_BODY_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Shared {
+    pub(super) handler: Arc<dyn Handler>,
+    pub(super) limits: ServerLimits,
+    pub(super) closing: CancellationToken,
+    pub(super) http: http1::Builder,
+    pub(super) budget: Budget,
+    /// A logical clock that counts requests, to find the longest-idle connection.
+    pub(super) clock: Arc<AtomicU64>,
+    #[cfg(feature = "tower")]
+    pub(super) parked: super::parked::Parked,
+}
+
+impl Shared {
+    pub(super) fn panicked(&self, address: SocketAddr, method: Method) -> Response {
+        tracing::error!(%address, %method, "a request handler panicked");
+        let message = "the handler of this request panicked, this is a bug";
+        self.handler.refuse(500, message)
+    }
+
+    pub(super) fn too_large(&self, head: &Request, limit: usize) -> Response {
+        let message = format!("the body is larger than {limit} bytes");
+        self.handler.refuse_body(head, 413, &message)
+    }
+}
+
+/// Converts `response` to hyper's type. Endless streams end when shutdown begins.
+pub(crate) fn finish(
+    method: Method,
+    response: Response,
+    closing: &CancellationToken,
+) -> hyper::Response<ResponseBody> {
+    let Response {
+        status,
+        mut headers,
+        content,
+    } = response;
+    let body = match content {
+        Content::Whole(body) if method == Method::Head => {
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
+            ResponseBody::whole(Bytes::new())
+        }
+        _ if method == Method::Head => ResponseBody::whole(Bytes::new()),
+        Content::Whole(body) => ResponseBody::whole(body),
+        Content::Body(body) => {
+            ResponseBody::Application(ApplicationBody::new(body, closing.clone()))
+        }
+        #[cfg(feature = "tower")]
+        Content::Tunnel(_) => ResponseBody::whole(Bytes::new()),
+        Content::Stream(parts) => {
+            let closed = closing.clone().cancelled_owned();
+            ResponseBody::Stream(parts.take_until(closed).boxed())
+        }
+    };
+    let mut converted = hyper::Response::new(body);
+    *converted.status_mut() =
+        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    *converted.headers_mut() = headers;
+    converted
+}
