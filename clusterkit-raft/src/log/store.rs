@@ -375,11 +375,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         // Not urgent: if a crash loses this value, the node only starts to apply the log a little later.
         self.lock().committed = committed;
-        let Some(committed) = committed else {
-            return Ok(());
-        };
-        let op = set(COMMITTED_KEY, &committed)?;
-        self.shared.writer.submit_lazily(vec![op]).await
+        if let Some(committed) = committed {
+            self.shared.writer.defer(set(COMMITTED_KEY, &committed)?);
+        }
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {

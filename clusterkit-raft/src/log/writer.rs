@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use clusterkit_core::planted;
 use clusterkit_core::text::describe;
@@ -29,7 +29,7 @@ type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 struct Job {
     ops: Vec<WriteOp>,
-    done: Option<Done>,
+    done: Done,
 }
 
 /// The submitting end; clones share one writer.
@@ -41,6 +41,7 @@ pub(crate) struct Writer {
 struct Shared {
     jobs: Mutex<Option<mpsc::Sender<Job>>>,
     worker: Mutex<Option<Worker>>,
+    deferred: Mutex<Option<WriteOp>>,
     monitor: Arc<FsyncMonitor>,
 }
 
@@ -60,6 +61,7 @@ impl Writer {
             shared: Arc::new(Shared {
                 jobs: Mutex::new(Some(sender)),
                 worker: Mutex::new(Some(worker)),
+                deferred: Mutex::default(),
                 monitor,
             }),
         })
@@ -75,17 +77,15 @@ impl Writer {
         ops: Vec<WriteOp>,
         done: impl FnOnce(io::Result<()>) + Send + 'static,
     ) -> io::Result<()> {
-        self.send(Job {
-            ops,
-            done: Some(Box::new(done)),
-        })
-        .await
+        let sender = lock(&self.shared.jobs).clone().ok_or_else(closed)?;
+        let job = self.job(ops, Box::new(done));
+        sender.send(job).await.map_err(|_| closed())
     }
 
-    /// Submits `ops` that are not urgent. They are written together with the next other submission, or at the
-    /// latest when the writer stops.
-    pub(crate) async fn submit_lazily(&self, ops: Vec<WriteOp>) -> io::Result<()> {
-        self.send(Job { ops, done: None }).await
+    /// Keeps `op` for the next submission, or until the writer stops, in place of an operation that is still kept.
+    /// Does not wake the writer.
+    pub(crate) fn defer(&self, op: WriteOp) {
+        *lock(&self.shared.deferred) = Some(op);
     }
 
     /// Writes `ops` and waits until they are durable.
@@ -100,43 +100,29 @@ impl Writer {
 
     /// Writes everything that was submitted, then stops the writer and waits for its end.
     pub(crate) async fn stop(&self) {
-        let sender = self.lock_jobs().take();
+        let sender = lock(&self.shared.jobs).take();
         if let Some(sender) = sender {
-            let (answer, receiver) = oneshot::channel();
-            let job = Job {
-                ops: Vec::new(),
-                done: Some(Box::new(move |result| {
-                    let _ = answer.send(result);
-                })),
-            };
-            if sender.send(job).await.is_ok() {
+            let (written, receiver) = oneshot::channel();
+            let done = Box::new(move |result| drop(written.send(result)));
+            if sender.send(self.job(Vec::new(), done)).await.is_ok() {
                 let _ = receiver.await;
             }
         }
-        let worker = self
-            .shared
-            .worker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let worker = lock(&self.shared.worker).take();
         if let Some(worker) = worker {
             // Everything is written by now, so the thread or task is about to return.
             worker.join().await;
         }
     }
 
-    async fn send(&self, job: Job) -> io::Result<()> {
-        let sender = self.lock_jobs().clone();
-        let sender = sender.ok_or_else(closed)?;
-        sender.send(job).await.map_err(|_| closed())
+    fn job(&self, mut ops: Vec<WriteOp>, done: Done) -> Job {
+        ops.splice(..0, lock(&self.shared.deferred).take());
+        Job { ops, done }
     }
+}
 
-    fn lock_jobs(&self) -> std::sync::MutexGuard<'_, Option<mpsc::Sender<Job>>> {
-        self.shared
-            .jobs
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Debug for Writer {
@@ -153,14 +139,12 @@ fn closed() -> io::Error {
 fn write_blocking(storage: &dyn Storage, mut jobs: mpsc::Receiver<Job>, monitor: &FsyncMonitor) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.blocking_recv() {
-        if batch.gather(job, &mut jobs) {
-            let begun = monitor.begin();
-            batch.commit(storage);
-            monitor.end(begun);
-            batch.answer();
-        }
+        batch.gather(job, &mut jobs);
+        let begun = monitor.begin();
+        batch.commit(storage);
+        monitor.end(begun);
+        batch.answer();
     }
-    batch.commit(storage);
 }
 
 /// Does the same in a task, for a simulated disk, which does not block. Before it reports a batch as durable,
@@ -172,20 +156,19 @@ async fn write_inline(
 ) {
     let mut batch = Batch::default();
     while let Some(job) = jobs.recv().await {
-        if batch.gather(job, &mut jobs) {
-            planted!(AckBeforeFsync => batch.answer());
-            planted!(AckBeforeFsync if batch.ops.len() < 4 => continue);
-            let begun = monitor.begin();
-            batch.commit(&*storage);
-            let late = storage.pending_latency();
-            if !late.is_zero() {
-                tokio::time::sleep(late).await;
-            }
-            monitor.end(begun);
-            batch.answer();
+        batch.gather(job, &mut jobs);
+        planted!(AckBeforeFsync => batch.answer());
+        planted!(AckBeforeFsync if batch.ops.len() < 4 => continue);
+        let begun = monitor.begin();
+        batch.commit(&*storage);
+        let late = storage.pending_latency();
+        if !late.is_zero() {
+            tokio::time::sleep(late).await;
         }
+        monitor.end(begun);
+        batch.answer();
     }
-    batch.commit(&*storage);
+    planted!(AckBeforeFsync => batch.commit(&*storage));
 }
 
 /// The operations that are written together.
@@ -197,22 +180,20 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Adds `job` and the jobs that wait in the queue, until the batch is full. Returns whether the batch must
-    /// be written now. A batch with only lazy operations waits for the next job.
-    fn gather(&mut self, job: Job, jobs: &mut mpsc::Receiver<Job>) -> bool {
+    /// Adds `job` and the jobs that wait in the queue, until the batch is full.
+    fn gather(&mut self, job: Job, jobs: &mut mpsc::Receiver<Job>) {
         let mut bytes = 0;
         let mut next = Some(job);
         while let Some(job) = next {
             bytes += job.ops.iter().map(WriteOp::size).sum::<usize>();
             self.ops.extend(job.ops);
-            self.waiting.extend(job.done);
+            self.waiting.push(job.done);
             next = if bytes < BATCH_MAX_BYTES {
                 jobs.try_recv().ok()
             } else {
                 None
             };
         }
-        !self.waiting.is_empty() || bytes >= BATCH_MAX_BYTES
     }
 
     fn commit(&mut self, storage: &dyn Storage) {
@@ -333,16 +314,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lazy_writes_wait_and_are_written_when_the_writer_stops() {
+    async fn a_deferred_operation_is_written_when_the_writer_stops() {
         let storage = counting();
         let writer = Writer::start(storage.clone(), Execution::Threads).unwrap();
-        writer.submit_lazily(record(0)).await.unwrap();
+        writer.defer(record(0).remove(0));
         let gate = storage.clone();
         let opener = std::thread::spawn(move || gate.gate.wait());
         writer.stop().await;
         opener.join().unwrap();
         assert_eq!(storage.batches.load(Ordering::SeqCst), 1);
         assert_eq!(storage.log_bounds().unwrap(), Some((0, 0)));
+    }
+
+    #[tokio::test]
+    async fn the_last_deferred_operation_is_written_with_the_next_submission() {
+        let storage = Arc::new(Late::default());
+        let writer = Writer::start(storage.clone(), Execution::Threads).unwrap();
+        for value in ["first", "last"] {
+            let (key, value) = ("key", Bytes::from(value));
+            writer.defer(WriteOp::SetMeta { key, value });
+        }
+        writer.write(record(0)).await.unwrap();
+        assert_eq!(storage.meta("key").unwrap().unwrap(), "last");
+        writer.stop().await;
+        assert_eq!(storage.batches.load(Ordering::SeqCst), 1);
     }
 
     #[tokio::test]
