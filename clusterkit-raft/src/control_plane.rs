@@ -48,6 +48,7 @@ use crate::recovery::reversion::REVERTED_KEY;
 use crate::rpc::messages::{FollowRequest, SnapshotMessage};
 use crate::rpc::network::Network;
 use crate::rpc::peers::Peers;
+use crate::rpc::piggyback::Piggyback;
 use crate::rt::clock;
 use crate::rt::tasks::{self, Tasks};
 use crate::storage::{Storage, StorageError, WriteOp};
@@ -218,7 +219,8 @@ impl RaftControlPlane {
         let machine = StateMachine::open(Arc::clone(&storage), writer.clone(), Arc::clone(&view))
             .map_err(OpenError::Storage)?;
         let peers = Arc::new(Peers::new(&options, transport, Arc::clone(&view)));
-        let network = Network::new(Arc::clone(&peers), log.clone());
+        let piggyback = Piggyback::default();
+        let network = Network::new(Arc::clone(&peers), log.clone(), piggyback.clone());
         let opened = Raft::new(
             options.raft_id.0,
             Arc::new(config),
@@ -243,6 +245,7 @@ impl RaftControlPlane {
             raft,
             view,
             peers,
+            piggyback,
             options,
             log,
             relay: Relay::default(),
@@ -475,10 +478,12 @@ impl RaftControlPlane {
             RpcKind::Propose => {
                 let (_, command): (_, CommandBytes) = peers.receive(kind, message, |_| false)?;
                 let limit = local.options.propose_timeout;
+                local.piggyback.note_forwarded();
                 Peers::respond(kind, &local.propose_here(command, None, limit).await)
             }
             RpcKind::ReadBarrier => {
                 let (_, ()) = peers.receive(kind, message, |_| false)?;
+                local.piggyback.note_forwarded();
                 Peers::respond(kind, &local.read_index_within(REQUEST_TIMEOUT).await)
             }
             // In an unsecured cluster a removed node may follow too, and so learns that it was removed. A secured

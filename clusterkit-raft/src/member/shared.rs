@@ -13,6 +13,7 @@ use crate::member::view::ViewCell;
 use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
 use crate::rpc::peers::Peers;
+use crate::rpc::piggyback::Piggyback;
 use crate::rt::clock;
 use crate::types::TypeConfig;
 
@@ -24,6 +25,7 @@ pub(crate) struct Local {
     pub(crate) raft: Raft,
     pub(crate) view: Arc<ViewCell>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) piggyback: Piggyback,
     pub(crate) options: RaftOptions,
     pub(crate) log: LogStore,
     /// Serves the nodes that follow the log through this member.

@@ -3,4 +3,5 @@
 pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod peers;
+pub(crate) mod piggyback;
 pub(crate) mod terms;

@@ -14,16 +14,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::planted;
+use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use openraft::entry::RaftEntry;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
 use openraft::impls::BasicNode;
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory};
+use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::Instant;
 
@@ -32,6 +35,7 @@ use crate::log::store::LogStore;
 use crate::options::{DURABLE_TIMEOUT, REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
 use crate::rpc::messages::SnapshotMessage;
 use crate::rpc::peers::{CallError, Peers};
+use crate::rpc::piggyback::Piggyback;
 use crate::rpc::terms::Terms;
 use crate::rt::clock;
 use crate::transport::{PeerAddress, RpcKind, TransportError};
@@ -45,6 +49,7 @@ pub(crate) struct Network {
     peers: Arc<Peers>,
     log: LogStore,
     acks: Arc<Mutex<Acks>>,
+    piggyback: Piggyback,
 }
 
 /// What the members have acknowledged to the leader of `term`.
@@ -56,9 +61,13 @@ struct Acks {
 }
 
 impl Network {
-    pub(crate) fn new(peers: Arc<Peers>, log: LogStore) -> Self {
-        let acks = Arc::default();
-        Self { peers, log, acks }
+    pub(crate) fn new(peers: Arc<Peers>, log: LogStore, piggyback: Piggyback) -> Self {
+        Self {
+            peers,
+            log,
+            acks: Arc::default(),
+            piggyback,
+        }
     }
 
     fn last_ack(&self, term: u64, member: u64) -> Option<(Option<LogId>, Instant)> {
@@ -230,6 +239,18 @@ impl RaftNetworkV2<TypeConfig> for Link {
             _ => {}
         }
         response
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let requests = Box::pin(self.network.piggyback.clone().coalesce(requests));
+        stream_append_sequential(self, requests, option)
     }
 
     async fn vote(
