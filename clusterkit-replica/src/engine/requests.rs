@@ -62,10 +62,8 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         epoch: Epoch,
     ) -> Result<Position, Error> {
-        // The replica may not have seen its assignment yet.
-        self.update(partition, |_| ());
         let mut last_abandoned = None;
-        let newest = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+        let mut outcome = |local: &mut LocalPartition<_>| {
             let replica = &local.replica;
             let has_data = replica.is_established() && !local.is_restoring;
             let is_ready = replica.is_primary_in(epoch) && has_data && {
@@ -74,8 +72,18 @@ impl<S: Store> Engine<S> {
             };
             // Another node may have become the primary.
             (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
+        };
+        // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
+        let version = self.running().log_view().version;
+        let at_once = self.peek(partition, |local| {
+            (local.version >= version).then(|| outcome(local))??
         });
-        newest.await.flatten().ok_or(Error::TooOld { partition })
+        if let Some(applied) = at_once.flatten() {
+            return Ok(applied);
+        }
+        self.update(partition, |_| ());
+        let applied = Box::pin(self.wait_for(partition, WAIT_TIMEOUT, outcome));
+        applied.await.flatten().ok_or(Error::TooOld { partition })
     }
 
     /// Appends an operation as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
