@@ -14,6 +14,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use hyper::Version;
@@ -281,7 +282,7 @@ impl Shared {
         let response = match response.content {
             Content::Tunnel(tunnel) => {
                 *state.upgrade() = Some(Upgrade::Tunnel(tunnel));
-                let content = Content::Whole(bytes::Bytes::new());
+                let content = Content::Whole(Bytes::new());
                 Response {
                     content,
                     ..response
@@ -364,8 +365,11 @@ impl Shared {
             request.streamed = Some(Arc::new(Mutex::new(Some(streamed))));
             return self.handler.handle(request).await;
         }
-        let read = body::read(incoming, limit, &mut share);
-        let (status, message) = match timeout(BODY_TIMEOUT, read).await {
+        let read = match incoming.is_end_stream() {
+            true => Ok(Ok(Bytes::new())),
+            false => timeout(BODY_TIMEOUT, body::read(incoming, limit, &mut share)).await,
+        };
+        let (status, message) = match read {
             Ok(Ok(body)) => {
                 in_flight.begin();
                 request.body = body;
