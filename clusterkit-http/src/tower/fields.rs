@@ -22,8 +22,22 @@ use crate::headers::TRAILER_PREFIX;
 /// The trailer that carries all others, as `name=value&name=value`.
 const PACKED: &str = "x-clusterkit-trailers";
 
+/// The fields that are never forwarded.
+static HOP_BY_HOP: [HeaderName; 5] = [
+    CONNECTION,
+    TE,
+    TRANSFER_ENCODING,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+];
+
 /// Removes the fields that concern only one connection. With `keeps_upgrade`, the next hop gets the upgrade too.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
+    // Most messages have none, and one pass costs less than a lookup for each name.
+    let is_hop_by_hop = |name: &HeaderName| name == UPGRADE || HOP_BY_HOP.contains(name);
+    if !keeps_upgrade && !headers.keys().any(is_hop_by_hop) {
+        return;
+    }
     let named = tokens(headers, &CONNECTION).filter_map(|it| HeaderName::try_from(it).ok());
     for name in named.collect::<Vec<_>>() {
         // A client must not shed its credentials, or what proxies in front have recorded about it.
@@ -33,11 +47,9 @@ pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
             headers.remove(name);
         }
     }
-    for name in [CONNECTION, TE, TRANSFER_ENCODING] {
+    for name in &HOP_BY_HOP {
         headers.remove(name);
     }
-    headers.remove("keep-alive");
-    headers.remove("proxy-connection");
     if keeps_upgrade {
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     } else {

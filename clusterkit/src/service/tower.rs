@@ -16,6 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
+use clusterkit_core::node::Node;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::client::HttpError;
 use clusterkit_http::headers::{FORWARDED, OWNER, UNSEEN};
@@ -212,17 +213,20 @@ impl OwnerLayer {
     /// since the request arrived.
     fn owner(&self, partition: PartitionId) -> Option<(String, String)> {
         let owner = self.node.primary(partition)?;
-        let address = match &self.service {
-            Some(name) => owner.service(name)?,
-            None => &owner.address,
-        };
-        Some((owner.id.to_string(), address.to_owned()))
+        Some((owner.id.to_string(), self.address_of(&owner)?.to_owned()))
+    }
+
+    /// Returns the address at which `node` serves forwarded requests.
+    fn address_of<'a>(&self, node: &'a Node) -> Option<&'a str> {
+        match &self.service {
+            Some(name) => node.service(name),
+            None => Some(&node.address),
+        }
     }
 
     /// Returns the process that owns `partition`.
     fn owning_process(&self, partition: PartitionId) -> Option<(RaftId, Incarnation)> {
-        let owner = self.node.primary(partition)?;
-        Some((owner.raft_id, owner.incarnation))
+        self.node.primary(partition).as_deref().map(process_of)
     }
 
     /// Waits until `process` does not own `partition` any more.
@@ -304,10 +308,11 @@ impl OwnerLayer {
         let mut deadline = pin!(sleep(OWNER_TIMEOUT));
         let mut backoff = RETRY_PAUSE_MIN;
         while request.can_retry() {
-            let process = self.owning_process(partition);
-            if let Some((_, address)) = self.owner(partition) {
+            let owner = self.node.primary(partition);
+            let process = owner.as_deref().map(process_of);
+            if let Some(address) = owner.as_deref().and_then(|it| self.address_of(it)) {
                 let rerouted = self.rerouted(partition, process);
-                match self.proxy.send(&address, &mut request, rerouted).await {
+                match self.proxy.send(address, &mut request, rerouted).await {
                     Ok(response) if !response.headers().contains_key(UNSEEN) => {
                         return response.map(|reply| self.relay(reply, partition, process));
                     }
@@ -407,6 +412,10 @@ impl OwnerLayer {
         let epoch = self.node.topology().epoch();
         refusal(is_grpc, &Problem::new(code, message).with_epoch(epoch))
     }
+}
+
+fn process_of(node: &Node) -> (RaftId, Incarnation) {
+    (node.raft_id, node.incarnation)
 }
 
 /// Restores the prefix that a router has removed for a nested service: the owner's router will remove it again. Other
