@@ -92,71 +92,98 @@ fn is_within(time: Option<Instant>, limit: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use futures_util::stream::BoxStream;
     use openraft::entry::RaftEntry;
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+    use tokio::time::advance;
 
     use super::*;
     use crate::types::{Entry, LogId, Vote};
 
-    /// A request of a schedule: the milliseconds since the one before, and whether it has entries.
-    type Step = (u64, bool);
+    /// The requests for one follower. Each is known by its commit index.
+    struct Replication {
+        requests: UnboundedSender<Append>,
+        sent: BoxStream<'static, Append>,
+    }
 
-    const BURST: [Step; 2] = [(0, true), (0, true)];
+    impl Replication {
+        /// Returns the replication after two requests with entries.
+        fn in_a_burst(piggyback: Piggyback) -> Self {
+            let (requests, mut receiver) = unbounded_channel();
+            let received = stream::poll_fn(move |context| receiver.poll_recv(context));
+            let sent = piggyback.coalesce(received).boxed();
+            let mut this = Self { requests, sent };
+            assert_eq!(this.entries(1), [1]);
+            assert_eq!(this.entries(2), [2]);
+            this
+        }
 
-    /// Returns the position in `schedule` of each request that is sent, and the millisecond at which it is.
-    async fn sent(piggyback: &Piggyback, schedule: &[Step]) -> Vec<(u64, u128)> {
-        let begun = clock::now();
-        let requests = stream::iter((0..).zip(schedule)).then(async |(index, step)| {
-            let (pause, has_entries) = *step;
-            tokio::time::sleep(Duration::from_millis(pause)).await;
-            let id = LogId::new_term_index(1, index);
-            Append {
+        fn entries(&mut self, index: u64) -> Vec<u64> {
+            let entry = Entry::new_blank(LogId::new_term_index(1, index));
+            self.request(index, vec![entry])
+        }
+
+        fn commit(&mut self, index: u64) -> Vec<u64> {
+            self.request(index, Vec::new())
+        }
+
+        fn request(&mut self, index: u64, entries: Vec<Entry>) -> Vec<u64> {
+            let request = Append {
                 vote: Vote::new_committed(1, 1),
                 prev_log_id: None,
-                entries: Vec::from_iter(has_entries.then(|| Entry::new_blank(id))),
-                leader_commit: Some(id),
-            }
-        });
-        let sent = piggyback.clone().coalesce(Box::pin(requests));
-        let position = |it: Append| it.leader_commit.unwrap().index();
-        let sent = sent.map(|it| (position(it), begun.elapsed().as_millis()));
-        sent.collect().await
+                entries,
+                leader_commit: Some(LogId::new_term_index(1, index)),
+            };
+            self.requests.send(request).unwrap();
+            self.sent()
+        }
+
+        /// Returns the requests that are sent now.
+        fn sent(&mut self) -> Vec<u64> {
+            let sent = std::iter::from_fn(|| self.sent.next().now_or_never()?);
+            sent.map(|it| it.leader_commit.unwrap().index()).collect()
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn in_a_burst_the_commit_index_travels_with_the_next_entries() {
-        let schedule = [BURST, [(0, false), (0, true)]].concat();
-        let sent = sent(&Piggyback::default(), &schedule).await;
-        assert_eq!(sent, [(0, 0), (1, 0), (3, 0)]);
+        let mut replication = Replication::in_a_burst(Piggyback::default());
+        assert!(replication.commit(3).is_empty());
+        assert_eq!(replication.entries(4), [4]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_last_commit_index_of_a_burst_is_sent_after_the_linger() {
-        let schedule = [BURST, [(0, false), (50, true)]].concat();
-        let sent = sent(&Piggyback::default(), &schedule).await;
-        assert_eq!(sent, [(0, 0), (1, 0), (2, 1), (3, 50)]);
+        let mut replication = Replication::in_a_burst(Piggyback::default());
+        assert!(replication.commit(3).is_empty());
+        advance(LINGER).await;
+        assert_eq!(replication.sent(), [3]);
+        assert_eq!(replication.entries(4), [4]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_index_is_sent_when_the_stream_ends() {
-        let schedule = [&BURST[..], &[(0, false)]].concat();
-        let sent = sent(&Piggyback::default(), &schedule).await;
-        assert_eq!(sent, [(0, 0), (1, 0), (2, 0)]);
+    async fn a_waiting_commit_index_is_sent_when_the_requests_end() {
+        let mut replication = Replication::in_a_burst(Piggyback::default());
+        assert!(replication.commit(3).is_empty());
+        drop(replication.requests);
+        assert_eq!(replication.sent.count().await, 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_commit_of_a_single_entry_does_not_wait() {
-        let schedule = [(0, true), (50, true), (0, false), (50, true)];
-        let sent = sent(&Piggyback::default(), &schedule).await;
-        assert_eq!(sent, [(0, 0), (1, 50), (2, 50), (3, 100)]);
+        let mut replication = Replication::in_a_burst(Piggyback::default());
+        advance(BURST_GAP).await;
+        assert_eq!(replication.entries(3), [3]);
+        assert_eq!(replication.commit(4), [4]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_commit_index_waits_while_members_forward_requests() {
         let piggyback = Piggyback::default();
-        let schedule = [BURST, [(0, false), (0, true)]].concat();
         piggyback.note_forwarded();
-        assert_eq!(sent(&piggyback, &schedule).await.len(), 4);
-        tokio::time::advance(FORWARDED_PAUSE).await;
-        assert_eq!(sent(&piggyback, &schedule).await.len(), 3);
+        assert_eq!(Replication::in_a_burst(piggyback.clone()).commit(3), [3]);
+        advance(FORWARDED_PAUSE).await;
+        assert!(Replication::in_a_burst(piggyback).commit(3).is_empty());
     }
 }
