@@ -1,13 +1,14 @@
-//! Injects the faults that destroy, replace or copy the data of a node.
+//! Injects the faults that destroy, replace or copy the data of a node, and checks that only they cost a member its log.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit_core::event::EventKind;
 use clusterkit_core::id::RaftId;
 
 use super::faults::{Change, Found};
 use super::world::{Node, World};
-use crate::Unsynced;
+use crate::{FaultKind, Unsynced, Violation};
 
 /// Longest time until the members of a partition have found each other after a start.
 const REGROUPED: Duration = Duration::from_secs(4);
@@ -29,6 +30,28 @@ impl World {
             })
         };
         self.durability.destroyed.retain(|&it| !is_announced(it));
+    }
+
+    /// Checks that node `index`, which is the member `me`, has not replaced the member `former` that it was on the same
+    /// disk. A node does that when it has lost acknowledged entries, and the cluster's recovery must not hide the loss.
+    pub(super) fn check_replacement(
+        &self,
+        index: usize,
+        former: RaftId,
+        me: RaftId,
+    ) -> Result<(), Violation> {
+        let node = &self.nodes[index];
+        // A member's id is the log index of its join.
+        let mut of_join = self.committed.iter().filter(|event| event.index.0 == me.0);
+        let was_replaced = of_join
+            .any(|event| matches!(&event.kind, EventKind::NodeLeft(it) if it.node == former));
+        // A process on a copy makes the original directory stale.
+        if !was_replaced || self.faults.has(FaultKind::CopyDirectory) {
+            return Ok(());
+        }
+        let number = node.number;
+        let detail = format!("node-{number} replaced member {former}, although its disk is intact");
+        Err(Violation::new("member-lost-its-log", detail, self.now))
     }
 
     /// Records that all data of node `number` is lost.

@@ -528,7 +528,7 @@ impl World {
             return Ok(());
         }
         node.seen = view.version;
-        node.member = Some(me);
+        let former = node.member.replace(me).filter(|former| *former != me);
         let known = view.state.node(me).is_some_and(|known| {
             let up = known.status.takes_part();
             up && Some(known.incarnation) != node.earlier
@@ -573,6 +573,9 @@ impl World {
         }
         // A node that is marked down shows that together with the event.
         self.nodes[index].known_since = known_since;
+        if let Some(former) = former {
+            self.check_replacement(index, former, me)?;
+        }
         self.check_copies(index, me)?;
         let leader_waits = self.leader_waits();
         self.oracle.see(me, &view, changed, leader_waits, self.now)
