@@ -12,3 +12,5 @@
 mod release_f3c2f78;
 #[rustfmt::skip]
 mod release_65e241e;
+#[rustfmt::skip]
+mod release_92b8cec7;

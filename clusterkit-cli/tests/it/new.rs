@@ -83,7 +83,7 @@ fn a_command_that_was_installed_from_git_names_its_own_commit() {
     fs::hard_link(program(), &installed).unwrap();
     let record = r#"[v1]
 "another 1.0.0 (git+file:///another#1111111)" = ["another"]
-"clusterkit-cli 0.1.0 (git+file:///clusterkit?branch=main#0a1b2c3)" = ["clusterkit"]
+"clusterkit-cli 0.1.3 (git+file:///clusterkit?branch=main#0a1b2c3)" = ["clusterkit"]
 "#;
     fs::write(root.path().join(".crates.toml"), record).unwrap();
     new(installed, root.path(), &["service"], 0);

@@ -9,6 +9,9 @@ mod chat;
 #[path = "../../../tests/child_process.rs"]
 mod child_process;
 mod earlier;
+#[cfg(unix)]
+#[path = "../../../tests/etcd_server.rs"]
+mod etcd_server;
 mod outside;
 mod printed;
 mod process;

@@ -1,5 +1,6 @@
 //! Data stored by a release opens, whole, in this build: `kv` starts on every sample in `tests/releases`, and returns all
-//! that the manifest of the sample lists. `cargo xtask release` adds the samples of a release.
+//! that the manifest of the sample lists. So does a new cluster after a restore of the sample's backup.
+//! `cargo xtask release` adds the samples of a release.
 #![allow(
     clippy::print_stderr,
     reason = "a failure shows its sample and the logs"
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use clusterkit::{Options, describe};
-use clusterkit_client::secured_http;
+use clusterkit_client::{BackupClient, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
@@ -27,29 +28,63 @@ use crate::child_process::ChildProcess;
 /// The release whose samples need `cargo xtask migrate`.
 const FORMAT_1: &str = "f3c2f78";
 
+const ETCD: &str = "CLUSTERKIT_ETCD";
+
 /// The variables of a sample's command lines that are not passed on. The nodes listen on ports that the system chooses.
-const NOT_PASSED: &[&str] = &["HTTP_ADDR", "KV_PORT", "JOIN_ADDR"];
+const NOT_PASSED: &[&str] = &["HTTP_ADDR", "KV_PORT", "JOIN_ADDR", ETCD];
 
 /// The `.json` of a sample. A field that no check reads fails the test.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Manifest {
     commit: String,
+    /// The command line of each node. Without them, all `nodes` have the same `variables`.
+    #[serde(default)]
     commands: Vec<String>,
+    #[serde(default)]
+    variables: BTreeMap<String, Value>,
     tokens: Option<Tokens>,
     cluster: String,
-    epoch: u64,
+    epoch: Option<u64>,
     nodes: BTreeMap<String, BTreeMap<String, Value>>,
+    #[serde(default)]
     config: BTreeMap<String, Value>,
+    #[serde(default)]
     paused: BTreeMap<String, String>,
-    last_log_index: u64,
+    last_log_index: Option<u64>,
     data: BTreeMap<String, Datum>,
+    #[serde(default)]
     deleted_data: Vec<String>,
     records: BTreeMap<String, String>,
     deleted_records: Vec<String>,
 }
 
-#[derive(Deserialize)]
+impl Manifest {
+    fn command_lines(&self) -> Vec<String> {
+        if !self.commands.is_empty() {
+            return self.commands.clone();
+        }
+        let unquoted = |value: &Value| value.to_string().replace('"', "");
+        let shared = self.variables.iter();
+        let shared = shared.map(|(name, value)| format!("{name}={}", unquoted(value)));
+        let shared = Vec::from_iter(shared).join(" ");
+        let nodes = self.nodes.iter();
+        let nodes = nodes.map(|(id, fields)| (id, unquoted(&fields["zone"])));
+        nodes
+            .map(|(id, zone)| format!("NODE_ID={id} DATA_DIR={id} ZONE={zone} {shared} kv"))
+            .collect()
+    }
+
+    fn is_on_etcd(&self) -> bool {
+        self.command_lines()[0].contains(ETCD)
+    }
+
+    fn is_database(&self) -> bool {
+        self.command_lines()[0].contains("STORE=database")
+    }
+}
+
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Tokens {
     join: String,
@@ -58,11 +93,11 @@ struct Tokens {
     revoked: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Datum {
     value: String,
-    revision: u64,
+    revision: Option<u64>,
 }
 
 /// An unpacked archive.
@@ -74,8 +109,7 @@ struct Sample {
 
 impl Sample {
     fn unpack(release: &str, name: &str) -> Self {
-        eprintln!("sample {release}/{name}");
-        let temporary = tempfile::tempdir().unwrap();
+        let temporary = TempDir::with_prefix(format!("{release}-")).unwrap();
         let mut tar = Command::new("tar");
         let archive = releases().join(release).join(format!("{name}.tar.xz"));
         tar.arg("-xJf").arg(archive).current_dir(&temporary);
@@ -103,6 +137,47 @@ impl Sample {
     }
 }
 
+/// How a node finds its cluster.
+#[derive(Clone, Copy)]
+enum Discovery<'a> {
+    Seeds(&'a [String]),
+    Etcd(&'a str),
+}
+
+/// The running nodes of a manifest.
+struct Cluster {
+    _nodes: Vec<Node>,
+    addresses: Vec<String>,
+    http: HttpClient,
+}
+
+impl Cluster {
+    /// Starts the nodes in `folder`, one after another. `etcd` has the URLs of their etcd.
+    async fn start(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Self {
+        let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
+        for command_line in manifest.command_lines() {
+            let discovery = etcd.map_or(Discovery::Seeds(&addresses), Discovery::Etcd);
+            let mut node = Node::spawn(folder, &command_line, discovery);
+            addresses.push(node.started().await.expect("the node does not start"));
+            nodes.push(node);
+        }
+        let http = match &manifest.tokens {
+            Some(tokens) => secured_http(&tokens.operate).unwrap(),
+            None => HttpClient::default(),
+        };
+        Self {
+            _nodes: nodes,
+            addresses,
+            http,
+        }
+    }
+
+    fn apis(&self) -> Vec<Api<'_>> {
+        let (http, addresses) = (&self.http, self.addresses.iter());
+        addresses.map(|address| Api { http, address }).collect()
+    }
+}
+
 /// A `kv` process. Dropping it is `kill -9`.
 struct Node {
     process: ChildProcess,
@@ -111,7 +186,7 @@ struct Node {
 
 impl Node {
     /// Runs a command line of a manifest in `folder`.
-    fn spawn(folder: &Path, command_line: &str, seeds: &[String]) -> Self {
+    fn spawn(folder: &Path, command_line: &str, discovery: Discovery<'_>) -> Self {
         let log = tempfile::NamedTempFile::new().unwrap();
         let variables = command_line.strip_suffix(" kv").unwrap().split(' ');
         let variables = variables.map(|variable| variable.split_once('=').unwrap());
@@ -120,9 +195,11 @@ impl Node {
             .envs([("HTTP_ADDR", "127.0.0.1:0"), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])
             .current_dir(folder);
-        if !seeds.is_empty() {
-            kv.env("JOIN_ADDR", seeds.join(","));
-        }
+        match discovery {
+            Discovery::Seeds([]) => &mut kv,
+            Discovery::Seeds(seeds) => kv.env("JOIN_ADDR", seeds.join(",")),
+            Discovery::Etcd(urls) => kv.env(ETCD, urls),
+        };
         let process = ChildProcess::spawn_logged(&mut kv, log.path());
         Self { process, log }
     }
@@ -232,55 +309,101 @@ fn manifests(release: &str) -> BTreeMap<String, Manifest> {
     found
 }
 
-/// Starts the nodes in `folder`, and checks that they return all that `manifest` lists.
-async fn check(folder: &Path, manifest: &Manifest) {
-    let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
-    for command_line in &manifest.commands {
-        let mut node = Node::spawn(folder, command_line, &addresses);
-        addresses.push(node.started().await.expect("the node does not start"));
-        nodes.push(node);
+/// Returns the samples that need no migration, of every release, on etcd or on Raft.
+fn samples(on_etcd: bool) -> Vec<(Sample, Manifest)> {
+    let mut found = Vec::new();
+    for folder in list(&releases()) {
+        let release = folder.file_name().unwrap().to_str().unwrap();
+        if folder.is_dir() && release != FORMAT_1 {
+            let manifests = manifests(release).into_iter();
+            let chosen = manifests.filter(|(_, manifest)| manifest.is_on_etcd() == on_etcd);
+            found.extend(chosen.map(|(name, it)| (Sample::unpack(release, &name), it)));
+        }
     }
-    let http = match &manifest.tokens {
-        Some(tokens) => secured_http(&tokens.operate).unwrap(),
-        None => HttpClient::default(),
-    };
-    let apis = addresses.iter().map(|address| Api {
-        http: &http,
-        address,
-    });
-    let apis: Vec<_> = apis.collect();
+    assert!(!found.is_empty());
+    found
+}
+
+/// Returns those of [`samples`] that have a backup.
+fn backups(on_etcd: bool) -> Vec<(Sample, Manifest)> {
+    let mut found = samples(on_etcd);
+    found.retain(|(sample, _)| sample.folder.join("backup").is_dir());
+    assert!(!found.is_empty());
+    found
+}
+
+/// Starts the nodes in `folder`, and checks that they return all that `manifest` lists. Then overwrites some of it,
+/// and kills the nodes. Returns the manifest of what they have stored by then.
+async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manifest {
+    eprintln!("checking {}", folder.display());
+    let mut manifest = manifest.clone();
+    let cluster = Cluster::start(folder, &manifest, etcd).await;
+    let apis = cluster.apis();
+    check_contents(&apis, &manifest).await;
     for api in &apis {
-        check_custom_data(api, manifest).await;
-        check_cluster(api, manifest).await;
+        check_cluster(api, &manifest).await;
     }
-    check_records(&apis, manifest).await;
+    overwrite(&apis, &mut manifest).await;
+    if let Some(tokens) = &manifest.tokens {
+        check_tokens(folder, &cluster.addresses, tokens).await;
+    }
+    manifest
+}
+
+/// Restores the backup in `folder` into a new cluster, and checks that it returns the data that `manifest` lists.
+async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
+    eprintln!("restoring the backup in {}", folder.display());
+    let empty = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(empty.path(), manifest, etcd).await;
+    let backups = BackupClient::new(&cluster.addresses);
+    backups.restore(folder.join("backup")).await.unwrap();
+    let mut manifest = manifest.clone();
+    // Revisions are those of the new cluster.
+    manifest.data.values_mut().for_each(|it| it.revision = None);
+    check_contents(&cluster.apis(), &manifest).await;
+}
+
+/// Checks what both the data directories and a backup keep: settings, custom data and records.
+async fn check_contents(apis: &[Api<'_>], manifest: &Manifest) {
+    for api in apis {
+        check_custom_data(api, manifest).await;
+        let config = api.get("/v1/config").await;
+        for (name, value) in &manifest.config {
+            assert_eq!(config[name], *value, "{name}");
+        }
+    }
+    check_records(apis, manifest).await;
 
     // Every replica has its records, and no others.
-    let factor = manifest.config["replication_factor"].as_u64().unwrap();
-    let factor = factor.min(apis.len() as u64);
+    let factor = manifest.config.get("replication_factor");
+    let factor = factor.map_or(3, |factor| factor.as_u64().unwrap());
+    let expected = factor.min(apis.len() as u64) * manifest.records.len() as u64;
     eventually(async || {
         let mut keys = 0;
-        for api in &apis {
+        for api in apis {
             keys += api.get("/kv/stats").await["keys"].as_u64().unwrap();
         }
-        let expected = factor * manifest.records.len() as u64;
         let counted = (keys == expected).then_some(());
         counted.ok_or_else(|| format!("the replicas have {keys} keys, expected {expected}"))
     })
     .await;
+}
 
-    // The log goes on where it ended, and records can be overwritten.
+/// Checks that the log goes on where it ended, and that records can be overwritten. Adds the writes to `manifest`.
+async fn overwrite(apis: &[Api<'_>], manifest: &mut Manifest) {
     let write = HttpRequest::new(Method::Put, "/v1/data/written-later").body("yes");
     let written: Value = apis[0].send(write).await.json("").unwrap();
-    assert!(written["index"].as_u64() > Some(manifest.last_log_index));
-    for key in manifest.records.keys().take(20).map(|key| escape(key)) {
+    let (value, revision) = ("yes".to_owned(), written["index"].as_u64());
+    assert!(revision > manifest.last_log_index);
+    let datum = Datum { value, revision };
+    manifest.data.insert("written-later".to_owned(), datum);
+    for (key, value) in manifest.records.iter_mut().take(20) {
+        let key = escape(key);
+        "later".clone_into(value);
         let write = HttpRequest::post(format!("/kv/set?key={key}")).body("later");
         assert_eq!(apis[0].send(write).await.status(), 200);
         let read = apis[1].get(&format!("/kv/get?key={key}")).await;
         assert_eq!(read["value"], "later");
-    }
-    if let Some(tokens) = &manifest.tokens {
-        check_tokens(folder, &addresses, tokens).await;
     }
 }
 
@@ -289,8 +412,10 @@ async fn check_custom_data(api: &Api<'_>, manifest: &Manifest) {
     for (key, Datum { value, revision }) in &manifest.data {
         let response = api.send(read(key)).await;
         assert_eq!((response.status(), &text(&response)), (200, value), "{key}");
-        let etag = format!("\"{revision}\"");
-        assert_eq!(response.header("etag"), Some(&*etag), "{key}");
+        if let Some(revision) = revision {
+            let etag = format!("\"{revision}\"");
+            assert_eq!(response.header("etag"), Some(&*etag), "{key}");
+        }
     }
     for key in &manifest.deleted_data {
         assert_eq!(api.send(read(key)).await.status(), 404, "{key}");
@@ -301,7 +426,7 @@ async fn check_cluster(api: &Api<'_>, manifest: &Manifest) {
     let topology = api.get("/v1/topology").await;
     assert_eq!(topology["cluster"], *manifest.cluster);
     // Each restart raises the epoch.
-    assert!(topology["epoch"].as_u64() >= Some(manifest.epoch));
+    assert!(topology["epoch"].as_u64() >= manifest.epoch);
     let members = topology["nodes"].as_array().unwrap();
     assert_eq!(members.len(), manifest.nodes.len());
     for (id, fields) in &manifest.nodes {
@@ -309,10 +434,6 @@ async fn check_cluster(api: &Api<'_>, manifest: &Manifest) {
         for (name, value) in fields {
             assert_eq!(node["node"][name], *value, "{name} of {id}");
         }
-    }
-    let config = api.get("/v1/config").await;
-    for (name, value) in &manifest.config {
-        assert_eq!(config[name], *value, "{name}");
     }
     let pauses = api.get("/v1/pauses").await;
     let pauses = pauses["paused"].as_array().unwrap().iter();
@@ -348,19 +469,57 @@ async fn check_tokens(folder: &Path, addresses: &[String], tokens: &Tokens) {
         }
     }
     let joining = format!("NODE_ID=new DATA_DIR=new TOKEN={} kv", tokens.join);
-    let started = Node::spawn(folder, &joining, addresses).started().await;
-    started.expect("the join token is refused");
+    let mut node = Node::spawn(folder, &joining, Discovery::Seeds(addresses));
+    node.started().await.expect("the join token is refused");
 }
 
 #[tokio::test]
 async fn the_data_of_every_release_opens_whole() {
-    let folders = list(&releases()).into_iter().filter(|path| path.is_dir());
-    let names = folders.map(|path| path.file_name().unwrap().to_str().unwrap().to_owned());
-    let names: Vec<_> = names.filter(|name| name != FORMAT_1).collect();
-    assert!(!names.is_empty());
-    for release in names {
-        for (name, manifest) in manifests(&release) {
-            check(&Sample::unpack(&release, &name).folder, &manifest).await;
+    for (sample, manifest) in samples(false) {
+        if !manifest.is_database() {
+            check(&sample.folder, &manifest, None).await;
+        }
+    }
+}
+
+/// `OnDisk` migrates its file in place, so the second start finds another format than the first.
+#[tokio::test]
+async fn the_database_of_every_release_opens_whole_and_again_after_a_kill() {
+    let mut databases = samples(false);
+    databases.retain(|(_, manifest)| manifest.is_database());
+    assert!(!databases.is_empty());
+    for (sample, manifest) in databases {
+        let stored = check(&sample.folder, &manifest, None).await;
+        check(&sample.folder, &stored, None).await;
+    }
+}
+
+#[tokio::test]
+async fn the_backups_of_every_release_are_restored_whole() {
+    for (sample, manifest) in backups(false) {
+        check_backup(&sample.folder, &manifest, None).await;
+    }
+}
+
+#[cfg(unix)]
+mod etcd {
+    use super::{backups, check, check_backup, samples};
+    use crate::etcd_server::EtcdServer;
+
+    #[tokio::test]
+    async fn the_data_of_every_release_opens_whole() {
+        for (sample, manifest) in samples(true) {
+            let mut etcd = EtcdServer::start(1, &[]).unwrap();
+            etcd.restore(&sample.folder.join("etcd.snapshot")).unwrap();
+            check(&sample.folder, &manifest, Some(&etcd.endpoints())).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn the_backups_of_every_release_are_restored_whole() {
+        for (sample, manifest) in backups(true) {
+            let etcd = EtcdServer::start(1, &[]).unwrap();
+            check_backup(&sample.folder, &manifest, Some(&etcd.endpoints())).await;
         }
     }
 }
@@ -371,7 +530,7 @@ async fn the_data_of_format_1_opens_whole_after_its_migration() {
     for (name, manifest) in manifests(FORMAT_1) {
         let mut sample = Sample::unpack(FORMAT_1, &name);
         sample.migrate();
-        check(&sample.folder, &manifest).await;
+        check(&sample.folder, &manifest, None).await;
     }
 
     let mut sample = Sample::unpack(FORMAT_1, "embed");
@@ -404,7 +563,9 @@ async fn a_node_on_format_1_names_the_migration_and_changes_nothing() {
         let directory = sample.folder.join("node-1");
         let before = contents(&directory);
         let kv = "NODE_ID=node-1 DATA_DIR=node-1 kv";
-        let of_kv = Node::spawn(&sample.folder, kv, &[]).started().await;
+        let of_kv = Node::spawn(&sample.folder, kv, Discovery::Seeds(&[]))
+            .started()
+            .await;
         let options = Options::new("node-1", "127.0.0.1:0").data_dir(&directory);
         let of_library = clusterkit::ClusterKit::start(options).await.unwrap_err();
         for error in [of_kv.unwrap_err(), describe(&of_library)] {
@@ -422,7 +583,8 @@ async fn a_lone_kv_redb_names_the_migration_and_changes_nothing() {
     let directory = sample.folder.join("node-1");
     fs::remove_file(directory.join("clusterkit.redb")).unwrap();
     let before = contents(&directory);
-    let mut kv = Node::spawn(&sample.folder, "NODE_ID=node-1 DATA_DIR=node-1 kv", &[]);
+    let command_line = "NODE_ID=node-1 DATA_DIR=node-1 kv";
+    let mut kv = Node::spawn(&sample.folder, command_line, Discovery::Seeds(&[]));
     let error = kv.started().await.unwrap_err();
     assert!(error.contains("`cargo xtask migrate "), "{error}");
     assert!(contents(&directory) == before);

@@ -11,6 +11,8 @@ use crate::workspace::{root, walk};
 
 /// The library that the example binaries share.
 const LIBRARY: &str = "clusterkit-examples/src/";
+/// The service that `clusterkit new` writes.
+const TEMPLATE: &str = "clusterkit-cli/src/commands/new/template.rs";
 
 /// Writes the programs of `commit`, a short hash, to `compat/src/release_<commit>`.
 pub(crate) fn freeze(commit: &str) -> anyhow::Result<()> {
@@ -38,10 +40,17 @@ pub(crate) fn freeze(commit: &str) -> anyhow::Result<()> {
         if let Some(name) = name.filter(|name| !name.contains('/')) {
             writeln!(index, "pub mod {name};")?;
         }
-        let own = format!("crate::{module}::");
+        let library = format!("crate::{module}::");
+        // In a program of several files, the crate's root is its folder.
+        let own = match copy.split_once('/') {
+            Some((folder, _)) if folder.starts_with("bin_") || folder.starts_with("example_") => {
+                format!("{library}{folder}::")
+            }
+            _ => library.clone(),
+        };
         let text = text
             .replace("crate::", &own)
-            .replace("clusterkit_examples::", &own);
+            .replace("clusterkit_examples::", &library);
         write(&frozen.join(copy), &text)?;
     }
     write(&frozen.join("mod.rs"), &index)?;
@@ -60,16 +69,21 @@ fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 /// Returns the name of the frozen copy, if `path` belongs to an example.
 fn destination(path: &str) -> Option<String> {
     let name = path.rsplit('/').next()?;
+    if path == TEMPLATE {
+        return Some("example_template.rs".to_owned());
+    }
+    if path.starts_with(LIBRARY) && name.ends_with(".html") {
+        // A program includes it by this name.
+        return Some(name.to_owned());
+    }
     if !name.ends_with(".rs") || ["lib.rs", "tests.rs", "testing.rs"].contains(&name) {
         return None;
     }
-    match path.strip_prefix(LIBRARY) {
-        Some(file) => Some(file.replace("bin/", "bin_")),
-        None => {
-            let (_, file) = path.split_once("/examples/")?;
-            Some(format!("example_{}", file.replace("/main.rs", "/mod.rs")))
-        }
-    }
+    let copy = match path.strip_prefix(LIBRARY) {
+        Some(file) => file.replace("bin/", "bin_"),
+        None => format!("example_{}", path.split_once("/examples/")?.1),
+    };
+    Some(copy.replace('-', "_").replace("/main.rs", "/mod.rs"))
 }
 
 fn identifier(path: &str) -> String {
@@ -120,6 +134,19 @@ fn snippets(path: &str, text: &str) -> Vec<(usize, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn every_file_of_a_program_is_frozen_where_its_module_finds_it() {
+        for (file, copy) in [
+            ("bin/two-words/main.rs", "bin_two_words/mod.rs"),
+            ("bin/two-words/part.rs", "bin_two_words/part.rs"),
+            ("bin/chat.html", "chat.html"),
+        ] {
+            let found = destination(&format!("{LIBRARY}{file}"));
+            assert_eq!(found.as_deref(), Some(copy));
+        }
+        assert!(root().unwrap().join(TEMPLATE).is_file());
+    }
 
     #[test]
     fn doc_tests_become_programs_and_other_blocks_are_left_out() {

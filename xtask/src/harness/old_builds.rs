@@ -13,11 +13,13 @@ use crate::ui::headline;
 use crate::workspace::{AS_IN_TESTS, root};
 
 /// The first commit with the frozen formats: every later build reads its files and its messages.
-const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
+pub(crate) const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
 /// The release with format 1. `xtask/migrate/core-f3c2f78/Cargo.toml` has the path of its checkout.
 pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
 /// The oldest release from which a cluster can be upgraded node by node.
-const FORMAT_2_RELEASE: &str = "65e241e";
+pub(crate) const FORMAT_2_RELEASE: &str = "65e241e";
+/// The newest release.
+pub(crate) const LATEST_RELEASE: &str = "92b8cec7";
 
 /// The two builds.
 #[derive(Clone, Debug)]
@@ -39,9 +41,9 @@ impl Builds {
         Self::of("hooks", &checkout)
     }
 
-    /// Builds `kv` as it is today, and as it was released with format 2.
-    pub(crate) fn of_kv() -> anyhow::Result<Self> {
-        Self::of("kv", &check_out(&root()?, FORMAT_2_RELEASE)?)
+    /// Builds `kv` as it is today, and as it was in the commit `release`.
+    pub(crate) fn of_kv(release: &str) -> anyhow::Result<Self> {
+        Self::of("kv", &check_out(&root()?, release)?)
     }
 
     /// Builds both, with the output of cargo on the terminal. The first build in `checkout` takes
@@ -67,9 +69,8 @@ fn build_in(checkout: &Path, program: &str, options: &[&str]) -> anyhow::Result<
     build(checkout, program, &options)
 }
 
-/// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that
-/// are missing or changed there.
-pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
+/// Returns [`Skipped`] unless `repository` has `commit`.
+pub(crate) fn check_history(repository: &Path, commit: &str) -> anyhow::Result<()> {
     let mut find = git(repository);
     find.args(["cat-file", "-e", &format!("{commit}^{{commit}}")]);
     let found = find.stderr(Stdio::null()).status();
@@ -79,6 +80,13 @@ pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathB
              has only the newest commits, and `git fetch --unshallow` gets the others"
         )));
     }
+    Ok(())
+}
+
+/// Writes the files of `commit` to a directory below `target`, and returns it. Writes only files that
+/// are missing or changed there.
+pub(crate) fn check_out(repository: &Path, commit: &str) -> anyhow::Result<PathBuf> {
+    check_history(repository, commit)?;
     let home = repository.join("target/upgrade");
     let checkout = home.join(commit);
     std::fs::create_dir_all(&checkout)

@@ -10,14 +10,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use clusterkit_client::{Grant, Token, secured_http};
+use clusterkit_client::{BackupClient, Grant, Token, secured_http};
 use clusterkit_http::Method;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_http::query::escape;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Map, Value, json};
 
-use crate::harness::{Cluster, NodeArgs, ProgramArgs};
+use crate::harness::{Cluster, ControlPlane, Etcd, NodeArgs, ProgramArgs, Store};
 use crate::runtime;
 use crate::ui::headline;
 
@@ -29,7 +29,15 @@ const PARTITIONS: u32 = 8;
 const SNAPSHOT_WRITES: usize = 5_100;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Records a plain and a secured cluster of the current `kv` as the release `commit`.
+/// The name of each sample, its store and control plane, and whether it is secured.
+const SAMPLES: [(&str, Store, ControlPlane, bool); 4] = [
+    ("plain", Store::Disk, ControlPlane::Raft, false),
+    ("secured", Store::Disk, ControlPlane::Raft, true),
+    ("database", Store::Database, ControlPlane::Raft, false),
+    ("etcd", Store::Disk, ControlPlane::Etcd, false),
+];
+
+/// Records the [`SAMPLES`] of the current `kv` as the release `commit`.
 pub(crate) fn record(root: &Path, commit: &str) -> anyhow::Result<()> {
     let folder = root.join(RELEASES).join(commit);
     ensure!(
@@ -37,12 +45,26 @@ pub(crate) fn record(root: &Path, commit: &str) -> anyhow::Result<()> {
         "{} exists: a release is recorded once",
         folder.display()
     );
+    Etcd::check_installed()?;
     let kv = ProgramArgs::of(false, None).prepare()?;
     // On the same file system, so that the release appears whole or not at all.
     let staging = tempfile::tempdir_in(root.join("clusterkit-examples/tests"))?;
-    for (name, secured) in [("plain", false), ("secured", true)] {
+    for (name, store, control_plane, secured) in SAMPLES {
         headline(name);
-        runtime::run(record_sample(&kv, commit, name, secured, staging.path()))?;
+        let node_args = NodeArgs {
+            store,
+            control_plane,
+            partitions: Some(PARTITIONS),
+            ..NodeArgs::default()
+        };
+        runtime::run(record_sample(
+            &kv,
+            commit,
+            name,
+            node_args,
+            secured,
+            staging.path(),
+        ))?;
     }
     fs::rename(staging.path(), &folder)
         .with_context(|| format!("cannot create {}", folder.display()))
@@ -52,17 +74,15 @@ async fn record_sample(
     kv: &Path,
     commit: &str,
     name: &str,
+    node_args: NodeArgs,
     secured: bool,
     folder: &Path,
 ) -> anyhow::Result<()> {
-    let node_args = NodeArgs {
-        partitions: Some(PARTITIONS),
-        ..NodeArgs::default()
-    };
     let mut cluster = Cluster::new(kv, node_args)?;
     let join = secured.then(|| Token::generate(Grant::Join)).transpose()?;
     let join = join.map(|token| token.to_string());
-    let mut manifest = json!({"commit": commit, "commands": start(&mut cluster, join.as_deref())?});
+    let commands = start(&mut cluster, node_args.store, join.as_deref())?;
+    let mut manifest = json!({"commit": commit, "commands": commands});
     let mut api = Api {
         http: HttpClient::default(),
         address: cluster.member(NODES[0].0)?.address(),
@@ -79,13 +99,21 @@ async fn record_sample(
     api.wait_settled(&mut cluster).await?;
     describe(&api, &mut manifest).await?;
 
-    // Paused first, so that no node sees another one die.
-    NODES.iter().try_for_each(|(id, _)| cluster.pause(id))?;
     let sample = cluster.directory().join(name);
     fs::create_dir(&sample)?;
+    if !secured {
+        let backups = BackupClient::new([&api.address]);
+        backups.backup(sample.join("backup")).await?;
+    }
+
+    // Paused first, so that no node sees another one die.
+    NODES.iter().try_for_each(|(id, _)| cluster.pause(id))?;
     for (id, _) in NODES {
         cluster.kill(id)?;
         fs::rename(cluster.directory().join(id).join("data"), sample.join(id))?;
+    }
+    if let Ok(etcd) = cluster.etcd() {
+        fs::copy(etcd.back_up()?, sample.join("etcd.snapshot"))?;
     }
     let mut tar = Command::new("tar");
     tar.arg("-cJf").arg(folder.join(format!("{name}.tar.xz")));
@@ -97,17 +125,21 @@ async fn record_sample(
 }
 
 /// Starts the nodes. Returns the command lines that start them again in the unpacked archive.
-fn start(cluster: &mut Cluster, token: Option<&str>) -> anyhow::Result<Vec<String>> {
+fn start(cluster: &mut Cluster, store: Store, token: Option<&str>) -> anyhow::Result<Vec<String>> {
     NODES.iter().try_for_each(|(id, _)| cluster.add(id))?;
     let seeds: Vec<String> = cluster.members().map(|member| member.address()).collect();
+    let discovery = match cluster.etcd() {
+        Ok(etcd) => format!("CLUSTERKIT_ETCD={}", etcd.urls()),
+        Err(_) => format!("JOIN_ADDR={}", seeds.join(",")),
+    };
     let mut commands = Vec::new();
     for (id, zone) in NODES {
         let member = cluster.member(id)?;
         let mut command = format!(
-            "NODE_ID={id} HTTP_ADDR={} KV_PORT={} DATA_DIR={id} JOIN_ADDR={} CLUSTERKIT_PARTITIONS={PARTITIONS}",
+            "NODE_ID={id} HTTP_ADDR={} KV_PORT={} DATA_DIR={id} {discovery} STORE={} CLUSTERKIT_PARTITIONS={PARTITIONS}",
             member.address(),
             member.kv_port,
-            seeds.join(",")
+            store.name()
         );
         let options = [("ZONE", zone), ("EXPECT", "3")].into_iter();
         for (name, value) in options.chain(token.map(|token| ("TOKEN", token))) {

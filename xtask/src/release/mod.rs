@@ -19,7 +19,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         changes.is_empty(),
         "a release is named after its commit, but these changes are not committed:\n{changes}"
     );
-    let commit = git(&root, &["rev-parse", "--short=7", "HEAD"])?;
+    let commit = git(&root, &["rev-parse", "--short=8", "HEAD"])?;
     data::record(&root, &commit)?;
     compat::freeze(&commit)?;
     println!("release {commit} is recorded: commit the new files, and never change them");

@@ -57,7 +57,7 @@ impl Source {
             .parent()?
             .with_file_name(".crates.toml");
         let record = fs::read_to_string(record).ok()?;
-        // "clusterkit-cli 0.1.0 (git+file:///clusterkit?branch=main#0a1b2c)" = ["clusterkit"]
+        // "clusterkit-cli 0.1.3 (git+file:///clusterkit?branch=main#0a1b2c)" = ["clusterkit"]
         let line = record
             .lines()
             .find(|it| it.starts_with("\"clusterkit-cli "))?;

@@ -104,6 +104,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = format!("127.0.0.1:{}", port.trim());
     let users = TcpListener::bind(&address).await;
     let users = users.map_err(|error| format!("cannot listen on {address} (PORT): {error}"))?;
+    // Closes the connections of clients that have vanished.
+    clusterkit::net::keep_alive(&users)?;
     let node = start(options).await?;
     let cluster = node.cluster().clone();
     let stopped = async move { cluster.left().await };

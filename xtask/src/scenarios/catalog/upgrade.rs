@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use clusterkit_core::level::FEATURE_LEVEL;
 
 use super::{FAILOVER_TIMEOUT, RECOVERY_TIMEOUT, Test};
-use crate::harness::{Builds, Cluster};
+use crate::harness::{Builds, Cluster, Store};
 use crate::scenarios::audit;
 use crate::scenarios::embedded::{CustomData, Readers};
 
@@ -18,10 +18,17 @@ use crate::scenarios::embedded::{CustomData, Readers};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Test {
-    /// Takes a secured `kv` from a release to this build with the feature level held, back to the
+    /// Takes a secured `kv` from the commit `release` to this build with the feature level held, back to the
     /// release, and forward for good.
-    pub(super) async fn rolling_upgrade_kv(&mut self) -> anyhow::Result<()> {
-        let builds = self.prepare(Builds::of_kv).await?;
+    pub(super) async fn rolling_upgrade_kv(
+        &mut self,
+        release: &'static str,
+        store: Store,
+    ) -> anyhow::Result<()> {
+        let builds = self.prepare(move || Builds::of_kv(release)).await?;
+        for id in &self.ids {
+            self.cluster.set_option(id, "STORE", store.name())?;
+        }
         self.cluster.run_program(&builds.old);
         let first = self.ids.first().context("no node")?.clone();
         self.form_secured(&first).await?;
@@ -45,7 +52,10 @@ impl Test {
         self.settle().await
     }
 
-    async fn prepare(&self, builds: fn() -> anyhow::Result<Builds>) -> anyhow::Result<Builds> {
+    async fn prepare(
+        &self,
+        builds: impl FnOnce() -> anyhow::Result<Builds> + Send + 'static,
+    ) -> anyhow::Result<Builds> {
         let progress = self.progress.clone();
         tokio::task::spawn_blocking(move || progress.suspend(builds)).await?
     }

@@ -1,0 +1,29 @@
+//! A node that logs the calls of its hooks, and runs until it receives a signal to stop.
+//!
+//! [`Options::from_env`] lists the environment variables with its options. It has no data of its own: `own-replication`
+//! shows how hooks move data. `cargo xtask cluster-test --scenario rolling-upgrade` also builds this file against an
+//! older ClusterKit, so it uses only what that version has.
+
+use clusterkit::{ClusterKit, Hooks, Options};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt()
+        .with_env_filter("info,openraft=warn")
+        .with_writer(std::io::stderr)
+        .init();
+    let hooks = Hooks::new()
+        .on_partition_change(async |change| {
+            if change.local {
+                tracing::info!(partition = %change.partition, stage = ?change.stage, "hook");
+            }
+            Ok(())
+        })
+        .on_node_rejoin(async |rejoined| {
+            tracing::info!(rejoined = %rejoined.node.id, "hook");
+            Ok(())
+        });
+    let node = ClusterKit::start(Options::from_env()?.hooks(hooks)).await?;
+    node.run_until_signal().await?;
+    Ok(())
+}

@@ -1,0 +1,648 @@
+//! A replicated key-value service, with the routes of the Go library's example servers.
+//!
+//! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in memory, or in a
+//! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
+//! port if the cluster is secured.
+//!
+//! A request passes three steps before its handler:
+//! 1. `normalize_request` validates it, and moves the key into the query string.
+//! 2. `encode_response` asks for raw values, and encodes them as JSON on the way back.
+//! 3. `OwnerLayer` forwards it to the node that owns the key, unless that is this node.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{self, DefaultBodyLimit, Extension, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use clap::ValueEnum;
+use clusterkit::{ClusterKit, Epoch, Options, PartitionId};
+use clusterkit_http::headers::EPOCH;
+use clusterkit_http::input;
+use clusterkit_http::query::{Query, escape, escape_bytes};
+use clusterkit_http::server::{RunningServer, Server, ServerLimits};
+use clusterkit_http::tower::TowerHandler;
+use clusterkit_replica::{
+    DiskState, DiskView, Error, Fresh, InMemory, OnDisk, OwnedKey, OwnerLayer, Position, Replica,
+    State, Store, Transaction, Write,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::release_92b8cec7::legacy_store::refuse_lone_file;
+
+/// The name under which nodes announce the address of the service.
+const SERVICE: &str = "kv";
+
+/// The longest key, in bytes. Even when escaped, it fits into the head of a request.
+const KEY_MAX_BYTES: usize = 4_096;
+
+/// The largest value, in bytes. With its key, it fits into one operation of the replica.
+pub const VALUE_MAX_BYTES: usize = 8 << 20;
+
+/// The largest request body: a JSON document whose value is escaped to twice its size.
+const BODY_MAX_BYTES: usize = 2 * VALUE_MAX_BYTES + (64 << 10);
+
+/// How long requests in flight may take after the node has stopped.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+const OCTET_STREAM: &str = "application/octet-stream";
+
+/// Reads the local replica, however stale it is.
+const ANY_STALENESS: Fresh = Fresh::After(Position::START);
+
+/// The records of one partition.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Records(BTreeMap<String, Bytes>);
+
+/// An operation on one record.
+#[derive(Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Op {
+    /// Sets the value of a key.
+    Set(String, Bytes),
+    /// Deletes a key.
+    Delete(String),
+}
+
+// This state machine is all that replication needs.
+impl State for Records {
+    type Op = Op;
+    type Answer = ();
+
+    fn apply(&mut self, write: Write<Op>) {
+        match write.op {
+            Op::Set(key, value) => {
+                self.0.insert(key, value);
+            }
+            Op::Delete(key) => {
+                self.0.remove(&key);
+            }
+        }
+    }
+
+    // Deletes are still accepted when the disk is full, so that clients can free space.
+    fn is_delete(op: &Op) -> bool {
+        matches!(op, Op::Delete(_))
+    }
+}
+
+// The same for data that is larger than memory.
+impl DiskState for Records {
+    type Op = Op;
+    type Answer = ();
+
+    fn apply(data: &mut Transaction<'_>, write: Write<Op>) {
+        match write.op {
+            Op::Set(key, value) => data.put(key, value),
+            Op::Delete(key) => {
+                data.delete(key);
+            }
+        }
+    }
+
+    fn is_delete(op: &Op) -> bool {
+        matches!(op, Op::Delete(_))
+    }
+}
+
+/// How the handlers read either store. The rest of the file is HTTP and startup.
+trait KvStore: Store<Op = Op, Answer = ()> {
+    fn get(view: &Self::View, key: &str) -> Result<Option<Bytes>, Error>;
+
+    fn for_each(view: &Self::View, visit: impl FnMut(&str, &[u8])) -> Result<(), Error>;
+}
+
+impl KvStore for InMemory<Records> {
+    fn get(records: &Records, key: &str) -> Result<Option<Bytes>, Error> {
+        Ok(records.0.get(key).cloned())
+    }
+
+    fn for_each(records: &Records, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
+        for (key, value) in &records.0 {
+            visit(key, value);
+        }
+        Ok(())
+    }
+}
+
+impl KvStore for OnDisk<Records> {
+    fn get(data: &DiskView, key: &str) -> Result<Option<Bytes>, Error> {
+        Ok(data.get(key)?.map(Bytes::from))
+    }
+
+    fn for_each(data: &DiskView, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
+        for record in data.scan("") {
+            let (key, value) = record?;
+            visit(&String::from_utf8_lossy(&key), &value);
+        }
+        Ok(())
+    }
+}
+
+fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Router {
+    Router::new()
+        .route("/kv/set", post(set_value).put(set_value))
+        .route("/kv/get", get(get_value))
+        .route(
+            "/kv/delete",
+            get(delete_key).post(delete_key).delete(delete_key),
+        )
+        .route("/kv/stats", get(stats))
+        .route("/kv/migrate", get(export_partition))
+        .route("/health", get(health))
+        .layer((
+            // `normalize_request` limits the body.
+            DefaultBodyLimit::disable(),
+            from_fn_with_state((replica.cluster().clone(), limits), translate),
+            OwnerLayer::by(replica.cluster(), routing_key),
+        ))
+        .with_state(replica)
+}
+
+/// Returns the key whose owner must handle `request`, or `None` to handle it on this node.
+fn routing_key(request: &Parts) -> Option<Vec<u8>> {
+    let key = query_parameter(&request.uri, "key");
+    if key.is_empty() || is_local_read(&request.uri) {
+        return None;
+    }
+    Some(key.into_owned().into_bytes())
+}
+
+/// With the parameter `local`, a request reads the replica on the node that receives it.
+fn is_local_read(uri: &Uri) -> bool {
+    let local = query_parameter(uri, "local");
+    uri.path() == "/kv/get" && !local.is_empty() && input::switch(&local) != Ok(false)
+}
+
+/// Returns the query parameter `name`, or an empty string if there is none.
+fn query_parameter<'a>(uri: &'a Uri, name: &str) -> Cow<'a, str> {
+    let query = Query::new(uri.query().unwrap_or_default());
+    query.text(name).unwrap_or_default()
+}
+
+#[derive(Serialize)]
+struct SetResponse<'a> {
+    status: &'a str,
+    node_id: &'a str,
+    node: &'a str,
+    role: &'a str,
+    partition: PartitionId,
+    /// The position of the write in the log of its partition.
+    version: String,
+    /// The epoch of the ownership token.
+    token: Epoch,
+}
+
+/// `OwnerLayer` adds the [`OwnedKey`], which shows that this node is the primary of the key's partition.
+async fn set_value<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    Extension(owned): Extension<OwnedKey>,
+    uri: Uri,
+    value: Bytes,
+) -> Result<Response, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    // This returns once every in-sync replica has the write. `?` turns an `Error` into the matching HTTP status.
+    let written = replica
+        .write(owned.partition(), Op::Set(key, value))
+        .await?;
+    let node_id = replica.cluster().node_id().as_str();
+    let response = SetResponse {
+        status: "ok",
+        node_id,
+        node: node_id,
+        role: "primary",
+        partition: owned.partition(),
+        version: written.position.to_string(),
+        token: owned.epoch(),
+    };
+    Ok(Json(response).into_response())
+}
+
+async fn delete_key<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    Extension(owned): Extension<OwnedKey>,
+    uri: Uri,
+) -> Result<Json<Value>, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    replica.write(owned.partition(), Op::Delete(key)).await?;
+    let node_id = replica.cluster().node_id();
+    Ok(Json(json!({"status": "deleted", "node_id": node_id})))
+}
+
+/// Returns the raw value. [`encode_response`] turns it into JSON.
+async fn get_value<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    owned: Option<Extension<OwnedKey>>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    let partition = replica.partition(key.as_bytes());
+    // A local read is not routed to the primary, so it has no `OwnedKey`, and may be stale.
+    let fresh = match owned {
+        Some(_) => Fresh::Latest,
+        None => ANY_STALENESS,
+    };
+    let find = move |view: &S::View| S::get(view, &key);
+    Ok(
+        match replica.read_blocking(partition, fresh, find).await?? {
+            Some(value) => value.into_response(),
+            None => (StatusCode::NOT_FOUND, "key not found\n").into_response(),
+        },
+    )
+}
+
+/// Counts the data in the replicas on this node.
+async fn stats<S: KvStore>(replica: extract::State<Replica<S>>) -> Result<Json<Value>, Error> {
+    let topology = replica.cluster().topology();
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut non_empty = 0;
+    let mut as_primary = 0;
+    let mut as_replica = 0;
+    for partition in topology.partitions() {
+        if topology.is_primary(partition) {
+            as_primary += 1;
+        } else if topology.is_replica(partition) {
+            as_replica += 1;
+        } else {
+            continue;
+        }
+        let count = |view: &S::View| {
+            let (mut keys, mut bytes) = (0, 0);
+            S::for_each(view, |key, value| {
+                keys += 1;
+                bytes += key.len() + value.len();
+            })?;
+            Ok::<_, Error>((keys, bytes))
+        };
+        let counted = replica.read_blocking(partition, ANY_STALENESS, count);
+        let (its_keys, its_bytes) = counted.await??;
+        keys += its_keys;
+        bytes += its_bytes;
+        non_empty += usize::from(its_keys > 0);
+    }
+    Ok(Json(json!({
+        "node_id": replica.cluster().node_id(),
+        "keys": keys,
+        "mode": "sync-quorum",
+        // The number of tombstones. A deletion leaves none.
+        "deleted": 0,
+        "bytes": bytes,
+        "partitions": {"stored": non_empty, "primary": as_primary, "replica": as_replica},
+        "epoch": topology.epoch(),
+    })))
+}
+
+/// Returns all records that this node has of one partition.
+async fn export_partition<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    let last = replica.cluster().topology().partition_count() - 1;
+    let name = query_parameter(&uri, "partition");
+    let name = input::clean(&name);
+    let partition = match name.strip_prefix("partition-").unwrap_or(name).parse() {
+        Ok(number) if number <= last => PartitionId(number),
+        _ => {
+            let message = format!("partition is `{name}`, must be partition-0 to partition-{last}");
+            return Ok(bad_request(message).into_response());
+        }
+    };
+    let collect = |view: &S::View| {
+        let mut keys = BTreeMap::new();
+        S::for_each(view, |key, value| {
+            keys.insert(key.to_owned(), String::from_utf8_lossy(value).into_owned());
+        })?;
+        Ok::<_, Error>(keys)
+    };
+    let keys = match replica
+        .read_blocking(partition, ANY_STALENESS, collect)
+        .await
+    {
+        Ok(keys) => keys?,
+        Err(Error::NoCopy { .. }) => BTreeMap::new(),
+        Err(error) => return Err(error),
+    };
+    let id = format!("partition-{partition}");
+    Ok(Json(json!({"partition_id": id, "count": keys.len(), "keys": keys})).into_response())
+}
+
+async fn health() -> Json<Value> {
+    Json(json!({"success": true, "message": "healthy"}))
+}
+
+/// The status and the message for an invalid request.
+type Rejection = (StatusCode, String);
+
+fn bad_request(message: impl Display) -> Rejection {
+    (StatusCode::BAD_REQUEST, format!("{message}\n"))
+}
+
+/// The JSON body of a `/kv/set` without a key in its query string.
+#[derive(Deserialize)]
+struct Document {
+    key: String,
+    value: String,
+}
+
+/// Translates between the API of the clients and that of the handlers.
+async fn translate(
+    extract::State((cluster, limits)): extract::State<(ClusterKit, KvLimits)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Rejection> {
+    let request = normalize_request(limits, request).await?;
+    Ok(encode_response(&cluster, request, next).await)
+}
+
+/// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
+async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request, Rejection> {
+    let (mut head, mut body) = request.into_parts();
+    let query = Query::new(head.uri.query().unwrap_or_default());
+    if let Some(Err(error)) = query.bytes("key").map(String::from_utf8) {
+        let key = escape_bytes(error.as_bytes());
+        let message = format!("key is `{key}`, must be UTF-8 when unescaped");
+        return Err(bad_request(message));
+    }
+    if head.uri.path() == "/kv/set" {
+        let value = read_value(&mut head.uri, body).await?;
+        let length = value.len();
+        let limit = limits.value_max_bytes.min(VALUE_MAX_BYTES);
+        if length > limit {
+            let message = format!("value has {length} bytes, must be at most {limit}\n");
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
+        body = value.into();
+    }
+    let key_length = query_parameter(&head.uri, "key").len();
+    if key_length == 0 && matches!(head.uri.path(), "/kv/set" | "/kv/get" | "/kv/delete") {
+        return Err(bad_request("key required"));
+    }
+    if key_length > KEY_MAX_BYTES {
+        let message = format!("key has {key_length} bytes, must be at most {KEY_MAX_BYTES}");
+        return Err(bad_request(message));
+    }
+    Ok(Request::from_parts(head, body))
+}
+
+/// Returns the value of a `/kv/set`. With a key in `uri`, that is the whole body. Otherwise the body is a [`Document`],
+/// whose key is moved to `uri`.
+async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
+    let body = to_bytes(body, BODY_MAX_BYTES).await.map_err(bad_request)?;
+    if !query_parameter(uri, "key").is_empty() {
+        return Ok(body);
+    }
+    let document: Document = serde_json::from_slice(&input::text_file(&body)).map_err(|error| {
+        let expected = r#"the body must be {"key": text, "value": text}"#;
+        bad_request(format!("{expected}: {error}"))
+    })?;
+    let target = format!("/kv/set?key={}", escape(&document.key));
+    *uri = Uri::try_from(target).map_err(bad_request)?;
+    Ok(document.value.into())
+}
+
+/// Adds the epoch to a response, and encodes a value as JSON unless the client accepts raw bytes.
+///
+/// Values are forwarded raw: escaped, a large one could exceed the limit of a forwarded response.
+async fn encode_response(cluster: &ClusterKit, mut request: Request, next: Next) -> Response {
+    let uri = request.uri().clone();
+    let accepts_raw = request.headers().get(header::ACCEPT).is_some_and(|accept| {
+        accept
+            .as_bytes()
+            .eq_ignore_ascii_case(OCTET_STREAM.as_bytes())
+    });
+    let wants_json = uri.path() == "/kv/get" && !accepts_raw;
+    if wants_json {
+        let raw = HeaderValue::from_static(OCTET_STREAM);
+        request.headers_mut().insert(header::ACCEPT, raw);
+        // The headers of the JSON response depend on the value, so even HEAD must fetch it.
+        if request.method() == Method::HEAD {
+            *request.method_mut() = Method::GET;
+        }
+    }
+    let mut response = next.run(request).await;
+    if wants_json && response.status() == StatusCode::OK {
+        response = match to_bytes(response.into_body(), usize::MAX).await {
+            Ok(value) => value_as_json(cluster, &uri, &value),
+            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+        };
+    }
+    // The epoch shows a client whether its topology is out of date.
+    let epoch = cluster.topology().epoch().value();
+    response
+        .headers_mut()
+        .entry(EPOCH)
+        .or_insert_with(|| epoch.into());
+    response
+}
+
+#[derive(Serialize)]
+struct GetResponse<'a> {
+    key: &'a str,
+    value: &'a str,
+}
+
+fn value_as_json(cluster: &ClusterKit, uri: &Uri, value: &[u8]) -> Response {
+    let Ok(value) = std::str::from_utf8(value) else {
+        let message = format!("the value is not text: ask for it with `accept: {OCTET_STREAM}`");
+        return bad_request(message).into_response();
+    };
+    let key = query_parameter(uri, "key");
+    if is_local_read(uri) {
+        let topology = cluster.topology();
+        let partition = topology.partition(key.as_bytes());
+        let role = if topology.is_primary(partition) {
+            "primary"
+        } else if topology.is_replica(partition) {
+            "replica"
+        } else {
+            "joining"
+        };
+        let node_id = cluster.node_id();
+        let document = json!({"key": key, "value": value, "node_id": node_id, "role": role});
+        return Json(document).into_response();
+    }
+    Json(GetResponse { key: &key, value }).into_response()
+}
+
+/// Where values are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[non_exhaustive]
+pub enum Medium {
+    /// In memory, on several nodes.
+    Memory,
+    /// In memory, and in the WAL on the disks of several nodes.
+    #[value(alias = "redb")]
+    Disk,
+    /// In a database on the disks of several nodes: for data that is larger than memory.
+    Database,
+}
+
+/// The limits of a [`KvNode`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KvLimits {
+    /// The largest value that a client may write, in bytes. Default and maximum: [`VALUE_MAX_BYTES`].
+    pub value_max_bytes: usize,
+    /// The maximum number of open connections on the port for keys. Default 8,192.
+    pub connections_max: usize,
+}
+
+impl Default for KvLimits {
+    fn default() -> Self {
+        Self {
+            value_max_bytes: VALUE_MAX_BYTES,
+            connections_max: ServerLimits::default().connections,
+        }
+    }
+}
+
+/// A node that replicates [`Records`] in one of the stores.
+#[derive(Debug)]
+enum KvReplica {
+    InMemory(Replica<InMemory<Records>>),
+    OnDisk(Replica<OnDisk<Records>>),
+}
+
+impl KvReplica {
+    async fn start(options: Options, medium: Medium) -> Result<Self, Error> {
+        let in_memory = InMemory::default();
+        Ok(match medium {
+            Medium::Memory => Self::InMemory(Replica::start_in_memory(options, in_memory).await?),
+            Medium::Disk => Self::InMemory(Replica::start(options, in_memory).await?),
+            Medium::Database => {
+                let on_disk = OnDisk::open(&options).await?;
+                Self::OnDisk(Replica::start(options, on_disk).await?)
+            }
+        })
+    }
+
+    fn cluster(&self) -> &ClusterKit {
+        match self {
+            Self::InMemory(replica) => replica.cluster(),
+            Self::OnDisk(replica) => replica.cluster(),
+        }
+    }
+
+    fn router(&self, limits: KvLimits) -> Router {
+        match self {
+            Self::InMemory(replica) => router(replica.clone(), limits),
+            Self::OnDisk(replica) => router(replica.clone(), limits),
+        }
+    }
+}
+
+/// A running node of the service.
+#[derive(Debug)]
+pub struct KvNode {
+    replica: KvReplica,
+    /// The server on the port for keys, and its announced address. `None` in a secured cluster.
+    server: Option<(RunningServer, String)>,
+}
+
+impl KvNode {
+    /// Starts a node that serves keys on `listen`, announced as `advertise`, or on the port of a secured cluster.
+    ///
+    /// # Errors
+    /// The error of the step that failed. No port stays bound, and no file stays open.
+    pub async fn start(
+        options: Options,
+        listen: &str,
+        advertise: Option<String>,
+        store: Medium,
+    ) -> anyhow::Result<Self> {
+        Self::start_with(options, listen, advertise, store, KvLimits::default()).await
+    }
+
+    /// Starts a node as [`start`](Self::start) does, with other limits.
+    ///
+    /// # Errors
+    /// The same as [`start`](Self::start).
+    pub async fn start_with(
+        mut options: Options,
+        listen: &str,
+        advertise: Option<String>,
+        store: Medium,
+        limits: KvLimits,
+    ) -> anyhow::Result<Self> {
+        let listen = &input::address(listen);
+        let advertise = advertise.as_deref().map(input::address);
+        let settings = options.validate()?;
+        refuse_lone_file(&*settings.directory())?;
+
+        // Bind before the node starts, so that it can announce the actual port. A secured cluster gets no plaintext
+        // port.
+        let mut listener = None;
+        if !settings.is_secured() {
+            let bound = Server::bind_on(&*settings.network(), listen).await?;
+            let (host, _) = listen.rsplit_once(':').unwrap_or_default();
+            let address = format!("{host}:{}", bound.local_addr().port());
+            let address = advertise.unwrap_or(address);
+            options = options.service(SERVICE, &address);
+            listener = Some((bound, address));
+        }
+
+        let replica = KvReplica::start(options, store).await?;
+
+        // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
+        replica.cluster().serve(replica.router(limits));
+        let handler = Arc::new(TowerHandler::new(replica.router(limits), BODY_MAX_BYTES));
+        let mut server_limits = ServerLimits::default();
+        server_limits.connections = limits.connections_max;
+        let server =
+            listener.map(|(bound, address)| (bound.serve(handler, server_limits), address));
+        Ok(Self { replica, server })
+    }
+
+    /// Returns the embedded node.
+    #[must_use]
+    pub fn cluster(&self) -> &ClusterKit {
+        self.replica.cluster()
+    }
+
+    /// Returns the address of the service.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        match &self.server {
+            Some((_, address)) => address,
+            None => self.cluster().address(),
+        }
+    }
+
+    /// Runs until a signal stops the process.
+    ///
+    /// # Errors
+    /// As [`Replica::run_until_signal`].
+    pub async fn run_until_signal(self) -> std::io::Result<()> {
+        let result = match &self.replica {
+            KvReplica::InMemory(replica) => replica.run_until_signal().await,
+            KvReplica::OnDisk(replica) => replica.run_until_signal().await,
+        };
+        self.close().await;
+        result
+    }
+
+    /// Shuts the node down gracefully. The cluster expects it back.
+    pub async fn shutdown(self) {
+        match &self.replica {
+            KvReplica::InMemory(replica) => replica.shutdown().await,
+            KvReplica::OnDisk(replica) => replica.shutdown().await,
+        }
+        self.close().await;
+    }
+
+    async fn close(self) {
+        if let Some((server, _)) = self.server {
+            server.shutdown(DRAIN_TIMEOUT).await;
+        }
+    }
+}
