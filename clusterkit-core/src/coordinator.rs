@@ -12,12 +12,12 @@ mod deaths;
 mod decision;
 mod failover;
 mod fitness;
-mod keep;
 mod members;
+mod node_index;
+mod paused_balance;
 mod report;
 mod request;
 mod rescue;
-mod seats;
 mod start;
 mod succession;
 mod window;
@@ -73,7 +73,7 @@ struct Reported {
     incarnation: Incarnation,
     report: HealthReport,
     /// When the node last reported that its own loops were late.
-    doubted_at: Option<Instant>,
+    late_at: Option<Instant>,
 }
 
 /// Decides what the leader proposes.

@@ -2,8 +2,8 @@
 
 use alloc::vec::Vec;
 
+use super::node_index::NodeIndex;
 use super::placement_node;
-use super::seats::Seats;
 use crate::id::{PartitionId, RaftId};
 use crate::placement::{PlacementInput, PlacementStrategy, Rows};
 use crate::state::ClusterState;
@@ -33,11 +33,11 @@ pub(super) fn promotions(
 ) -> Vec<(PartitionId, RaftId)> {
     let stays = |node: RaftId| state.is_live(node) && !down.contains(&node);
     let live: Vec<bool> = state.nodes().map(|node| stays(node.raft_id)).collect();
-    let seats = Seats::of(state);
+    let node_index = NodeIndex::of(state);
     let mut rows = Rows::new();
     for partition in state.partitions() {
         // A copy that is behind cannot be promoted.
-        seats.push_members(&mut rows, partition, |id| !partition.is_behind(id));
+        node_index.push_members(&mut rows, partition, |id| !partition.is_behind(id));
     }
     let config = state.config();
     let placed = state.nodes().map(|node| {
@@ -59,7 +59,7 @@ pub(super) fn promotions(
     for (id, partition) in state.partitions_by_id() {
         let orphaned = partition.primary.is_some_and(|it| down.contains(&it));
         let successor = answer.rows.primary(id.index());
-        let successor = successor.and_then(|at| seats.0.get(usize::from(at)));
+        let successor = successor.and_then(|at| node_index.0.get(usize::from(at)));
         if let Some(&successor) = successor.filter(|_| orphaned) {
             promotions.push((id, successor));
         }

@@ -6,8 +6,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::keep::keep_members;
-use super::seats::Seats;
+use super::node_index::NodeIndex;
+use super::paused_balance::keep_members;
 use crate::command::Command;
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, LogIndex, PartitionId, RaftId};
@@ -68,22 +68,22 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     {
         return None;
     }
-    let seats = Seats::of(state);
+    let node_index = NodeIndex::of(state);
     let mut current = Rows::new();
     for partition in state.partitions() {
         match &partition.stage {
             // A move under way counts as completed.
             Stage::Syncing(migration) => {
-                seats.push(&mut current, migration.target.iter().copied());
+                node_index.push(&mut current, migration.target.iter().copied());
             }
             Stage::Stable | Stage::Cleanup { .. } => {
-                seats.push_members(&mut current, partition, |_| true);
+                node_index.push_members(&mut current, partition, |_| true);
             }
         }
     }
     let mut home = Rows::new();
     for mut row in state.home() {
-        seats.push_with_primary(&mut home, row.next(), row);
+        node_index.push_with_primary(&mut home, row.next(), row);
     }
     let mut frozen = Vec::new();
     for (held, _) in state.paused_partitions() {
@@ -97,7 +97,7 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     input.policy.keep_members = state.is_paused(Work::Balance);
     Some(PlanRequest {
         input: input.with_frozen(frozen),
-        members: seats.0,
+        members: node_index.0,
         base: state.epoch(),
         eligibility_changed_at: state.eligibility_changed_at(),
         basis,

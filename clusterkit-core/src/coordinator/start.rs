@@ -10,8 +10,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use super::decision::BATCH;
+use super::node_index::NodeIndex;
 use super::request::placement_node;
-use super::seats::Seats;
 use super::window::Windows;
 use crate::command::MoveStart;
 use crate::id::{PartitionId, PlanId, RaftId};
@@ -190,17 +190,17 @@ fn nodes_digest(state: &ClusterState) -> u64 {
 
 /// Returns the partitions of `plan`, most urgent first.
 fn order(state: &ClusterState, plan: &Plan) -> Vec<PartitionId> {
-    let seats = Seats::of(state);
+    let node_index = NodeIndex::of(state);
     let (mut current, mut target, mut home) = (Rows::new(), Rows::new(), Rows::new());
     for (id, partition) in state.partitions_by_id() {
-        seats.push_members(&mut current, partition, |_| true);
+        node_index.push_members(&mut current, partition, |_| true);
         match plan.targets().get(&id) {
-            Some(row) => seats.push(&mut target, row.iter().copied()),
+            Some(row) => node_index.push(&mut target, row.iter().copied()),
             None => target.push(current.row(id.index())),
         }
     }
     for row in state.home() {
-        seats.push(&mut home, row);
+        node_index.push(&mut home, row);
     }
     let live: Vec<bool> = state.nodes().map(|node| node.status.is_live()).collect();
     let config = state.config();

@@ -1,6 +1,6 @@
 //! [`PlanRecord::explain`]: explains a plan from its record.
 //!
-//! `pair.rs` finds the reasons for one partition on one node, `study.rs` computes the figures.
+//! `pair.rs` finds the reasons for one partition on one node, `loads.rs` computes the figures.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,8 +8,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::loads::Loads;
 use super::pair;
-use super::study::Study;
 use super::{ExplainError, Outcome, Placed, PlanRecord, Reason};
 use crate::event::PlanTrigger;
 use crate::id::{Epoch, NodeId, PartitionId, PlanId};
@@ -52,10 +52,10 @@ impl PlanRecord {
         partition: Option<PartitionId>,
         node: Option<&NodeId>,
     ) -> Result<Explanation, ExplainError> {
-        let study = Study::new(self)?;
+        let loads = Loads::new(self)?;
         let at = node.map(|node| self.position(node)).transpose()?;
         let mut reasons = Vec::new();
-        self.explain_cluster(&study, &mut reasons);
+        self.explain_cluster(&loads, &mut reasons);
         let mut placed = Vec::new();
         if let Some(partition) = partition {
             let last = self.input.partition_count.saturating_sub(1);
@@ -64,22 +64,22 @@ impl PlanRecord {
             }
             self.explain_progress(partition, &mut reasons);
             match at {
-                Some(at) => placed.push(pair::explain(self, &study, partition, at)),
+                Some(at) => placed.push(pair::explain(self, &loads, partition, at)),
                 None => {
-                    let concerned = study.concerned(partition);
+                    let concerned = loads.concerned(partition);
                     placed.extend(
                         concerned
                             .into_iter()
-                            .map(|at| pair::explain(self, &study, partition, at)),
+                            .map(|at| pair::explain(self, &loads, partition, at)),
                     );
                 }
             }
         }
         match (partition, at) {
-            (_, Some(at)) => self.explain_node(&study, at, partition.is_some(), &mut reasons),
+            (_, Some(at)) => self.explain_node(&loads, at, partition.is_some(), &mut reasons),
             (None, None) => {
                 for at in 0..self.input.nodes.len() {
-                    self.explain_node(&study, at, false, &mut reasons);
+                    self.explain_node(&loads, at, false, &mut reasons);
                 }
             }
             (Some(_), None) => {}
@@ -103,17 +103,17 @@ impl PlanRecord {
     }
 
     /// Adds the reasons that concern the whole cluster.
-    fn explain_cluster(&self, study: &Study<'_>, reasons: &mut Vec<Reason>) {
+    fn explain_cluster(&self, loads: &Loads<'_>, reasons: &mut Vec<Reason>) {
         let flags = &self.placement.flags;
         if flags.fallback {
             reasons.push(Reason::Fallback);
         }
         let wanted = self.input.replication_factor;
-        if study.shares.factor < wanted {
-            let nodes = study.shares.factor;
+        if loads.shares.factor < wanted {
+            let nodes = loads.shares.factor;
             reasons.push(Reason::UnderReplicated { wanted, nodes });
         }
-        let (zones, per_zone) = (study.shares.zones, study.shares.per_zone);
+        let (zones, per_zone) = (loads.shares.zones, loads.shares.per_zone);
         if zones > 1 && per_zone > 1 {
             reasons.push(Reason::ZoneCap { zones, per_zone });
         }
@@ -143,7 +143,7 @@ impl PlanRecord {
 
     /// Adds the reasons why the node at `at` is empty, or holds its number of replicas. With `of_copy`, the explanation
     /// also has the reasons for one of its replicas.
-    fn explain_node(&self, study: &Study<'_>, at: usize, of_copy: bool, reasons: &mut Vec<Reason>) {
+    fn explain_node(&self, loads: &Loads<'_>, at: usize, of_copy: bool, reasons: &mut Vec<Reason>) {
         let known = &self.input.nodes[at];
         let node = || known.id.clone();
         if let Some(cause) = self.cause(at) {
@@ -152,10 +152,10 @@ impl PlanRecord {
                 cause,
             });
         }
-        let Some(share) = study.fair.nodes[at] else {
+        let Some(share) = loads.fair.nodes[at] else {
             return;
         };
-        let (before, after) = (study.before[at], study.after[at]);
+        let (before, after) = (loads.before[at], loads.after[at]);
         // A plan may replace some replicas of a node that is down. Only the rest waits for it.
         if self.is_awaited(at) && after == before && !of_copy {
             reasons.push(Reason::AwaitsReturn { node: node() });
@@ -163,8 +163,8 @@ impl PlanRecord {
         reasons.push(Reason::Share {
             node: node(),
             weight: known.weight,
-            weights: study.fair.weights,
-            replicas: study.fair.replicas,
+            weights: loads.fair.weights,
+            replicas: loads.fair.replicas,
             before,
             after,
             floor: share.floor,
@@ -184,7 +184,7 @@ impl PlanRecord {
             });
         }
         if share.floor + 1 == share.ceil {
-            let holders = study.ceil_holders();
+            let holders = loads.ceil_holders();
             if after == share.ceil {
                 reasons.push(Reason::CeilUnit {
                     node: node(),
@@ -216,8 +216,8 @@ impl PlanRecord {
             false => Reason::MayNotBePrimary { node: node() },
             true => Reason::Primaries {
                 node: node(),
-                before: study.led_before[at],
-                after: study.led_after[at],
+                before: loads.led_before[at],
+                after: loads.led_after[at],
                 floor: share.primaries_floor,
                 ceil: share.primaries_ceil,
             },

@@ -12,11 +12,11 @@
 mod answer;
 mod cause;
 mod history;
+mod loads;
 mod pair;
 mod preview;
 mod reason;
 mod record;
-mod study;
 #[cfg(test)]
 mod tests;
 

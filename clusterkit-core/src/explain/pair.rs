@@ -7,7 +7,7 @@
 
 use alloc::vec::Vec;
 
-use super::study::Study;
+use super::loads::Loads;
 use super::{Outcome, Placed, PlanRecord, Reason};
 use crate::event::Role;
 use crate::id::PartitionId;
@@ -16,13 +16,13 @@ use crate::placement::Rows;
 /// Explains `partition` on the node at position `at`.
 pub(super) fn explain(
     record: &PlanRecord,
-    study: &Study<'_>,
+    loads: &Loads<'_>,
     partition: PartitionId,
     at: usize,
 ) -> Placed {
     let pair = Pair {
         record,
-        study,
+        loads,
         partition,
         row: partition.index(),
         at,
@@ -58,7 +58,7 @@ pub(super) fn explain(
 
 struct Pair<'a> {
     record: &'a PlanRecord,
-    study: &'a Study<'a>,
+    loads: &'a Loads<'a>,
     partition: PartitionId,
     row: usize,
     at: usize,
@@ -87,11 +87,11 @@ impl Pair<'_> {
             reasons.push(Reason::AwaitsReturn { node: self.node() });
             return;
         }
-        let share = self.study.shares.nodes[self.at].unwrap_or_default();
+        let share = self.loads.shares.nodes[self.at].unwrap_or_default();
         reasons.push(Reason::KeptForFree {
             partition: self.partition,
             node: self.node(),
-            load: self.study.after[self.at],
+            load: self.loads.after[self.at],
             floor: share.floor,
             ceil: share.ceil,
         });
@@ -100,8 +100,8 @@ impl Pair<'_> {
     fn added(&self, reasons: &mut Vec<Reason>) {
         let partition = self.partition;
         let current = &self.record.input.current;
-        let share = self.study.shares.nodes[self.at].unwrap_or_default();
-        let (had, wanted) = (self.study.keepable(self.row), self.study.shares.factor);
+        let share = self.loads.shares.nodes[self.at].unwrap_or_default();
+        let (had, wanted) = (self.loads.keepable(self.row), self.loads.shares.factor);
         if current.members(self.row).next().is_none() {
             reasons.push(Reason::FirstPlacement { partition });
         } else {
@@ -114,8 +114,8 @@ impl Pair<'_> {
                 });
             }
         }
-        let (zone, held) = self.study.zone_count(current, self.row, self.at);
-        if self.study.shares.zones > 1 && held < share.zone_least {
+        let (zone, held) = self.loads.zone_count(current, self.row, self.at);
+        if self.loads.shares.zones > 1 && held < share.zone_least {
             reasons.push(Reason::ZoneMissing {
                 partition,
                 zone,
@@ -140,8 +140,8 @@ impl Pair<'_> {
             return;
         }
         let current = &self.record.input.current;
-        let share = self.study.shares.nodes[self.at].unwrap_or_default();
-        let (had, wanted) = (self.study.keepable(self.row), self.study.shares.factor);
+        let share = self.loads.shares.nodes[self.at].unwrap_or_default();
+        let (had, wanted) = (self.loads.keepable(self.row), self.loads.shares.factor);
         if had > wanted {
             reasons.push(Reason::SurplusCopy {
                 partition,
@@ -149,8 +149,8 @@ impl Pair<'_> {
                 wanted,
             });
         }
-        let (zone, held) = self.study.zone_count(current, self.row, self.at);
-        if self.study.shares.zones > 1 && held > share.zone_most {
+        let (zone, held) = self.loads.zone_count(current, self.row, self.at);
+        if self.loads.shares.zones > 1 && held > share.zone_most {
             reasons.push(Reason::ZoneCrowded {
                 partition,
                 zone,
@@ -158,7 +158,7 @@ impl Pair<'_> {
                 most: share.zone_most,
             });
         }
-        let before = self.study.before[self.at];
+        let before = self.loads.before[self.at];
         if before > share.ceil {
             reasons.push(Reason::AboveShare {
                 node: self.node(),
@@ -186,15 +186,15 @@ impl Pair<'_> {
             return;
         }
         let rows = &self.record.placement.rows;
-        let Some(share) = self.study.shares.nodes[self.at] else {
+        let Some(share) = self.loads.shares.nodes[self.at] else {
             return;
         };
         let current = &self.record.input.current;
-        let copies = self.study.shares.factor;
+        let copies = self.loads.shares.factor;
         if !self.record.changes(partition) && current.members(self.row).next().is_some() {
             reasons.push(Reason::RowComplete { partition, copies });
         }
-        let load = self.study.after[self.at];
+        let load = self.loads.after[self.at];
         if load >= share.ceil {
             reasons.push(Reason::NodeFull {
                 node: self.node(),
@@ -202,8 +202,8 @@ impl Pair<'_> {
                 ceil: share.ceil,
             });
         }
-        let (zone, holds) = self.study.zone_count(rows, self.row, self.at);
-        if self.study.shares.zones > 1 && holds >= share.zone_most {
+        let (zone, holds) = self.loads.zone_count(rows, self.row, self.at);
+        if self.loads.shares.zones > 1 && holds >= share.zone_most {
             reasons.push(Reason::ZoneFull {
                 partition,
                 zone,
@@ -246,12 +246,12 @@ impl Pair<'_> {
         let row = self.record.placement.rows.members(self.row);
         let chosen: i64 = row.map(|node| cost(usize::from(node))).sum();
         let mut others: Vec<i64> = (0..self.record.input.nodes.len())
-            .filter(|&at| at != self.at && self.study.shares.nodes[at].is_some())
+            .filter(|&at| at != self.at && self.loads.shares.nodes[at].is_some())
             .filter(|&at| !self.is_spared(at))
             .map(cost)
             .collect();
         others.sort_unstable();
-        let width = (self.study.shares.factor as usize).saturating_sub(1);
+        let width = (self.loads.shares.factor as usize).saturating_sub(1);
         let forced = cost(self.at) + others.iter().take(width).sum::<i64>();
         u32::try_from((forced - chosen).max(0)).ok()
     }
@@ -259,7 +259,7 @@ impl Pair<'_> {
     /// Tells whether the node at `at` gets no copy because it is absent and has none.
     fn is_spared(&self, at: usize) -> bool {
         let node = u16::try_from(at).unwrap_or(crate::placement::NO_NODE);
-        let absent = self.record.input.nodes[at].is_absent() && !self.study.awaits;
+        let absent = self.record.input.nodes[at].is_absent() && !self.loads.awaits;
         absent && !self.record.input.current.contains(self.row, node)
     }
 
@@ -280,8 +280,8 @@ impl Pair<'_> {
     }
 
     fn below_share(&self, reasons: &mut Vec<Reason>) {
-        let share = self.study.shares.nodes[self.at].unwrap_or_default();
-        let before = self.study.before[self.at];
+        let share = self.loads.shares.nodes[self.at].unwrap_or_default();
+        let before = self.loads.before[self.at];
         if before < share.floor {
             reasons.push(Reason::BelowShare {
                 node: self.node(),
@@ -346,14 +346,14 @@ impl Pair<'_> {
                     || input.current.members(self.row).next().is_none(),
             },
             Some((old, old_id)) => {
-                let share = |at: usize| self.study.shares.nodes[at].unwrap_or_default();
+                let share = |at: usize| self.loads.shares.nodes[at].unwrap_or_default();
                 Reason::PrimaryBalance {
                     partition,
                     old: old_id,
-                    old_primaries: self.study.led_before[old],
+                    old_primaries: self.loads.led_before[old],
                     old_ceil: share(old).primaries_ceil,
                     new: new_id,
-                    new_primaries: self.study.led_before[usize::from(new)],
+                    new_primaries: self.loads.led_before[usize::from(new)],
                     new_floor: share(usize::from(new)).primaries_floor,
                 }
             }

@@ -12,7 +12,7 @@ use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::study::Study;
+use super::loads::Loads;
 use super::{ExplainError, PlanRecord};
 use crate::config::ConfigError;
 use crate::id::{Epoch, NodeId, PartitionId};
@@ -175,7 +175,7 @@ impl PlanRecord {
     /// # Errors
     /// [`ExplainError::Input`] when the record exceeds a limit of placement.
     pub fn preview(&self) -> Result<Preview, ExplainError> {
-        let study = Study::new(self)?;
+        let loads = Loads::new(self)?;
         let mut transfers = Vec::new();
         let mut primary_changes = Vec::new();
         for row in 0..self.placement.rows.len() {
@@ -190,7 +190,7 @@ impl PlanRecord {
                 });
             }
         }
-        let limits = self.limits(&study, &transfers);
+        let limits = self.limits(&loads, &transfers);
         Ok(Preview {
             id: self.preview_id(),
             epoch: self.epoch,
@@ -198,7 +198,7 @@ impl PlanRecord {
             minimum: self.verify().ok().map(|verdict| verdict.moves),
             transfers,
             primary_changes,
-            nodes: self.loads(&study),
+            nodes: self.loads(&loads),
             limits,
         })
     }
@@ -238,19 +238,19 @@ impl PlanRecord {
         }));
     }
 
-    fn loads(&self, study: &Study<'_>) -> Vec<NodeLoad> {
+    fn loads(&self, loads: &Loads<'_>) -> Vec<NodeLoad> {
         let load = |(at, node): (usize, &crate::placement::PlacementNode)| {
-            let share = study.fair.nodes[at].unwrap_or_default();
+            let share = loads.fair.nodes[at].unwrap_or_default();
             NodeLoad {
                 node: node.id.clone(),
                 zone: String::from(&*node.zone),
                 weight: node.weight,
-                replicas_before: study.before[at],
-                replicas_after: study.after[at],
+                replicas_before: loads.before[at],
+                replicas_after: loads.after[at],
                 replicas_floor: share.floor,
                 replicas_ceil: share.ceil,
-                primaries_before: study.led_before[at],
-                primaries_after: study.led_after[at],
+                primaries_before: loads.led_before[at],
+                primaries_after: loads.led_after[at],
                 primaries_floor: share.primaries_floor,
                 primaries_ceil: share.primaries_ceil,
             }
@@ -258,8 +258,8 @@ impl PlanRecord {
         self.input.nodes.iter().enumerate().map(load).collect()
     }
 
-    fn limits(&self, study: &Study<'_>, transfers: &[Transfer]) -> Vec<Limit> {
-        let (flags, shares) = (&self.placement.flags, &study.shares);
+    fn limits(&self, loads: &Loads<'_>, transfers: &[Transfer]) -> Vec<Limit> {
+        let (flags, shares) = (&self.placement.flags, &loads.shares);
         let mut limits = Vec::new();
         if shares.factor == 0 {
             limits.push(Limit::Unavailable);

@@ -27,12 +27,12 @@ impl ClusterState {
     /// # Errors
     /// [`Rejected`] when the command cannot be applied; then only [`Self::applied`] changes.
     pub fn apply(&mut self, at: LogIndex, command: &Command) -> Result<Applied, Rejected> {
-        let applied = self.carry_out(at, command);
+        let applied = self.dispatch(at, command);
         self.applied = at;
         applied
     }
 
-    fn carry_out(&mut self, index: LogIndex, command: &Command) -> Result<Applied, Rejected> {
+    fn dispatch(&mut self, index: LogIndex, command: &Command) -> Result<Applied, Rejected> {
         if let Command::Bootstrap {
             cluster,
             config,

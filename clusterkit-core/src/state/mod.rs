@@ -24,7 +24,7 @@ mod pauses;
 mod plan;
 mod recall;
 mod records;
-mod refit;
+mod retarget;
 mod security;
 mod shared;
 mod stops;

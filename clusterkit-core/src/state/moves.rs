@@ -66,7 +66,7 @@ impl ClusterState {
                 self.place_first(*id, row, trigger.reason(), change);
                 continue;
             }
-            self.refit(*id, row, change);
+            self.retarget(*id, row, change);
             let partition = &self.partitions[id.index()];
             if !reaches(partition, row) {
                 let present: Vec<RaftId> = partition.members().collect();

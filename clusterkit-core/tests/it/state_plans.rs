@@ -46,7 +46,7 @@ fn assert_reached(world: &World, wanted: &[Vec<u64>]) {
 }
 
 /// Runs the plan in force until its moves are done. The partitions in the bit mask `first` start first.
-fn carry_out(world: &mut World, first: u8) {
+fn execute_plan(world: &mut World, first: u8) {
     for round in 0..4 {
         let Some(plan) = world.state.plan() else {
             break;
@@ -100,7 +100,7 @@ proptest! {
             }
         }
         world.plan(&targets(&then));
-        carry_out(&mut world, first);
+        execute_plan(&mut world, first);
         assert_reached(&world, &then);
     }
 
@@ -139,7 +139,7 @@ proptest! {
             world.sync(node);
         }
         world.plan(&targets(&then));
-        carry_out(&mut world, 255);
+        execute_plan(&mut world, 255);
         assert_reached(&world, &then);
     }
 }

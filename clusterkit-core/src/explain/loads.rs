@@ -9,7 +9,7 @@ use crate::id::PartitionId;
 use crate::placement::{self, NodeShare, Rows, Shares};
 
 /// Loads and shares, indexed by position in the record's input.
-pub(super) struct Study<'a> {
+pub(super) struct Loads<'a> {
     record: &'a PlanRecord,
     /// The shares that bound the plan. While work is paused, that of a node is what it holds.
     pub(super) shares: Shares,
@@ -25,7 +25,7 @@ pub(super) struct Study<'a> {
     pub(super) led_after: Vec<u32>,
 }
 
-impl<'a> Study<'a> {
+impl<'a> Loads<'a> {
     pub(super) fn new(record: &'a PlanRecord) -> Result<Self, ExplainError> {
         let nodes = record.input.nodes.len();
         let (before, led_before) = count(&record.input.current, nodes);

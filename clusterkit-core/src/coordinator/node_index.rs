@@ -8,9 +8,9 @@ use crate::placement::Rows;
 use crate::state::ClusterState;
 
 /// The nodes of a state, in the order of their positions.
-pub(super) struct Seats(pub(super) Vec<RaftId>);
+pub(super) struct NodeIndex(pub(super) Vec<RaftId>);
 
-impl Seats {
+impl NodeIndex {
     pub(super) fn of(state: &ClusterState) -> Self {
         Self(state.nodes().map(|node| node.raft_id).collect())
     }

@@ -15,7 +15,7 @@ use crate::partition::{Joining, Migration, Partition, Stage};
 impl ClusterState {
     /// Changes the running move of `id`, if any, to the target `row`. Transfers to nodes in `row` continue under
     /// their stages, the others are cancelled. If no transfer continues, the move ends.
-    pub(super) fn refit(&mut self, id: PartitionId, row: &[RaftId], change: &mut Change) {
+    pub(super) fn retarget(&mut self, id: PartitionId, row: &[RaftId], change: &mut Change) {
         let Stage::Syncing(old) = &self.partitions[id.index()].stage else {
             return;
         };
@@ -79,7 +79,7 @@ impl ClusterState {
             return;
         }
         let target = migration.target.clone();
-        self.refit(id, &target, change);
+        self.retarget(id, &target, change);
         self.plan_again(id, &target);
     }
 
