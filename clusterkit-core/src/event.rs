@@ -136,6 +136,8 @@ kinds! {
     WorkPaused(WorkPaused) = "work_paused",
     /// An operator resumed a kind of work.
     WorkResumed(WorkResumed) = "work_resumed",
+    /// A node reported that it is unhealthy, or another reason for it, such as a damaged replica.
+    NodeUnhealthy(NodeUnhealthy<N>) = "node_unhealthy",
 }
 
 impl<N: Serialize, T: Serialize> Serialize for EventKind<N, T> {
@@ -177,6 +179,7 @@ impl<N: fmt::Debug, T: fmt::Debug> fmt::Debug for EventKind<N, T> {
             Self::ConfigChanged(it) => it.fmt(f),
             Self::WorkPaused(it) => it.fmt(f),
             Self::WorkResumed(it) => it.fmt(f),
+            Self::NodeUnhealthy(it) => it.fmt(f),
         }
     }
 }
@@ -273,6 +276,10 @@ impl EventKind {
             Self::ConfigChanged(it) => EventKind::ConfigChanged(it),
             Self::WorkPaused(it) => EventKind::WorkPaused(it),
             Self::WorkResumed(it) => EventKind::WorkResumed(it),
+            Self::NodeUnhealthy(it) => EventKind::NodeUnhealthy(NodeUnhealthy {
+                node: node(it.node)?,
+                reason: it.reason,
+            }),
         })
     }
 }
@@ -320,6 +327,16 @@ pub struct NodeLeft<N = Arc<Node>> {
     pub partitions_owned: Vec<PartitionId>,
     /// The other partitions of which the node had a replica.
     pub partitions_replica: Vec<PartitionId>,
+}
+
+/// A node reported that it is unhealthy, or another reason for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NodeUnhealthy<N = Arc<Node>> {
+    /// The node.
+    pub node: N,
+    /// The reason, for people; may be empty.
+    pub reason: Arc<str>,
 }
 
 /// A plan was accepted and its moves can start.

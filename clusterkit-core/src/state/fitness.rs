@@ -12,10 +12,10 @@ use super::ClusterState;
 use super::change::Change;
 use super::records::Outages;
 use crate::command::Rejected;
-use crate::event::ChangeReason;
+use crate::event::{ChangeReason, EventKind, NodeUnhealthy};
 use crate::health::{Health, HealthReport, UnhealthyReport};
 use crate::id::{Incarnation, PartitionId, RaftId};
-use crate::level::LINKS_RECORDED;
+use crate::level::{LINKS_RECORDED, UNHEALTHY_EVENTS};
 use crate::node::Node;
 use crate::placement::RELUCTANCE_MAX;
 use crate::time::UnixMillis;
@@ -155,9 +155,14 @@ impl ClusterState {
         }
         // A blocked application never finishes its in-flight work.
         let waits = report.health != Health::Down && !report.is_blocked;
-        let since = self
-            .unhealthy_report(node)
-            .map_or(change.at, |report| report.since);
+        let before = self.unhealthy_report(node);
+        let since = before.map_or(change.at, |it| it.since);
+        if self.feature_level >= UNHEALTHY_EVENTS
+            && before.is_none_or(|it| it.reason != report.reason)
+        {
+            let reason = Arc::clone(&report.reason);
+            change.emit(EventKind::NodeUnhealthy(NodeUnhealthy { node, reason }));
+        }
         let report = UnhealthyReport {
             health: report.health,
             reason: Arc::clone(&report.reason),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use clusterkit_core::command::{Command, Rejected};
 use clusterkit_core::config::ConfigChange;
 use clusterkit_core::event::{EventKind, LeaderChanged, LeaveReason};
-use clusterkit_core::id::RaftId;
+use clusterkit_core::health::{Health, HealthReport};
+use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::level::{FEATURE_LEVEL, LEVELS};
 use clusterkit_core::node::NodeSpec;
 use clusterkit_core::pause::Work;
@@ -86,16 +87,16 @@ fn an_older_member_limits_the_level_until_it_is_removed() {
     world.ok(join(spec_at_level(3, FEATURE_LEVEL), None));
     world.ok(activate(at));
     for node in [1, 2] {
-        let command = start_as(&world, node, 5);
+        let command = start_as(&world, node, NEXT);
         world.ok(command);
     }
     world.down(&[at]);
     assert_eq!(world.state.feature_level(), FEATURE_LEVEL);
     world.ok(remove(at, true));
-    assert_eq!(world.state.feature_level(), 5);
+    assert_eq!(world.state.feature_level(), NEXT);
     // A newer node joins; the level of the cluster does not change.
-    world.ok(join(spec_at_level(4, 9), None));
-    assert_eq!(world.state.feature_level(), 5);
+    world.ok(join(spec_at_level(4, NEXT + 1), None));
+    assert_eq!(world.state.feature_level(), NEXT);
 }
 
 #[test]
@@ -192,6 +193,41 @@ fn every_change_of_an_operator_is_one_event_with_the_name_once_all_builds_know_s
                 "{command:?} at level {level}"
             );
         }
+    }
+}
+
+#[test]
+fn from_level_6_an_event_tells_each_new_reason_of_an_unhealthy_node() {
+    let reports = [
+        (Health::Unhealthy, "slow"),
+        (Health::Down, "slow"),
+        (Health::Down, "damaged"),
+        (Health::Healthy, ""),
+        (Health::Unhealthy, "damaged"),
+    ];
+    for (level, expected) in [(5, &[][..]), (6, &["slow", "damaged", "damaged"])] {
+        let mut world = World::default();
+        let mut formed = bootstrap(4, 2);
+        if let Command::Bootstrap { node, .. } = &mut formed {
+            node.feature_level = level;
+        }
+        world.ok(formed);
+        let mut told = Vec::new();
+        for (health, reason) in reports {
+            let applied = world.ok(Command::SetHealth {
+                node: RaftId(1),
+                incarnation: Incarnation::first(0),
+                report: HealthReport::new(health, reason).unwrap(),
+                promotions: Vec::new(),
+                at: AT,
+            });
+            for event in applied.events {
+                if let EventKind::NodeUnhealthy(it) = event.kind {
+                    told.push(it.reason.to_string());
+                }
+            }
+        }
+        assert_eq!(told, expected, "level {level}");
     }
 }
 

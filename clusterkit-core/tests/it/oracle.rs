@@ -255,6 +255,7 @@ impl Oracle {
             EventKind::ClusterHealthChanged(_)
             | EventKind::LeaderChanged(_)
             | EventKind::NodeChanged(_)
+            | EventKind::NodeUnhealthy(_)
             | EventKind::DrainStarted(_)
             | EventKind::DrainCancelled(_)
             | EventKind::ConfigChanged(_)

@@ -224,6 +224,10 @@ fn sentence(event: &Event, state: &ClusterState) -> String {
             reason => format!("{} was paused: {reason}", it.work),
         },
         EventKind::WorkResumed(it) => format!("{} was resumed", it.work),
+        EventKind::NodeUnhealthy(it) => match &*it.reason {
+            "" => format!("{} is unhealthy", name(it.node)),
+            reason => format!("{} is unhealthy: {reason}", name(it.node)),
+        },
         other => other.name().replace('_', " "),
     }
 }

@@ -85,7 +85,7 @@ export function story(events) {
   const plans = new Map(), outages = new Map();
   // The node supplies the sentences. The page only merges related events into one line.
   const alone = { node_joined: "", node_rejoined: "", leader_changed: "", node_changed: "", drain_started: "",
-    drain_cancelled: "", config_changed: "", work_paused: "", work_resumed: "", partition_lost: "bad" };
+    drain_cancelled: "", config_changed: "", work_paused: "", work_resumed: "", node_unhealthy: "warn", partition_lost: "bad" };
   for (const { seq, index, at, by, type, data, text } of events) {
     const add = (text, tone = "") => (lines.push({ seq, at, tone, text: by ? `${text} (${by})` : text }), lines.at(-1));
     if (type in alone) add(text, alone[type]);
