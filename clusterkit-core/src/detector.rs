@@ -27,6 +27,8 @@
 //!   are therefore handled first;
 //! - after a late poll, no node is reported down for one window, up to four times in a row: the
 //!   leader itself was paused or had no CPU time;
+//! - a leader that is scheduled late adds a grace to the heartbeat timeout, as in Lifeguard: several times the time
+//!   that it has recently lost. A node that refuses connections gets none;
 //! - a new leader reports no node down for one full lease;
 //! - missed heartbeats count only while a quorum confirms this leader. A leader that was partitioned from all
 //!   nodes starts again like a new leader once it is confirmed. Before its first confirmation, a leader
@@ -42,6 +44,7 @@ use crate::planted;
 use crate::time::Instant;
 
 mod config;
+mod local_health;
 mod mesh;
 mod refusal;
 mod sighting;
@@ -49,6 +52,8 @@ mod sighting;
 mod tests;
 
 pub use config::DetectorConfig;
+#[doc(hidden)]
+pub use local_health::LocalHealth;
 pub use mesh::{Mesh, PROBES_PER_NODE};
 use sighting::{Sighting, Vouched};
 
@@ -220,6 +225,8 @@ pub struct Detector {
     /// How often verdicts were delayed because most nodes reported late loops, since the last time
     /// without suspects.
     doubts: u32,
+    /// What [`LocalHealth`] adds to the heartbeat timeout.
+    grace: Duration,
     /// The `next` of the last poll.
     asked: Option<Instant>,
     /// Whether the last confirmation of this leadership was too old when it was checked.
@@ -243,6 +250,7 @@ impl Detector {
             excused_until: Instant::ZERO,
             excuses: 0,
             doubts: 0,
+            grace: Duration::ZERO,
             asked: None,
             unconfirmed: false,
             awaits_first_since: None,
@@ -476,6 +484,11 @@ impl Detector {
         }
     }
 
+    /// Sets the [grace](LocalHealth::grace) for the next polls.
+    pub(crate) const fn set_grace(&mut self, grace: Duration) {
+        self.grace = grace;
+    }
+
     fn excuse_lateness(&mut self, now: Instant) {
         let late = self
             .asked
@@ -508,12 +521,14 @@ impl Detector {
             verdicts.suspect.push(*id);
             let is_vouched = seen_by_others.iter().any(|(seen, _)| seen == id)
                 && now.saturating_since(node.last_heard) < config.seen_by_others_limit;
+            let is_excused = !node.refuses && !node.is_silent(&config, now - self.grace);
             let reissue = |issued| now.saturating_since(issued) >= config.lease;
             match node.suspect_since {
                 None => {
                     node.suspect_since = Some(now);
                     waiting = true;
                 }
+                Some(_) if is_excused => waiting = true,
                 // Keep its window open: a sighting from before its death expires by then. After the
                 // window, a node that is still seen delays no other, and gets a new window when the
                 // sightings end.

@@ -150,6 +150,10 @@ bugs! {
         AcceptRemovedKey = "accept-removed-key",
         /// A lagging node rejects the members that have joined in the meantime.
         RefuseNewerMember = "refuse-newer-member",
+        /// On etcd, a node with an empty directory replaces the members that have the data.
+        ReplaceLastHolder = "replace-last-holder",
+        /// A node uses a copy of etcd that has another cluster id.
+        IgnoreEtcdId = "ignore-etcd-id",
         /// A token lets more nodes join than it should.
         ForgetTokenUses = "forget-token-uses",
         /// Unauthenticated callers are issued member certificates.
@@ -162,6 +166,12 @@ bugs! {
         PreferLiveReplica = "prefer-live-replica",
         /// The commit index advances on fewer replicas than `min_in_sync`.
         CommitBelowMinimum = "commit-below-minimum",
+        /// `OnDisk` uses records without comparing them with their checksums.
+        TrustStoredRecords = "trust-stored-records",
+        /// A panic inside the database of `OnDisk` counts as a panic of the application's `apply`.
+        StorePanicIsSkipped = "store-panic-is-skipped",
+        /// A replica that needs a snapshot stays in the ISR if `min_in_sync` requires it.
+        StrandedReplicaStays = "stranded-replica-stays",
     }
     /// The bugs that the protocol model in the unit tests of `clusterkit-replica` must find.
     REPLICA_MODEL {

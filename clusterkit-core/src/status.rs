@@ -2,6 +2,7 @@
 //!
 //! Both the endpoint `/v1/status` and the dashboard show it, so they never disagree.
 
+mod flapping;
 mod outage;
 mod text;
 
@@ -234,6 +235,7 @@ impl Status {
             }
             status.next = (!notes.is_empty()).then(|| notes.join("; "));
         }
+        status.next = status.next.map(|next| flapping::qualify(next, state, now));
         status
     }
 }

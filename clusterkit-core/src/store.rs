@@ -26,7 +26,7 @@ pub struct StoreSpec {
     /// The identity of the store.
     pub id: StoreId,
     /// The first process start in the last unbroken sequence of starts that used the store. Writes of
-    /// earlier processes may be missing.
+    /// earlier processes may be missing. On an external control plane, a volatile store has `u64::MAX`.
     pub since: u64,
 }
 

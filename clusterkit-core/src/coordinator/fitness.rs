@@ -16,7 +16,7 @@ use crate::state::ClusterState;
 use crate::time::{Instant, UnixMillis};
 
 /// How many lease durations a report of late loops counts.
-const DOUBT_LEASES: u32 = 3;
+const LATE_LEASES: u32 = 3;
 
 impl Coordinator {
     /// Records the health report of `node`, and whether its event loops were `late`. Returns `false`
@@ -35,17 +35,22 @@ impl Coordinator {
         if !incarnation.may_follow(last) {
             return true;
         }
-        let doubted_at = before.and_then(|before| before.doubted_at);
+        let late_at = before.and_then(|before| before.late_at);
         let reported = Reported {
             incarnation,
             report: report.clone(),
-            doubted_at: if late { Some(now) } else { doubted_at },
+            late_at: if late { Some(now) } else { late_at },
         };
         self.reports.insert(node, reported);
-        if late && self.most_doubt(now) {
+        if late && self.is_majority_late(now) {
             self.detector.excuse(now);
         }
         report.health != Health::Down
+    }
+
+    /// Sets the time that the next decisions add to the heartbeat timeout, because this leader is scheduled late.
+    pub(crate) const fn set_grace(&mut self, grace: Duration) {
+        self.detector.set_grace(grace);
     }
 
     /// Proposes reported health that differs from the health in the state.
@@ -119,13 +124,13 @@ impl Coordinator {
     /// Returns whether `node` has recently reported that its event loops were lagging.
     #[must_use]
     pub fn doubts(&self, node: RaftId, now: Instant) -> bool {
-        let lasts: Duration = self.detector.config().lease * DOUBT_LEASES;
-        let doubted = self.reports.get(&node).and_then(|it| it.doubted_at);
-        doubted.is_some_and(|at| now.saturating_since(at) <= lasts)
+        let lasts: Duration = self.detector.config().lease * LATE_LEASES;
+        let late_at = self.reports.get(&node).and_then(|it| it.late_at);
+        late_at.is_some_and(|at| now.saturating_since(at) <= lasts)
     }
 
-    fn most_doubt(&self, now: Instant) -> bool {
-        let doubting = self.reports.keys().filter(|&&node| self.doubts(node, now));
-        doubting.count() * 2 > self.reports.len()
+    fn is_majority_late(&self, now: Instant) -> bool {
+        let late = self.reports.keys().filter(|&&node| self.doubts(node, now));
+        late.count() * 2 > self.reports.len()
     }
 }

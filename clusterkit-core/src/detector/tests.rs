@@ -156,6 +156,22 @@ fn a_leader_that_is_always_late_still_reports_a_dead_node_down() {
 }
 
 #[test]
+fn a_starved_leader_waits_for_its_grace_unless_the_node_refuses_connections() {
+    let mut scene = Scene::new(&[2]);
+    scene.detector.set_grace(Duration::from_millis(800));
+    scene.poll(1_050, "suspect:2 next:1350");
+    let mut refused = Scene {
+        detector: scene.detector.clone(),
+    };
+    scene.poll(1_350, "suspect:2 next:1650");
+    scene.poll(1_650, "suspect:2 next:1950");
+    scene.poll(1_950, "down:2 suspect:2 next:2950");
+
+    refused.detector.handle_refused(RaftId(2));
+    refused.poll(1_051, "down:2 suspect:2 next:2051");
+}
+
+#[test]
 fn a_verdict_the_log_never_took_is_issued_again() {
     let mut scene = Scene::new(&[2]);
     scene.poll(1_050, "suspect:2 next:1350");

@@ -154,6 +154,8 @@ struct Given {
 pub struct HookOrder {
     me: RaftId,
     handles: BTreeSet<HookKind>,
+    /// Whether the hook for partitions also gets the changes that need no acknowledgement from this node.
+    observes: bool,
     limits: Limits,
     state: Arc<ClusterState>,
     lanes: BTreeMap<Lane, Queue>,
@@ -190,6 +192,7 @@ impl HookOrder {
     pub fn new(me: RaftId, cursor: EventSeq, handles: BTreeSet<HookKind>, limits: Limits) -> Self {
         Self {
             me,
+            observes: handles.contains(&HookKind::PartitionChange),
             handles,
             limits,
             state: Arc::default(),
@@ -210,6 +213,15 @@ impl HookOrder {
             outputs: VecDeque::new(),
             figures: Figures::default(),
         }
+    }
+
+    /// Declares whether the hook for partitions observes all changes. If not, it is called only for the stages that
+    /// this node has to acknowledge. Default `true`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_observer(mut self, observes: bool) -> Self {
+        self.observes &= observes;
+        self
     }
 
     /// Returns the initial cursor of a member that has called no hook yet: it begins with its own admission.
@@ -475,16 +487,22 @@ impl HookOrder {
             self.hold(event.seq);
             self.others.push_back(event);
         }
-        let has_hook = self.handles.contains(&HookKind::PartitionChange);
         for partition in dropped.partitions {
-            // Without a hook, only the stages of this node need an acknowledgement.
-            let record = self.state.partition(partition);
-            let matters = has_hook || record.is_some_and(|it| it.involves(self.me));
+            let matters = self.observes || self.has_open_stage(partition);
             if matters && !self.recall.contains_key(&partition) {
                 self.hold(from);
                 self.recall.insert(partition, from);
             }
         }
+    }
+
+    /// Returns whether `partition` may wait for an acknowledgement from this node.
+    fn has_open_stage(&self, partition: PartitionId) -> bool {
+        self.state.partition(partition).is_some_and(|record| {
+            let hands_over =
+                record.primary == Some(self.me) && self.state.handover(partition).is_some();
+            hands_over || record.stage_of(self.me).is_some() || record.leaving().contains(&self.me)
+        })
     }
 
     /// Recalls partitions from the state while there is room. A partition waits until all remaining events about
@@ -541,16 +559,14 @@ impl HookOrder {
         state: &ClusterState,
     ) {
         let hook = HookKind::PartitionChange;
-        if !self.handles.contains(&hook) {
-            match HookAnswer::to(change.stage).filter(|_| change.target == self.me) {
-                // The driver knows whether the application has work in flight.
-                Some(HookAnswer::WorkEnded) => {}
-                Some(answer) => {
-                    let open = (change.partition, change.stage_id);
-                    return self.give(open, answer, None);
-                }
-                None => return,
+        match HookAnswer::to(change.stage).filter(|_| change.target == self.me) {
+            None if !self.observes => return,
+            // Only the driver knows whether the application has work in flight.
+            Some(answer) if answer != HookAnswer::WorkEnded && !self.handles.contains(&hook) => {
+                let open = (change.partition, change.stage_id);
+                return self.give(open, answer, None);
             }
+            _ => {}
         }
         let Some(change) = Change::resolve(change, at, state, self.me) else {
             self.forget(seq, hook);

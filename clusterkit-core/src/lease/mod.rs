@@ -89,7 +89,7 @@
 //! A copy of the directory has another device or inode, and another machine or a reboot has another
 //! boot id. There is no proof then, and the lease is awaited. The argument fails if two kernels run
 //! with one boot id, as after the memory of a running virtual machine was cloned, or if a file system
-//! gives two files one inode number, or grants one lock twice.
+//! gives two files one inode number, as bcachefs does in a snapshot, or grants one lock twice.
 //!
 //! # The leases of earlier leaders
 //! A new leader need not wait for them if both of these hold:

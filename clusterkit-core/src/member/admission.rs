@@ -103,14 +103,13 @@ impl Member {
         let next = match waits_for {
             Step::CallBack => match self.verify(spec, who) {
                 Ok(()) => self.look_for_original(id, &request, time),
-                Err(reason) => Err(refused(Refusal::Unverified, &reason)),
+                Err(refusal) => Err(refusal),
             },
             Step::Original(known) => match who {
                 Ok(who)
                     if who.from.disk == spec.disk && who.from.incarnation != spec.incarnation =>
                 {
-                    let reason = copied(spec, &known.address);
-                    Err(refused(Refusal::Unverified, &reason))
+                    Err(copied(spec, &known.address))
                 }
                 _ => self.judge(id, &request, None, time),
             },
@@ -124,11 +123,16 @@ impl Member {
             },
             other => Ok(other),
         };
-        self.go_on(id, request, next);
+        self.advance_admission(id, request, next);
     }
 
     /// Lets the candidate wait for its next step, or answers it.
-    fn go_on(&mut self, id: RequestId, request: Box<JoinRequest>, next: Result<Step, JoinReply>) {
+    fn advance_admission(
+        &mut self,
+        id: RequestId,
+        request: Box<JoinRequest>,
+        next: Result<Step, JoinReply>,
+    ) {
         match next {
             Ok(waits_for) => {
                 let candidate = Candidate { request, waits_for };
@@ -139,20 +143,25 @@ impl Member {
     }
 
     /// Checks that the candidate itself answered at the address that it announced.
-    fn verify(&self, spec: &NodeSpec, who: Result<Box<Greeting>, String>) -> Result<(), String> {
+    fn verify(&self, spec: &NodeSpec, who: Result<Box<Greeting>, String>) -> Result<(), JoinReply> {
         let (id, address) = (&spec.id, spec.peer_address());
+        let unverified = |reason: String| refused(Refusal::Unverified, &reason);
         let who = who.map_err(|error| {
-            format!("node `{id}` announced {address}, but no node answers there: {error}")
+            unverified(format!(
+                "node `{id}` announced {address}, but no node answers there: {error}"
+            ))
         })?;
         let from = &who.from;
         if who.cluster.is_some() && who.cluster != self.state.cluster() {
-            return Err(format!("node `{id}` at {address} is in another cluster"));
+            return Err(unverified(format!(
+                "node `{id}` at {address} is in another cluster"
+            )));
         }
         if from.disk != spec.disk || from.node != spec.id {
-            return Err(format!(
+            return Err(unverified(format!(
                 "node `{id}` announced {address}, but node `{}` answers there",
                 from.node
-            ));
+            )));
         }
         if from.incarnation != spec.incarnation {
             return Err(copied(spec, address));
@@ -205,7 +214,9 @@ impl Member {
         let known = self.state.node(node);
         if request.catches_up && known.is_some_and(|known| known.incarnation == spec.incarnation) {
             // It sends no reports yet. If it was marked down meanwhile, another announcement would mark it up, and
-            // its silence would soon mark it down again.
+            // its silence would soon mark it down again. It has answered the call back, and a large state may take it
+            // longer than the heartbeat timeout.
+            self.saw(node, spec.incarnation, time.now, time.now);
             return Err(JoinReply::Admitted {
                 cluster: self.settings.cluster,
                 raft_id: node,
@@ -243,7 +254,7 @@ impl Member {
                 && let Step::Judgement { until, .. } = waits_for
             {
                 let next = self.judge(id, &request, Some(until), time);
-                self.go_on(id, request, next);
+                self.advance_admission(id, request, next);
             }
         }
         let next = self.admissions.open.values().map(again_at).min();
@@ -353,7 +364,7 @@ impl Member {
         let Candidate { request, waits_for } = candidate;
         if let (Step::HolderDown(holder), Ok(_)) = (&waits_for, &result) {
             let next = self.propose_join(id, request.spec.clone(), Some(*holder), time);
-            return self.go_on(id, request, Ok(next));
+            return self.advance_admission(id, request, Ok(next));
         }
         let cluster = self.settings.cluster;
         let reply = match result {
@@ -382,12 +393,13 @@ impl Member {
     }
 }
 
-/// Returns the reason for a refusal when another process of the node answers at `address`.
-fn copied(spec: &NodeSpec, address: &str) -> String {
-    format!(
+/// Returns the refusal when another process of the node answers at `address`.
+fn copied(spec: &NodeSpec, address: &str) -> JoinReply {
+    let reason = format!(
         "another process of node `{}` is running at {address}: one of the two runs on a copy of the data directory",
         spec.id
-    )
+    );
+    refused(Refusal::NodeIdInUse, &reason)
 }
 
 fn in_use(holder: &Node) -> JoinReply {

@@ -9,7 +9,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::asking::{ANSWER_LIMIT, Ask, NoReply};
+use super::join_client::{ANSWER_LIMIT, Ask, NoReply};
 use super::message::{JoinReply, JoinRequest, Refusal};
 use super::parts::Purpose;
 use super::{Member, Note, Output, Participation, PeerReply, PeerRequest, Receiver, Time};

@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::asking::NoReply;
+use super::join_client::NoReply;
 use super::joining::{Greeting, Peer};
 use super::message::{
     JoinReply, JoinRequest, Probe, ProbeReply, Refusal, Report, ReportReply, Wanted,

@@ -51,7 +51,7 @@ pub const LOOK_AROUND: Duration = Duration::from_secs(3);
 const SEEN: Duration = Duration::from_secs(3);
 
 /// The most other nodes that are remembered.
-const MET_MAX: usize = 1_024;
+const CONTACTS_MAX: usize = 1_024;
 
 /// The most other nodes that a greeting names.
 pub const KNOWN_MAX: usize = 64;
@@ -130,7 +130,7 @@ pub struct ClusterSearch {
     asked_at: Instant,
     /// Whether a seed is a host name that may resolve to more nodes later.
     may_be_more: bool,
-    met: BTreeMap<DiskId, Met>,
+    contacts: BTreeMap<DiskId, Contact>,
     /// The disks of the members of a settled cluster that this node has heard of, `None` for those that were replaced since.
     /// The cluster still exists while its members are down.
     settled_members: BTreeMap<NodeId, Option<DiskId>>,
@@ -161,7 +161,7 @@ pub struct ClusterSearch {
 
 /// Another node, with its last greeting.
 #[derive(Clone, Debug)]
-struct Met {
+struct Contact {
     greeting: Greeting,
     heard_at: Instant,
     /// When the question was sent that it last answered.
@@ -201,7 +201,7 @@ impl ClusterSearch {
             other_name: None,
             asked_at: now,
             may_be_more: true,
-            met: BTreeMap::new(),
+            contacts: BTreeMap::new(),
             settled_members: BTreeMap::new(),
             copy: None,
             successor: None,
@@ -247,11 +247,11 @@ impl ClusterSearch {
     /// Returns whether `node`, a member of the same cluster, was seen recently.
     #[must_use]
     pub fn has_met(&self, node: RaftId, now: Instant) -> bool {
-        let mut met = self.met.values();
-        met.any(|met| {
-            let greeting = &met.greeting;
+        let mut contacts = self.contacts.values();
+        contacts.any(|contact| {
+            let greeting = &contact.greeting;
             (greeting.from.raft_id, greeting.cluster) == (Some(node), self.cluster)
-                && now.saturating_since(met.heard_at) < HOLD
+                && now.saturating_since(contact.heard_at) < HOLD
         })
     }
 
@@ -283,7 +283,10 @@ impl ClusterSearch {
                 let backs = self.founder(now);
                 if backs == self.me.disk {
                     self.backs = None;
-                } else if self.lookers(now).any(|met| met.greeting.from.disk == backs) {
+                } else if self
+                    .searching_peers(now)
+                    .any(|contact| contact.greeting.from.disk == backs)
+                {
                     self.backs = Some((backs, now + HOLD));
                 }
                 SearchState::Looking {
@@ -294,15 +297,17 @@ impl ClusterSearch {
             }
         };
         // The driver of a member names those that its log has.
-        let met = self
-            .met
+        let recent = self
+            .contacts
             .values()
-            .filter(|met| !self.takes_part && now.saturating_since(met.heard_at) < SEEN);
+            .filter(|contact| !self.takes_part && now.saturating_since(contact.heard_at) < SEEN);
         // The backed node comes first, so that a truncated list still names it.
         let backed = self.backs.map(|(disk, _)| disk);
-        let is_backed = |met: &&Met| Some(met.greeting.from.disk) == backed;
-        let first = met.clone().find(is_backed);
-        let met = first.into_iter().chain(met.filter(|met| !is_backed(met)));
+        let is_backed = |contact: &&Contact| Some(contact.greeting.from.disk) == backed;
+        let first = recent.clone().find(is_backed);
+        let ordered = first
+            .into_iter()
+            .chain(recent.filter(|contact| !is_backed(contact)));
         Greeting {
             from: self.me.clone(),
             number: self.greetings,
@@ -311,8 +316,8 @@ impl ClusterSearch {
             standing,
             is_seed: to.is_some_and(|to| self.seeds.contains_key(to)),
             is_stopping: false,
-            knows: met
-                .map(|met| met.greeting.from.clone())
+            knows: ordered
+                .map(|contact| contact.greeting.from.clone())
                 .take(KNOWN_MAX)
                 .collect(),
             generation: 0,
@@ -392,12 +397,12 @@ impl ClusterSearch {
             let is_member = matches!(greeting.standing, SearchState::Member { .. });
             self.was_later |= is_member && known.incarnation > self.last;
         }
-        self.met
-            .retain(|_, met| now.saturating_since(met.heard_at) < HOLD);
-        let before = self.met.get(&from.disk);
+        self.contacts
+            .retain(|_, contact| now.saturating_since(contact.heard_at) < HOLD);
+        let before = self.contacts.get(&from.disk);
         let order = |greeting: &Greeting| (greeting.from.incarnation, greeting.number);
         if before.is_some_and(|before| order(&before.greeting) > order(greeting))
-            || (before.is_none() && self.met.len() >= MET_MAX)
+            || (before.is_none() && self.contacts.len() >= CONTACTS_MAX)
         {
             return;
         }
@@ -415,13 +420,13 @@ impl ClusterSearch {
         }
         let backed_at = before.and_then(|before| before.backed_at).max(asked_at);
         let answered_at = before.and_then(|before| before.answered_at).max(asked_at);
-        let met = Met {
+        let contact = Contact {
             greeting: greeting.clone(),
             heard_at: now,
             answered_at,
             backed_at: backed_at.filter(|_| backs_me),
         };
-        self.met.insert(from.disk, met);
+        self.contacts.insert(from.disk, contact);
     }
 
     /// Records that a node has rejected the request of this round, for example because a token is missing.
@@ -445,13 +450,13 @@ impl ClusterSearch {
         }
         match self.me.raft_id {
             None => match (self.look(now), &self.other_name) {
-                (Next::Wait(_), Some(mismatch)) if self.met.is_empty() => {
+                (Next::Wait(_), Some(mismatch)) if self.contacts.is_empty() => {
                     Next::Wait(mismatch.clone())
                 }
                 (Next::Wait(why), Some(mismatch)) => Next::Wait(format!("{why}; {mismatch}")),
                 (next, _) => next,
             },
-            Some(_) if !self.takes_part => self.come_back(now),
+            Some(_) if !self.takes_part => self.rejoin(now),
             Some(_) => self.settle(is_alone, now),
         }
     }
@@ -499,8 +504,11 @@ impl ClusterSearch {
         }
         let founder = self.founder(now);
         if founder != self.me.disk {
-            let met = self.met.get(&founder).map(|met| &met.greeting.from);
-            let name = met.map_or_else(
+            let contact = self
+                .contacts
+                .get(&founder)
+                .map(|contact| &contact.greeting.from);
+            let name = contact.map_or_else(
                 || "a node that has become unreachable".into(),
                 |it| format!("node `{}` at {}", it.node, it.address),
             );
@@ -516,8 +524,9 @@ impl ClusterSearch {
         }
         let is_recent =
             |at: Option<Instant>| at.is_some_and(|at| now.saturating_since(at) < ANSWER_VALID);
-        let (backers, others): (Vec<&Met>, Vec<&Met>) =
-            self.lookers(now).partition(|met| is_recent(met.backed_at));
+        let (backers, others): (Vec<&Contact>, Vec<&Contact>) = self
+            .searching_peers(now)
+            .partition(|contact| is_recent(contact.backed_at));
         let (here, needed) = (1 + backers.len(), self.majority());
         planted!(ForgetBackers => let needed = 0);
         if here < needed {
@@ -538,7 +547,7 @@ impl ClusterSearch {
             ));
         }
         if needed == 1 {
-            if let Some(other) = others.iter().find(|met| is_recent(met.answered_at)) {
+            if let Some(other) = others.iter().find(|contact| is_recent(contact.answered_at)) {
                 let other = &other.greeting.from;
                 return Next::Wait(format!(
                     "node `{}` at {} expects another node to bootstrap the cluster",
@@ -557,7 +566,7 @@ impl ClusterSearch {
     }
 
     /// Returns the next step of a member that has not opened its log yet.
-    fn come_back(&self, now: Instant) -> Next {
+    fn rejoin(&self, now: Instant) -> Next {
         if let Some(peer) = &self.elsewhere {
             if !self.looked_at.contains(&peer.address) {
                 return Next::Wait(format!(
@@ -616,26 +625,28 @@ impl ClusterSearch {
     /// and the member's address.
     fn members(&self, now: Instant) -> impl Iterator<Item = (ClusterId, bool, &Arc<str>)> + '_ {
         let heard = self
-            .met
+            .contacts
             .values()
-            .filter(move |met| now.saturating_since(met.heard_at) < HOLD);
-        heard.filter_map(|met| match met.greeting.standing {
-            SearchState::Member { settled } => {
-                Some((met.greeting.cluster?, settled, &met.greeting.from.address))
-            }
+            .filter(move |contact| now.saturating_since(contact.heard_at) < HOLD);
+        heard.filter_map(|contact| match contact.greeting.standing {
+            SearchState::Member { settled } => Some((
+                contact.greeting.cluster?,
+                settled,
+                &contact.greeting.from.address,
+            )),
             SearchState::Looking { .. } | SearchState::Returning => None,
         })
     }
 
     /// Returns a member that was heard recently and is about to return to its cluster.
     fn returning_member(&self, now: Instant) -> Option<&Peer> {
-        let returns = |met: &&Met| {
-            let is_member = met.greeting.from.raft_id.is_some();
-            let is_recent = now.saturating_since(met.heard_at) < SEEN;
-            is_member && is_recent && met.greeting.standing == SearchState::Returning
+        let returns = |contact: &&Contact| {
+            let is_member = contact.greeting.from.raft_id.is_some();
+            let is_recent = now.saturating_since(contact.heard_at) < SEEN;
+            is_member && is_recent && contact.greeting.standing == SearchState::Returning
         };
-        let met = self.met.values().find(returns);
-        met.map(|met| &met.greeting.from)
+        let contact = self.contacts.values().find(returns);
+        contact.map(|contact| &contact.greeting.from)
     }
 
     /// Returns a member of a settled cluster that still exists, as far as this node has heard. When all disks of its
@@ -681,10 +692,10 @@ impl ClusterSearch {
     }
 
     /// Returns the other nodes that look for a cluster and were heard recently.
-    fn lookers(&self, now: Instant) -> impl Iterator<Item = &Met> + '_ {
-        self.met.values().filter(move |met| {
-            let looks = matches!(met.greeting.standing, SearchState::Looking { .. });
-            looks && now.saturating_since(met.heard_at) < SEEN
+    fn searching_peers(&self, now: Instant) -> impl Iterator<Item = &Contact> + '_ {
+        self.contacts.values().filter(move |contact| {
+            let looks = matches!(contact.greeting.standing, SearchState::Looking { .. });
+            looks && now.saturating_since(contact.heard_at) < SEEN
         })
     }
 
@@ -696,23 +707,23 @@ impl ClusterSearch {
         if let Some((disk, _)) = self.backs.filter(|(_, until)| now < *until) {
             // A node that backs another node forms no cluster itself, so this node need not back
             // it.
-            let backs_another = self.met.get(&disk).is_some_and(|met| {
-                matches!(met.greeting.standing, SearchState::Looking { backs, .. } if backs != disk)
+            let backs_another = self.contacts.get(&disk).is_some_and(|contact| {
+                matches!(contact.greeting.standing, SearchState::Looking { backs, .. } if backs != disk)
             });
             if !backs_another {
                 return disk;
             }
         }
-        let others = self
-            .lookers(now)
-            .filter_map(|met| match met.greeting.standing {
-                SearchState::Looking {
-                    may_form: true,
-                    insists,
-                    ..
-                } => Some((!insists, &met.greeting.from)),
-                _ => None,
-            });
+        let others =
+            self.searching_peers(now)
+                .filter_map(|contact| match contact.greeting.standing {
+                    SearchState::Looking {
+                        may_form: true,
+                        insists,
+                        ..
+                    } => Some((!insists, &contact.greeting.from)),
+                    _ => None,
+                });
         let me = self.may_form().then_some((!self.insists(), &self.me));
         let first = others
             .chain(me)

@@ -85,6 +85,8 @@ impl Member {
     }
 
     fn decide(&mut self, time: Time) {
+        self.coordinator
+            .set_grace(self.local_health.grace(time.now));
         let decision = self.coordinator.decide(&self.state, time.now, time.wall);
         let leading = &mut self.leading;
         (leading.decided_on, leading.decided_at) = (Arc::clone(&self.state), time.now);

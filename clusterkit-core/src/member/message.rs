@@ -156,7 +156,7 @@ pub enum JoinReply {
 /// Why a node is permanently rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Another live node has the same id.
+    /// Another live node has the same id, or another process of the node runs on a copy of its data directory.
     NodeIdInUse,
     /// Another live node has the same address.
     AddressInUse,
@@ -164,7 +164,7 @@ pub enum Refusal {
     Mismatch,
     /// The node was removed from the cluster.
     Removed,
-    /// The announced address is unreachable, or belongs to another node.
+    /// The announced address is unreachable, or belongs to another node. A later attempt may pass: a name may resolve late.
     Unverified,
     /// The cluster removed the node before it was ever active, or the node has joined again since with another data
     /// directory. It may join as a new node.

@@ -26,9 +26,9 @@
 mod addresses;
 mod admission;
 mod announce;
-mod asking;
 pub mod departure;
 mod io;
+mod join_client;
 pub mod joining;
 mod leader;
 pub mod message;
@@ -50,6 +50,7 @@ use core::time::Duration;
 use crate::command::Applied;
 use crate::control::{Leadership, ProposeError};
 use crate::coordinator::Coordinator;
+use crate::detector::LocalHealth;
 use crate::health::{Health, HealthReport};
 use crate::id::{Incarnation, RaftId};
 use crate::lease::Lease;
@@ -57,13 +58,14 @@ use crate::state::ClusterState;
 use crate::time::Instant;
 use message::{Probe, ProbeReply, Refusal, Report, ReportReply};
 use parts::{Admissions, Announcing, Leading, Probing, Purpose, Reporting};
+use stragglers::LAG_LEASES;
 
 pub use addresses::Addresses;
-pub use asking::{ANSWER_LIMIT, Admission, Ask, Asking, NoReply, ROUND_PAUSE};
 pub use io::{
     GREET_EVERY, IDENTIFY_LIMIT, Input, MemberSettings, MemberView, Note, Output, Participation,
     PeerReply, PeerRequest, RETURN_LIMIT, Receiver, RequestId, Ticket, Time,
 };
+pub use join_client::{ANSWER_LIMIT, Admission, Ask, Asking, NoReply, ROUND_PAUSE};
 
 /// The membership state machine of one process.
 #[derive(Debug)]
@@ -91,8 +93,8 @@ pub struct Member {
     outputs: VecDeque<Output>,
     /// Whether the part that other threads see has changed.
     is_news: bool,
-    /// The last time returned by [`Output::Wait`], until the machine runs again.
-    sleeps_until: Option<Instant>,
+    /// How late the machine runs after [`Output::Wait`].
+    local_health: LocalHealth,
 }
 
 impl Member {
@@ -123,7 +125,7 @@ impl Member {
             next_ticket: 0,
             outputs: VecDeque::new(),
             is_news: true,
-            sleeps_until: None,
+            local_health: LocalHealth::default(),
             settings,
         }
     }
@@ -143,7 +145,7 @@ impl Member {
             Input::State { state, leadership } => self.take_state(state, leadership, time),
             Input::Proof(proof) => {
                 self.coordinator.handle_proof(proof, time.now);
-                self.check_reachability(proof);
+                self.check_reachability(proof, time.now);
                 let lease = self.settings.timing.lease;
                 self.leading.stragglers.confirmed(proof.begun_at, lease);
             }
@@ -217,7 +219,7 @@ impl Member {
             return Output::Publish;
         }
         self.outputs.pop_front().unwrap_or_else(|| {
-            self.sleeps_until = Some(next);
+            self.local_health.sleep_until(next.max(time.now));
             Output::Wait(next)
         })
     }
@@ -255,6 +257,13 @@ impl Member {
     #[must_use]
     pub const fn status(&self) -> &Participation {
         &self.status
+    }
+
+    /// Returns how late the driver calls this state machine.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn local_health(&self) -> LocalHealth {
+        self.local_health
     }
 
     /// Returns the lease of this process.
@@ -303,9 +312,14 @@ impl Member {
 
     /// Notices when this process wakes up much later than it asked for.
     fn wake(&mut self, now: Instant) {
-        if let Some(until) = self.sleeps_until.take() {
-            self.reporting.woke(now.saturating_since(until));
-        }
+        self.reporting.woke(self.local_health.wake(now));
+    }
+
+    /// Returns the timeout of a heartbeat or a probe. The grace ends at one lease: a later response is of no use.
+    fn response_timeout(&self, now: Instant) -> Duration {
+        let timing = self.settings.timing;
+        let usual = timing.heartbeat * io::ANSWER_INTERVALS;
+        usual.max(timing.lease.min(usual + self.local_health.grace(now)))
     }
 
     fn take_state(&mut self, state: Arc<ClusterState>, leadership: Leadership, time: Time) {
@@ -375,15 +389,13 @@ impl Member {
         if !self.leadership.is_leader {
             return ReportReply::NotLeader;
         }
-        let (indexes, lease) = (
-            (report.applied, self.state.applied()),
-            self.settings.timing.lease,
-        );
+        let indexes = (report.applied, self.state.applied());
+        let timeout = self.settings.timing.lease * LAG_LEASES + self.local_health.grace(time.now);
         let is_cut_off = self.has_external_log
             && self
                 .leading
                 .stragglers
-                .is_cut_off(report.node, indexes, lease);
+                .is_cut_off(report.node, indexes, timeout);
         let down = is_cut_off.then(|| {
             let mut down = report.clone();
             down.health.health = Health::Down;

@@ -6,8 +6,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::asking::Asking;
 use super::io::{RequestId, Ticket};
+use super::join_client::Asking;
 use super::joining::Peer;
 use super::message::{CopiesSeen, JoinRequest};
 use super::pace::Pace;

@@ -12,7 +12,6 @@
 
 use alloc::vec::Vec;
 
-use super::io::ANSWER_INTERVALS;
 use super::message::{Probe, Sighting};
 use super::pace::Urgency;
 use super::parts::Purpose;
@@ -50,7 +49,7 @@ impl Member {
                 let limit = (asked_at, IDENTIFY_LIMIT);
                 self.send(purpose, to, PeerRequest::Identify, limit);
             } else {
-                let limit = interval * ANSWER_INTERVALS;
+                let limit = self.response_timeout(time.now);
                 let request = PeerRequest::Probe(Probe { target });
                 let to = Receiver::Member(target);
                 self.send(purpose, to, request, (asked_at, limit));
@@ -111,7 +110,13 @@ impl Member {
     }
 
     /// Tells the detector that this leader has reached `node` itself.
-    fn saw(&mut self, node: RaftId, process: Incarnation, asked_at: Instant, now: Instant) {
+    pub(super) fn saw(
+        &mut self,
+        node: RaftId,
+        process: Incarnation,
+        asked_at: Instant,
+        now: Instant,
+    ) {
         let (me, age) = (self.settings.me, now.saturating_since(asked_at));
         // The node may have been removed since.
         let _ = self

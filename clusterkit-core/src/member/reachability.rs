@@ -8,10 +8,11 @@ use alloc::vec::Vec;
 use super::Member;
 use super::parts::Reachability;
 use crate::lease::LeadershipProof;
+use crate::time::Instant;
 
 impl Member {
     /// Transfers the leadership, once per term, if a quorum has followed for half a lease without sending any request.
-    pub(super) fn check_reachability(&mut self, proof: LeadershipProof) {
+    pub(super) fn check_reachability(&mut self, proof: LeadershipProof, now: Instant) {
         if !self.leadership.is_leader || proof.term != self.leadership.term {
             return;
         }
@@ -20,13 +21,12 @@ impl Member {
         if known.is_none_or(|it| it.peer_address() != self.settings.spec.peer_address()) {
             return;
         }
+        let timeout = self.settings.timing.lease / 2 + self.local_health.grace(now);
         match self.leading.reachability {
             Reachability::Unknown => {
                 self.leading.reachability = Reachability::Doubtful(proof.begun_at);
             }
-            Reachability::Doubtful(since)
-                if proof.begun_at >= since + self.settings.timing.lease / 2 =>
-            {
+            Reachability::Doubtful(since) if proof.begun_at >= since + timeout => {
                 self.leading.reachability = Reachability::Decided;
                 let live = self.state.nodes().filter(|node| node.status.is_live());
                 let others = live

@@ -6,7 +6,6 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::io::ANSWER_INTERVALS;
 use super::message::{CopiesSeen, CopyNews, Report, ReportReply};
 use super::pace::Urgency;
 use super::parts::{News, Purpose};
@@ -38,7 +37,7 @@ impl Member {
         {
             let (report, copies_upto) = self.next_report(time);
             self.reporting.unanswered += 1;
-            let limit = self.settings.timing.heartbeat * ANSWER_INTERVALS;
+            let limit = self.response_timeout(time.now);
             let (purpose, to) = (Purpose::Report { copies_upto }, Receiver::Member(leader));
             let request = PeerRequest::Report(Box::new(report));
             self.send(purpose, to, request, (time.now, limit));

@@ -10,7 +10,7 @@ use crate::id::{LogIndex, RaftId};
 use crate::time::Instant;
 
 /// For how many leases a member may lack an entry.
-const LAG_LEASES: u32 = 3;
+pub(super) const LAG_LEASES: u32 = 3;
 
 /// The members that lack an entry which this leader has applied.
 #[derive(Debug, Default)]
@@ -30,16 +30,16 @@ impl Stragglers {
         self.confirmed_at = self.confirmed_at.max(at);
     }
 
-    /// Records that `node` has `applied` of the `committed` entries. Returns whether it has lacked one for too long.
+    /// Records that `node` has `applied` of the `committed` entries. Returns whether it has lacked one for `timeout`.
     pub(super) fn is_cut_off(
         &mut self,
         node: RaftId,
         (applied, committed): (LogIndex, LogIndex),
-        lease: Duration,
+        timeout: Duration,
     ) -> bool {
         match self.behind.get(&node) {
             Some(&(needed, since)) if applied < needed => {
-                return self.confirmed_at > since + lease * LAG_LEASES;
+                return self.confirmed_at > since + timeout;
             }
             _ if applied < committed => self.behind.insert(node, (committed, self.confirmed_at)),
             _ => self.behind.remove(&node),
@@ -60,7 +60,11 @@ mod tests {
         seconds.iter().copied().find(|&second| {
             stragglers.confirmed(Instant::ZERO + LEASE * second, LEASE);
             let (applied, committed) = indexes(second.into());
-            stragglers.is_cut_off(RaftId(2), (LogIndex(applied), LogIndex(committed)), LEASE)
+            stragglers.is_cut_off(
+                RaftId(2),
+                (LogIndex(applied), LogIndex(committed)),
+                LEASE * LAG_LEASES,
+            )
         })
     }
 

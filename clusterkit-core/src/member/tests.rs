@@ -3,7 +3,8 @@
 use alloc::boxed::Box;
 use alloc::vec;
 
-use super::message::{CopiesSeen, CopyNews, JoinReply, Wanted};
+use super::joining::{Greeting, Peer, SearchState};
+use super::message::{CopiesSeen, CopyNews, JoinReply, JoinRequest, Wanted};
 use super::*;
 use crate::command::Command;
 use crate::config::ClusterConfig;
@@ -25,6 +26,27 @@ fn spec(number: u8, start: u64) -> NodeSpec {
         random: 0,
     };
     spec
+}
+
+/// Returns the response of the process `spec` to a call back.
+fn greeting(spec: NodeSpec) -> PeerReply {
+    PeerReply::Identify(Box::new(Greeting {
+        from: Peer {
+            node: spec.id,
+            disk: spec.disk,
+            incarnation: spec.incarnation,
+            raft_id: None,
+            address: spec.address,
+        },
+        number: 1,
+        cluster: None,
+        cluster_name: None,
+        standing: SearchState::Returning,
+        is_seed: false,
+        is_stopping: false,
+        knows: Vec::new(),
+        generation: 0,
+    }))
 }
 
 /// A member and the log that it sees.
@@ -138,10 +160,10 @@ impl Node {
 
     fn tell(&mut self, input: Input) -> Vec<Output> {
         self.member.handle(input, self.time());
-        self.go_on()
+        self.poll_outputs()
     }
 
-    fn go_on(&mut self) -> Vec<Output> {
+    fn poll_outputs(&mut self) -> Vec<Output> {
         let mut outputs = Vec::new();
         loop {
             match self.member.poll(self.time()) {
@@ -153,7 +175,7 @@ impl Node {
 
     fn wait(&mut self, span: Duration) -> Vec<Output> {
         self.now = self.now + span;
-        self.go_on()
+        self.poll_outputs()
     }
 
     /// Returns a member that the state shows as running.
@@ -272,6 +294,33 @@ fn a_returning_process_asks_the_leader_until_its_own_state_shows_it() {
 }
 
 #[test]
+fn a_copied_data_directory_is_refused_with_another_code_than_an_unreachable_address() {
+    let refusal_after = |reply| {
+        let mut node = Node::announced();
+        node.see(node.me(), 2);
+        let body = PeerRequest::Join(Box::new(JoinRequest::new(spec(4, 1))));
+        let outputs = node.tell(Input::Request {
+            id: RequestId(1),
+            body,
+        });
+        let Some(&Output::Send { ticket, .. }) = outputs.first() else {
+            panic!("no call back: {outputs:?}");
+        };
+        match node.tell(Input::Replied { ticket, reply }).first() {
+            Some(Output::Answer {
+                body: PeerReply::Join(JoinReply::Refused { refusal, .. }),
+                ..
+            }) => *refusal,
+            other => panic!("no refusal: {other:?}"),
+        }
+    };
+    let copy = Ok(greeting(spec(4, 2)));
+    assert_eq!(refusal_after(copy), Refusal::NodeIdInUse);
+    let silence = Err(NoReply::Silent("timed out".into()));
+    assert_eq!(refusal_after(silence), Refusal::Unverified);
+}
+
+#[test]
 fn a_lost_report_does_not_delay_the_next_one_and_few_wait_for_an_answer() {
     let mut node = Node::announced();
     let mut sent = 0;
@@ -372,25 +421,40 @@ fn a_leader_decides_while_a_placement_is_computed_and_only_in_its_own_term() {
     assert!(proposals(&outputs).iter().all(|(_, term, _)| *term == 3));
 }
 
-#[test]
-fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
+/// Returns the nodes that a leader marks down when no heartbeat arrives. The third node only answers probes, or, if it
+/// `catches_up`, only repeats its announcement and answers the call back.
+fn marked_down_without_heartbeats(catches_up: bool) -> Vec<RaftId> {
     let mut node = Node::announced();
     let me = node.me();
     let silent = node.state.node_by_id("node-3").unwrap().raft_id;
     let mut outputs = node.see(me, 2);
     let mut down = Vec::new();
-    for _ in 0..25 {
+    for round in 0..25 {
         let (term, begun_at) = (2, node.now);
         let proof = LeadershipProof { term, begun_at };
         node.member.handle(Input::Proof(proof), node.time());
         let mut next = Vec::new();
+        if catches_up {
+            let mut request = JoinRequest::new(spec(3, 1));
+            (request.member, request.catches_up) = (Some(silent), true);
+            let (id, body) = (RequestId(round), PeerRequest::Join(Box::new(request)));
+            outputs.extend(node.tell(Input::Request { id, body }));
+        }
         for output in outputs {
             match output {
                 Output::Send {
                     ticket,
+                    body: PeerRequest::Identify,
+                    ..
+                } => {
+                    let reply = Ok(greeting(spec(3, 1)));
+                    next.extend(node.tell(Input::Replied { ticket, reply }));
+                }
+                Output::Send {
+                    ticket,
                     body: PeerRequest::Probe(Probe { target }),
                     ..
-                } if target == silent => {
+                } if target == silent && !catches_up => {
                     let incarnation = spec(3, 1).incarnation;
                     let reply = ProbeReply {
                         node: target,
@@ -416,6 +480,18 @@ fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
         next.extend(node.wait(INTERVAL));
         outputs = next;
     }
+    down
+}
+
+#[test]
+fn a_leader_marks_down_no_silent_node_that_answers_its_probes() {
+    let down = marked_down_without_heartbeats(false);
+    assert_eq!(down, [RaftId::BOOTSTRAP], "node-1 answers nothing");
+}
+
+#[test]
+fn a_leader_marks_down_no_restarted_node_that_still_catches_up_with_the_log() {
+    let down = marked_down_without_heartbeats(true);
     assert_eq!(down, [RaftId::BOOTSTRAP], "node-1 answers nothing");
 }
 

@@ -9,7 +9,7 @@ use super::text::{are_down, names, repair};
 use crate::id::{PartitionId, RaftId};
 use crate::node::Node;
 use crate::partition::Partition;
-use crate::state::ClusterState;
+use crate::state::{BrokenLink, ClusterState};
 use crate::text::counted;
 use crate::time::UnixMillis;
 
@@ -62,7 +62,7 @@ impl Outage {
             .is_some_and(|it| it.is_blocked)
         {
             Some(Self::BlockedPrimary)
-        } else if state.blocking_links(partition).next().is_some() {
+        } else if cause_among_links(state, partition).is_some() {
             Some(Self::BrokenLink)
         } else if state.enforces_min_in_sync() && state.is_below_min_in_sync(partition) {
             Some(Self::BelowMinInSync)
@@ -118,8 +118,15 @@ impl Outage {
                 (Some(report.since), text, Some(next))
             }
             Self::BrokenLink => {
-                let link = state.blocking_links(first).next()?;
+                let link = cause_among_links(state, first)?;
                 let [primary, replica] = [link.primary, link.replica].map(|it| state.name_of(it));
+                let report = state.unhealthy_report(link.replica);
+                if let Some(report) = report.filter(|it| it.is_blocked) {
+                    let reason = &report.reason;
+                    let text =
+                        format!("{count} {verb} unavailable, waiting for {replica}: {reason}");
+                    return Some((Some(link.since), text, Some(format!("repair {replica}"))));
+                }
                 let text = format!("{count} {verb} unavailable: {primary} cannot reach {replica}");
                 let next = format!("check the link between {primary} and {replica}");
                 (Some(link.since), text, Some(next))
@@ -151,6 +158,15 @@ impl Outage {
             }
         })
     }
+}
+
+/// Returns the link that blocks `partition`. A replica with a full disk is reached, and refuses the entries.
+fn cause_among_links<'a>(
+    state: &'a ClusterState,
+    partition: &'a Partition,
+) -> Option<&'a BrokenLink> {
+    let mut links = state.blocking_links(partition);
+    links.find(|link| !is_full(state, link.replica))
 }
 
 fn is_full(state: &ClusterState, node: RaftId) -> bool {

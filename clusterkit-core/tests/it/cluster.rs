@@ -437,7 +437,7 @@ impl Cluster {
             }
             for turn in 0.. {
                 assert!(turn < 1_000, "the members never rest");
-                if !self.go_on() {
+                if !self.poll_outputs() {
                     break;
                 }
             }
@@ -459,7 +459,7 @@ impl Cluster {
     }
 
     /// Lets every process act at the present time. Returns whether one had something to do.
-    fn go_on(&mut self) -> bool {
+    fn poll_outputs(&mut self) -> bool {
         let (state, time) = (Arc::new(self.state.clone()), self.time());
         let mut outputs = Vec::new();
         let asleep = self.processes.keys().filter(|node| self.sleeps(**node));
@@ -492,12 +492,12 @@ impl Cluster {
         }
         let has_acted = !outputs.is_empty();
         for (node, output) in outputs {
-            self.carry_out(node, output);
+            self.execute(node, output);
         }
         has_acted
     }
 
-    fn carry_out(&mut self, node: RaftId, output: Output) {
+    fn execute(&mut self, node: RaftId, output: Output) {
         match output {
             Output::Send {
                 ticket, to, body, ..

@@ -8,14 +8,14 @@ use allocation_counter::{AllocationInfo, measure};
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::config::{ClusterConfig, DATA_KEYS_MAX, PARTITIONS_MAX};
 use clusterkit_core::event::EventKind;
-use clusterkit_core::hooks::{HookKind, HookOrder, Limits};
+use clusterkit_core::hooks::{End, HookKind, HookOrder, HookOutput, Limits};
 use clusterkit_core::id::{EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use clusterkit_core::partition::Partition;
 use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::world::{AT, World, join, mark_down, plan, spec};
+use crate::world::{AT, World, join, mark_down, plan, restarted, spec};
 
 const ME: RaftId = RaftId(1);
 
@@ -160,6 +160,40 @@ fn hooks_do_not_copy_the_changes_that_wait_for_room() {
         used
     };
     assert_alike("hooks", held(256), held(16_384));
+}
+
+#[test]
+fn a_restart_costs_one_hook_call_for_each_replica_unless_the_application_observes_all() {
+    // The changes of the larger table are dropped, so its hooks get the records.
+    for partitions in [512, 16_384] {
+        let mut state = placed(partitions);
+        let cursor = state.last_event();
+        apply(&mut state, &mark_down(&[3]));
+        let announce = restarted(&state, 3);
+        apply(&mut state, &announce);
+        apply(&mut state, &Command::CondenseEvents { at: AT });
+        let calls = |node: u64, observes: bool| {
+            let limits = Limits {
+                at_once: 8,
+                queue: 64,
+            };
+            let handles = BTreeSet::from([HookKind::PartitionChange]);
+            let mut hooks =
+                HookOrder::new(RaftId(node), cursor, handles, limits).with_observer(observes);
+            hooks.take_state(Arc::new(state.clone()));
+            let mut calls = 0;
+            while let Some(output) = hooks.poll(Instant::ZERO) {
+                if let HookOutput::Call { id, .. } = output {
+                    calls += 1;
+                    hooks.ended(id, End::Done, Instant::ZERO);
+                }
+            }
+            (calls, hooks.figures().recalled)
+        };
+        assert_eq!(calls(3, false).0, partitions);
+        assert_eq!(calls(1, false), (0, 0));
+        assert!(calls(1, true).0 >= partitions);
+    }
 }
 
 #[test]

@@ -159,6 +159,9 @@ fn a_dead_node_is_marked_down_even_if_all_others_report_delays() {
         "while nodes report delays, a silent node is marked down later"
     );
     world.run(Duration::from_millis(1_500));
+    assert!(world.state.is_live(two), "the leader is late too");
+    // The longest grace of a leader that is scheduled late.
+    world.run(Duration::from_secs(5));
     assert_eq!(world.state.node(two).unwrap().status, NodeStatus::Down);
 }
 

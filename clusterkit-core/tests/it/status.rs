@@ -105,6 +105,26 @@ fn the_verdict_names_the_worst_and_what_follows() {
 }
 
 #[test]
+fn a_flapping_node_is_not_taken_for_one_that_needs_a_start() {
+    let mut world = World::placed(3, 4, &[1, 2, 3]);
+    world.down(&[3]);
+    world.up(&[3]);
+    world.down(&[3]);
+    let next = |has_quorum, seconds| {
+        judge(&world, has_quorum, Duration::from_secs(seconds))
+            .next
+            .unwrap()
+    };
+    assert_eq!(
+        next(false, 0),
+        "n3 failed repeatedly: a flapping node that runs is marked up by itself, after at most 30 s of steady \
+         heartbeats. If it does not run: start n3 again"
+    );
+    assert!(next(true, 59).starts_with("n3 failed repeatedly"));
+    assert!(!next(true, 60).contains("flapping"));
+}
+
+#[test]
 fn the_copies_of_a_node_that_stays_away_are_still_missed() {
     let mut world = World::placed(3, 4, &[1, 2, 3]);
     world.down(&[3]);

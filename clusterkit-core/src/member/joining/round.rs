@@ -12,7 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::{ClusterSearch, HOLD, MET_MAX, Met, Peer, SEEN, SearchState};
+use super::{CONTACTS_MAX, ClusterSearch, Contact, HOLD, Peer, SEEN, SearchState};
 use crate::id::RaftId;
 use crate::time::Instant;
 
@@ -34,9 +34,13 @@ impl ClusterSearch {
         let known = |seed: &Arc<str>| (Arc::clone(seed), self.own.contains(seed));
         self.seeds = seeds.iter().map(known).collect();
         let mut targets: BTreeSet<Arc<str>> = self.seeds.keys().cloned().collect();
-        let met = self.met.values();
-        for met in met.filter(|met| now.saturating_since(met.heard_at) < HOLD) {
-            let peers = met.greeting.knows.iter().chain([&met.greeting.from]);
+        let contacts = self.contacts.values();
+        for contact in contacts.filter(|contact| now.saturating_since(contact.heard_at) < HOLD) {
+            let peers = contact
+                .greeting
+                .knows
+                .iter()
+                .chain([&contact.greeting.from]);
             targets.extend(peers.map(|peer| Arc::clone(&peer.address)));
         }
         let may_be_partial = self.is_new && !self.is_first() && targets.len() > FANOUT;
@@ -58,13 +62,13 @@ impl ClusterSearch {
         if self.forms {
             return None;
         }
-        let named = self.recently_met(now).filter_map(Met::founder);
+        let named = self.recent_contacts(now).filter_map(Contact::founder);
         let named = named.filter(|peer| peer.disk != self.me.disk);
         let mut targets: BTreeSet<_> = named.map(|peer| Arc::clone(&peer.address)).collect();
         // The first seeds, or a founder that was not asked yet, may turn out to be a guide.
         let mut may_find_guide = self.rounds == 0;
         for address in &targets {
-            let has_room = self.founders_asked.len() < MET_MAX;
+            let has_room = self.founders_asked.len() < CONTACTS_MAX;
             may_find_guide |= has_room && self.founders_asked.insert(Arc::clone(address));
         }
         match self.guide(now) {
@@ -86,11 +90,11 @@ impl ClusterSearch {
     /// Returns a node that was heard recently, and that finds the other nodes on behalf of this one.
     fn guide(&self, now: Instant) -> Option<&Peer> {
         let backed = (!self.takes_part).then(|| self.founder(now));
-        let guides = |met: &&Met| {
-            let from = &met.greeting.from;
-            match met.greeting.standing {
+        let guides = |contact: &&Contact| {
+            let from = &contact.greeting.from;
+            match contact.greeting.standing {
                 SearchState::Member { settled } if self.takes_part => {
-                    met.greeting.cluster == self.cluster
+                    contact.greeting.cluster == self.cluster
                         && (self.settled || settled || from.raft_id == Some(RaftId::BOOTSTRAP))
                 }
                 SearchState::Member { .. } => true,
@@ -98,17 +102,17 @@ impl ClusterSearch {
                 SearchState::Returning => false,
             }
         };
-        let guide = self.recently_met(now).find(guides);
-        guide.map(|met| &met.greeting.from)
+        let guide = self.recent_contacts(now).find(guides);
+        guide.map(|contact| &contact.greeting.from)
     }
 
-    fn recently_met(&self, now: Instant) -> impl Iterator<Item = &Met> {
-        let met = self.met.values();
-        met.filter(move |met| now.saturating_since(met.heard_at) < SEEN)
+    fn recent_contacts(&self, now: Instant) -> impl Iterator<Item = &Contact> {
+        let contacts = self.contacts.values();
+        contacts.filter(move |contact| now.saturating_since(contact.heard_at) < SEEN)
     }
 }
 
-impl Met {
+impl Contact {
     /// Returns the other node that this one backs, or that has bootstrapped its cluster, while that is not settled.
     fn founder(&self) -> Option<&Peer> {
         let mut known = self.greeting.knows.iter();
