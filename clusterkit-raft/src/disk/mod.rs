@@ -37,6 +37,8 @@
 //! - **Crash of the process only.** All writes are kept, synced or not. So a process that opens a file again
 //!   can read writes that are not durable yet.
 
+#[cfg(unix)]
+mod claim;
 mod os;
 
 use std::fmt::Debug;

@@ -3,10 +3,17 @@
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+#[cfg(unix)]
+use std::sync::OnceLock;
 
+#[cfg(unix)]
+use super::claim::Claim;
 use super::{Directory, DirectoryLock, DiskFile};
 
 /// A directory of the operating system.
+///
+/// On Unix, a handle that has changed or synced its file keeps other processes from changing, syncing or removing it,
+/// until it is dropped. They get [`io::ErrorKind::ResourceBusy`].
 #[derive(Clone, Debug)]
 pub struct OsDirectory {
     path: PathBuf,
@@ -67,7 +74,11 @@ impl Directory for OsDirectory {
             .truncate(false)
             .open(self.path.join(name))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(OsLock(file)))),
+            Ok(()) => Ok(Some(Box::new(OsLock {
+                #[cfg(unix)]
+                _claim: Claim::new(&file)?,
+                file,
+            }))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -92,9 +103,14 @@ impl Directory for OsDirectory {
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
         let file = Self::options()
             .create(true)
-            .truncate(true)
+            .truncate(false)
             .open(self.path.join(name))?;
-        Ok(Box::new(OsFile::new(file)))
+        let file = OsFile::new(file);
+        // Not by `open`: the file may be another process's.
+        if file.len()? > 0 {
+            file.set_len(0)?;
+        }
+        Ok(Box::new(file))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -102,7 +118,14 @@ impl Directory for OsDirectory {
     }
 
     fn remove(&self, name: &str) -> io::Result<bool> {
-        match fs::remove_file(self.path.join(name)) {
+        let path = self.path.join(name);
+        #[cfg(unix)]
+        let _claim = File::open(&path)
+            .ok()
+            .as_ref()
+            .map(Claim::new)
+            .transpose()?;
+        match fs::remove_file(path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
@@ -136,7 +159,13 @@ impl DirectoryLock for File {}
 
 /// A file with an exclusive `flock`. The `File` of another `Directory` may have any kind of lock, and proves nothing.
 #[derive(Debug)]
-struct OsLock(#[allow(dead_code, reason = "only Linux reads it")] File);
+struct OsLock {
+    /// Tells the other handles of this process that the lock is their own.
+    #[cfg(unix)]
+    _claim: Claim,
+    #[allow(dead_code, reason = "only Linux reads it")]
+    file: File,
+}
 
 impl DirectoryLock for OsLock {
     #[cfg(target_os = "linux")]
@@ -144,7 +173,7 @@ impl DirectoryLock for OsLock {
         use std::os::unix::fs::MetadataExt;
         let boot = fs::read_to_string(super::LockId::BOOT_ID_PATH).ok()?;
         // Of the open file: its name may belong to another one by now.
-        let file = self.0.metadata().ok()?;
+        let file = self.file.metadata().ok()?;
         super::LockId::new(&boot, file.dev(), file.ino())
     }
 }
@@ -165,12 +194,25 @@ fn sync_directory(_path: &Path) -> io::Result<()> {
 #[derive(Debug)]
 struct OsFile {
     file: File,
+    claim: OnceLock<Claim>,
 }
 
 #[cfg(unix)]
 impl OsFile {
     const fn new(file: File) -> Self {
-        Self { file }
+        Self {
+            file,
+            claim: OnceLock::new(),
+        }
+    }
+
+    /// Returns the file for a change.
+    fn claimed(&self) -> io::Result<&File> {
+        if self.claim.get().is_none() {
+            // A concurrent call may have been first.
+            let _ = self.claim.set(Claim::new(&self.file)?);
+        }
+        Ok(&self.file)
     }
 }
 
@@ -181,7 +223,7 @@ impl DiskFile for OsFile {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.file.set_len(length)
+        self.claimed()?.set_len(length)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -189,11 +231,11 @@ impl DiskFile for OsFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        std::os::unix::fs::FileExt::write_all_at(&self.file, data, offset)
+        std::os::unix::fs::FileExt::write_all_at(self.claimed()?, data, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.file.sync_data()
+        self.claimed()?.sync_data()
     }
 }
 
@@ -325,6 +367,53 @@ mod tests {
         let beside = directory.lock("lock").unwrap().unwrap();
         assert_ne!(beside.id(), Some(first.clone()));
         assert_eq!(held.id(), Some(first));
+    }
+
+    /// To `flock`, a handle that is opened elsewhere is like that of another process.
+    #[cfg(unix)]
+    #[test]
+    fn only_one_process_changes_a_file() {
+        let (_temporary, directory) = directory();
+        let handles = [
+            directory.create("data").unwrap(),
+            directory.open("data").unwrap().unwrap(),
+        ];
+        let other_process = File::open(directory.path().join("data")).unwrap();
+        for handle in handles {
+            handle.write(0, b"kept").unwrap();
+            assert!(other_process.try_lock().is_err());
+        }
+        other_process.try_lock().unwrap();
+        let file = directory.open("data").unwrap().unwrap();
+        let created = directory.create("data").map(drop);
+        let removed = directory.remove("data").map(drop);
+        for change in [
+            file.write(0, b"lost"),
+            file.set_len(0),
+            file.sync(),
+            created,
+            removed,
+        ] {
+            assert_eq!(change.unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+        }
+        assert_eq!(directory.read("data").unwrap().unwrap(), b"kept");
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_process_may_change_a_file_through_several_handles() {
+        let (_temporary, directory) = directory();
+        let first = directory.create("data").unwrap();
+        first.write(0, b"a").unwrap();
+        directory
+            .open("data")
+            .unwrap()
+            .unwrap()
+            .write(1, b"b")
+            .unwrap();
+        let other_process = File::open(directory.path().join("data")).unwrap();
+        assert!(other_process.try_lock().is_err());
+        assert!(directory.remove("data").unwrap());
     }
 
     #[test]

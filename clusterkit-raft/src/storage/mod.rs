@@ -289,7 +289,7 @@ impl StorageError {
         matches!(self, Self::Locked { .. })
     }
 
-    /// Returns `NotWritable` for a path that cannot be used, and `Io` for a medium that fails.
+    /// Returns `NotWritable` for a path that cannot be used, `Locked` for a file of another process, and `Io` for a medium that fails.
     #[must_use]
     pub fn of_file(path: &Path, source: io::Error) -> Self {
         use io::ErrorKind as Kind;
@@ -301,6 +301,9 @@ impl StorageError {
             | Kind::IsADirectory
             | Kind::AlreadyExists
             | Kind::NotFound => Self::NotWritable { path, source },
+            Kind::ResourceBusy => Self::Locked {
+                path: path.parent().unwrap_or(&path).to_path_buf(),
+            },
             _ => Self::Io { path, source },
         }
     }

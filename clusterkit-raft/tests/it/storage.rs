@@ -76,6 +76,20 @@ async fn the_tests_of_the_raft_library_pass_on_redb() {
     assert!(count.into_inner() > 40);
 }
 
+#[cfg(unix)]
+#[test]
+fn a_database_is_locked_without_its_lock_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let first = RedbStorage::open(directory.path()).unwrap();
+    fs::remove_file(directory.path().join("clusterkit.lock")).unwrap();
+    let other_process = fs::File::open(directory.path().join("clusterkit.redb")).unwrap();
+    assert!(other_process.try_lock().is_err());
+    first.close();
+    other_process.try_lock().unwrap();
+    let error = RedbStorage::open(directory.path()).unwrap_err();
+    assert!(matches!(error, StorageError::Locked { .. }), "{error}");
+}
+
 #[test]
 fn a_directory_cannot_be_opened_twice() {
     let directory = tempfile::tempdir().unwrap();
