@@ -34,6 +34,7 @@ use crate::log::compaction;
 use crate::log::state_machine::{self, StateMachine};
 use crate::log::store::{COMMITTED_KEY, LogStore, PURGED_KEY, VOTE_KEY};
 use crate::log::writer::Writer;
+use crate::member::grace::Grace;
 use crate::member::shared::{Local, Raft};
 use crate::member::supervise::supervise;
 use crate::member::timers;
@@ -216,11 +217,22 @@ impl RaftControlPlane {
         })?;
         let log =
             LogStore::open(Arc::clone(&storage), writer.clone()).map_err(OpenError::Storage)?;
-        let machine = StateMachine::open(Arc::clone(&storage), writer.clone(), Arc::clone(&view))
-            .map_err(OpenError::Storage)?;
+        let machine = StateMachine::open(
+            Arc::clone(&storage),
+            writer.clone(),
+            Arc::clone(&view),
+            options.execution,
+        )
+        .map_err(OpenError::Storage)?;
         let peers = Arc::new(Peers::new(&options, transport, Arc::clone(&view)));
         let piggyback = Piggyback::default();
-        let network = Network::new(Arc::clone(&peers), log.clone(), piggyback.clone());
+        let grace = Arc::new(Grace::new(&options));
+        let network = Network::new(
+            Arc::clone(&peers),
+            log.clone(),
+            piggyback.clone(),
+            Arc::clone(&grace),
+        );
         let opened = Raft::new(
             options.raft_id.0,
             Arc::new(config),
@@ -246,6 +258,7 @@ impl RaftControlPlane {
             view,
             peers,
             piggyback,
+            grace,
             options,
             log,
             relay: Relay::default(),
@@ -378,6 +391,13 @@ impl RaftControlPlane {
         let _ = self.inner.writer.monitor().observer.set(Box::new(observe));
     }
 
+    /// Adds the result of `grace` to the timeouts by which this member judges its peers: see
+    /// [`LocalHealth`](clusterkit_core::detector::LocalHealth). It must not block. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_grace(&self, grace: impl Fn() -> Duration + Send + Sync + 'static) {
+        let _ = self.inner.node.grace.source.set(Box::new(grace));
+    }
+
     /// Waits until the disk is stalled, or, with `false`, until it is not: see [`Storage::progress`].
     ///
     /// # Cancel safety
@@ -449,10 +469,7 @@ impl RaftControlPlane {
             }
             RpcKind::PreVote => {
                 let (_, request) = peers.receive(kind, message, takes_part)?;
-                if !local.log.backoff().may_grant() {
-                    let detail = String::from("an election is in progress");
-                    return Err(PeerError::Unavailable { detail });
-                }
+                local.check_pre_vote()?;
                 let answer = raft.pre_vote(request).await.map_err(unavailable)?;
                 Peers::respond(kind, &answer)
             }

@@ -266,7 +266,7 @@ where
             Arc::default(),
             Arc::new(SystemWallClock),
         ));
-        let machine = StateMachine::open(Arc::clone(&storage), writer, view)
+        let machine = StateMachine::open(Arc::clone(&storage), writer, view, Execution::Threads)
             .map_err(|error| unusable(&error))?;
         Ok((Guard { storage }, log, machine))
     }

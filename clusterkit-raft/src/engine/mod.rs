@@ -87,7 +87,8 @@ pub trait ExternalLog: ControlPlane {
     fn belongs(&self, me: RaftId);
 
     /// Records that the leader has responded to a heartbeat or an announcement of this node. `renewed` is whether the
-    /// response renewed the lease. An engine may elect another leader when these calls stop.
+    /// response renewed the lease. An engine may elect another leader when these calls stop. A node that is starved
+    /// of CPU continues them for a while after the last renewal.
     fn leader_responded(&self, _renewed: bool) {}
 
     /// Returns why commands cannot be committed right now, for operators. Must not block.

@@ -24,6 +24,7 @@ use crate::frames;
 use crate::log::store::decode_entry;
 use crate::log::writer::Writer;
 use crate::member::view::ViewCell;
+use crate::rt::execution::Execution;
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::types::{
     CommandBytes, LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -36,6 +37,10 @@ const REPLAY_BYTES: usize = 16 << 20;
 /// 1 GiB cannot be sent to other nodes, and one above 3 GiB cannot be stored. The log then grows until data is deleted.
 const SNAPSHOT_DATA_MAX_BYTES: usize = 960 << 20;
 
+/// From this many partitions on, entries are applied on another thread. One that marks a node down changes most of
+/// them, and the threads of the runtime must stay free for heartbeats. Below, the switch would cost more than it saves.
+const MANY_PARTITIONS: usize = 4_096;
+
 /// The state machine; the builder of snapshots shares it.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
@@ -46,6 +51,7 @@ struct Shared {
     storage: Arc<dyn Storage>,
     writer: Writer,
     view: Arc<ViewCell>,
+    execution: Execution,
     applied: Mutex<AppliedState>,
     /// The last entry in the stored snapshot. The lock is held while a snapshot is stored, so that a slow
     /// build cannot replace a newer snapshot that was installed in the meantime.
@@ -128,6 +134,7 @@ impl StateMachine {
         storage: Arc<dyn Storage>,
         writer: Writer,
         view: Arc<ViewCell>,
+        execution: Execution,
     ) -> Result<Self, StorageError> {
         let applied = load(&*storage)?;
         Ok(Self {
@@ -136,6 +143,7 @@ impl StateMachine {
                 storage,
                 writer,
                 view,
+                execution,
                 applied: Mutex::new(applied),
             }),
         })
@@ -148,11 +156,24 @@ impl StateMachine {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn set(&self, applied: AppliedState) {
+    /// Returns where work on `state` runs.
+    fn execution_for(&self, state: &ClusterState) -> Execution {
+        match state.partitions().len() >= MANY_PARTITIONS {
+            true => self.shared.execution,
+            false => Execution::Inline,
+        }
+    }
+
+    async fn set(&self, applied: AppliedState) -> io::Result<()> {
         let index = applied.last.as_ref().map_or(0, LogId::index);
-        let view = &self.shared.view;
-        view.publish_state(&applied.state, &applied.plans, index);
+        let view = Arc::clone(&self.shared.view);
+        let publishing = self.execution_for(&applied.state).run(move || {
+            view.publish_state(&applied.state, &applied.plans, index);
+            applied
+        });
+        let applied = publishing.await.map_err(io::Error::other)?;
         *self.lock() = applied;
+        Ok(())
     }
 
     async fn save(&self, snapshot: &Snapshot) -> io::Result<()> {
@@ -206,7 +227,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let reply = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => {
-                    Some(apply_command(&mut applied, log_id.index(), &command)?)
+                    let applying = self.execution_for(&applied.state).run(move || {
+                        let result = apply_command(&mut applied, log_id.index(), &command);
+                        (applied, result)
+                    });
+                    let result;
+                    (applied, result) = applying.await.map_err(io::Error::other)?;
+                    Some(result?)
                 }
                 EntryPayload::Membership(membership) => {
                     applied.membership = StoredMembership::new(Some(log_id), membership);
@@ -217,7 +244,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             replies.extend(responder.map(|responder| (responder, Reply(reply))));
         }
         // Publish the state before responding, so that proposers read their own writes from the view.
-        self.set(applied);
+        self.set(applied).await?;
         for (responder, reply) in replies {
             responder.send(reply);
         }
@@ -246,6 +273,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 storage: Arc::clone(&self.shared.storage),
                 writer: self.shared.writer.clone(),
                 view: Arc::clone(&self.shared.view),
+                execution: self.shared.execution,
                 applied: Mutex::new(applied),
                 stored: Arc::clone(&self.shared.stored),
             }),
@@ -257,15 +285,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Bytes,
     ) -> Result<(), io::Error> {
-        let state: ClusterState =
-            codec::decode("snapshot state", &snapshot).map_err(io::Error::other)?;
+        let bytes = snapshot.clone();
+        let decode = move || codec::decode("snapshot state", &bytes).map_err(io::Error::other);
+        let decoding = self.shared.execution.run(decode);
+        let state: ClusterState = decoding.await.map_err(io::Error::other)??;
         let snapshot = Snapshot {
             meta: meta.clone(),
             snapshot,
         };
         self.save(&snapshot).await?;
-        self.set(AppliedState::of_snapshot(state, meta));
-        Ok(())
+        self.set(AppliedState::of_snapshot(state, meta)).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
@@ -282,7 +311,10 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
             last_log_id: applied.last,
             last_membership: applied.membership,
         };
-        let state = codec::encode("snapshot state", &*applied.state).map_err(io::Error::other)?;
+        let state = applied.state;
+        let encode = move || codec::encode("snapshot state", &*state).map_err(io::Error::other);
+        let encoding = self.shared.execution.run(encode);
+        let state = encoding.await.map_err(io::Error::other)??;
         let snapshot = Snapshot {
             meta,
             snapshot: Bytes::from(state),

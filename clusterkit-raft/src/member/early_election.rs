@@ -16,6 +16,9 @@ const MARGIN_PART: u32 = 5;
 impl Local {
     /// Campaigns once `leader` has been silent for its lease. Returns within the election timeout.
     pub(crate) async fn campaign_early(&self, leader: RaftId) {
+        if self.leader() == Some(leader) {
+            self.grace.forget_contact();
+        }
         let Some(rank) = self.rank_without(leader) else {
             return;
         };

@@ -2,6 +2,8 @@
 
 pub(crate) mod early_election;
 pub(crate) mod election;
+pub(crate) mod grace;
+pub(crate) mod pre_vote;
 pub(crate) mod propose;
 pub(crate) mod shared;
 pub(crate) mod supervise;

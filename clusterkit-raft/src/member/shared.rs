@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::log::state_machine::StateMachine;
 use crate::log::store::LogStore;
+use crate::member::grace::Grace;
 use crate::member::view::ViewCell;
 use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
@@ -26,6 +27,7 @@ pub(crate) struct Local {
     pub(crate) view: Arc<ViewCell>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) piggyback: Piggyback,
+    pub(crate) grace: Arc<Grace>,
     pub(crate) options: RaftOptions,
     pub(crate) log: LogStore,
     /// Serves the nodes that follow the log through this member.
@@ -54,6 +56,7 @@ impl Local {
     /// Records that a leader has just sent a message to this member.
     pub(crate) fn hear(&self) {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock::now());
+        self.grace.note_contact();
     }
 
     /// Returns the time of the last message from a leader, or the time at which this member opened.

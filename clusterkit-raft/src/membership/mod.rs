@@ -135,6 +135,9 @@ async fn change_membership(local: &Local, change: Change, based_on: Option<LogId
         .change_membership_if(change, true, [precondition]);
     match tokio::time::timeout(CHANGE_TIMEOUT, changed).await {
         Ok(Ok(_)) => {}
+        Ok(Err(error)) if error.forward_to_leader().is_some() => {
+            tracing::debug!(%error, "the next leader continues the Raft membership change");
+        }
         Ok(Err(error)) => tracing::warn!(%error, "Raft membership change failed"),
         Err(_) => tracing::warn!("Raft membership change timed out"),
     }
@@ -258,7 +261,7 @@ fn candidates(
     leading_since: Instant,
 ) -> Vec<VoterCandidate> {
     let this = local.options.raft_id;
-    let timeout = local.options.member_timeout;
+    let timeout = local.options.member_timeout + local.grace.get();
     // A new leader has no responses yet. Until the members have had time to respond, voters count as alive.
     let settled = clock::now().saturating_duration_since(leading_since) >= timeout;
     let last = metrics.last_log_index.unwrap_or(0);

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 
 use crate::frames::Framed;
 use crate::log::store::LogStore;
+use crate::member::grace::Grace;
 use crate::options::{DURABLE_TIMEOUT, REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
 use crate::rpc::messages::SnapshotMessage;
 use crate::rpc::peers::{CallError, Peers};
@@ -50,6 +51,7 @@ pub(crate) struct Network {
     log: LogStore,
     acks: Arc<Mutex<Acks>>,
     piggyback: Piggyback,
+    grace: Arc<Grace>,
 }
 
 /// What the members have acknowledged to the leader of `term`.
@@ -61,12 +63,18 @@ struct Acks {
 }
 
 impl Network {
-    pub(crate) fn new(peers: Arc<Peers>, log: LogStore, piggyback: Piggyback) -> Self {
+    pub(crate) fn new(
+        peers: Arc<Peers>,
+        log: LogStore,
+        piggyback: Piggyback,
+        grace: Arc<Grace>,
+    ) -> Self {
         Self {
             peers,
             log,
             acks: Arc::default(),
             piggyback,
+            grace,
         }
     }
 
@@ -77,6 +85,7 @@ impl Network {
     }
 
     fn record_ack(&self, term: u64, member: u64, end: Option<LogId>) {
+        self.grace.note_contact();
         let mut acks = self.lock_acks();
         if acks.term < term {
             acks.term = term;
@@ -221,7 +230,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let acked = self.network.last_ack(term, self.target);
         let acked = acked.and_then(|(end, _)| end);
         let response = match self.sends_heartbeats {
-            true => self.call(RpcKind::Append, &rpc, option.hard_ttl()).await,
+            true => {
+                let timeout = self.network.grace.extend(option.hard_ttl());
+                self.call(RpcKind::Append, &rpc, timeout).await
+            }
             false => self.replicate(&rpc).await,
         };
         planted!(QuorumOffByOne if response.is_err() => return Ok(AppendEntriesResponse::Success));
@@ -266,11 +278,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let log = &self.network.log;
-        if !log.backoff().may_campaign() || log.fsyncs().is_stalled() {
+        let Network { log, grace, .. } = &self.network;
+        if !log.backoff().may_campaign() || log.fsyncs().is_stalled() || grace.excuses_silence() {
             return Err(withheld("elections back off"));
         }
-        self.call(RpcKind::PreVote, &rpc, option.hard_ttl()).await
+        let timeout = grace.extend(option.hard_ttl());
+        self.call(RpcKind::PreVote, &rpc, timeout).await
     }
 
     async fn full_snapshot(

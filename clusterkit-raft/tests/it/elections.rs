@@ -56,3 +56,26 @@ async fn a_hint_starts_an_election_before_the_timeout_but_deposes_no_live_leader
     assert!(elects_after_hint(&lab, BEFORE_TIMEOUT).await);
     lab.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_starved_voter_of_two_delays_an_election_by_its_grace() {
+    const GRACE: Duration = Duration::from_secs(2);
+    let (mut lab, term) = idle().await;
+    lab.stop(lab.until_leader().await).await;
+    lab.any().set_grace(|| GRACE);
+    assert!(!elects_within(&lab, term, GRACE).await);
+    assert!(elects_within(&lab, term, AFTER_TIMEOUT * 2).await);
+    lab.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn starved_voters_give_no_grace_after_a_hint_that_the_leader_is_dead() {
+    let (mut lab, term) = idle().await;
+    let leader = lab.until_leader().await;
+    lab.stop(leader).await;
+    lab.members.values().for_each(|it| it.set_grace(|| LIMIT));
+    let hints = lab.members.values().map(|it| it.suspect_leader(leader));
+    let elected = elects_within(&lab, term, BEFORE_TIMEOUT);
+    assert!(join(elected, join_all(hints)).await.0);
+    lab.shutdown().await;
+}

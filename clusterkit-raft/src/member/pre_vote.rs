@@ -1,0 +1,19 @@
+//! When this member refuses a pre-vote that openraft might grant. `rpc/network.rs` is the candidate's side.
+
+use crate::member::shared::Local;
+use crate::transport::PeerError;
+
+impl Local {
+    /// Fails while elections back off (`election.rs`), or the leader still has its grace (`grace.rs`).
+    pub(crate) fn check_pre_vote(&self) -> Result<(), PeerError> {
+        let detail = if !self.log.backoff().may_grant() {
+            "an election is in progress"
+        } else if self.grace.excuses_silence() {
+            "this node is scheduled late, and still waits for the leader"
+        } else {
+            return Ok(());
+        };
+        let detail = String::from(detail);
+        Err(PeerError::Unavailable { detail })
+    }
+}
