@@ -24,10 +24,10 @@ impl fmt::Debug for OwnCertificate {
 }
 
 impl OwnCertificate {
-    /// Parses a certificate chain and its private key, both in PEM.
+    /// Parses a certificate chain and its private key, both in PEM. The chain may be in any order.
     ///
     /// # Errors
-    /// [`KeyError::Unusable`] if either cannot be parsed, or if the key does not match the certificate.
+    /// [`KeyError::Unusable`] if either cannot be parsed, or if the key matches no certificate.
     pub fn read(certificate: &[u8], key: &[u8]) -> Result<Self, KeyError> {
         let unusable = |what: &str, error: &dyn fmt::Display| {
             KeyError::Unusable(format!("{what} cannot be used: {error}"))
@@ -35,7 +35,7 @@ impl OwnCertificate {
         let (certificate, key) = (normalised(certificate), normalised(key));
         let chain: Result<Vec<_>, _> =
             CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
-        let chain = chain.map_err(|error| unusable("the certificate", &error))?;
+        let mut chain = chain.map_err(|error| unusable("the certificate", &error))?;
         if chain.is_empty() {
             return Err(unusable("the certificate", &"the file has none in PEM"));
         }
@@ -50,7 +50,17 @@ impl OwnCertificate {
         }
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
         let key = key.map_err(|error| unusable("the key", &error))?;
-        let certified = CertifiedKey::from_der(chain, key, config::provider());
+        let certify = |chain| CertifiedKey::from_der(chain, key.clone_key(), config::provider());
+        // TLS needs the key's certificate first, and each issuer after its subject.
+        match chain
+            .iter()
+            .position(|it| certify(vec![it.clone()]).is_ok())
+        {
+            Some(leaf) if leaf + 1 == chain.len() => chain.reverse(),
+            Some(leaf) => chain[..=leaf].rotate_right(1),
+            None => {}
+        }
+        let certified = certify(chain);
         let certified = certified.map_err(|error| unusable("the pair", &error))?;
         Ok(Self(Arc::new(certified)))
     }
@@ -69,6 +79,25 @@ pub(crate) fn normalised(pem: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::{NodeKey, pem};
+
+    #[test]
+    fn a_chain_is_read_in_any_order() {
+        let keys = [(); 3].map(|()| NodeKey::generate().unwrap().secret());
+        let certificates = keys.each_ref().map(|key| {
+            let pair = rcgen::KeyPair::try_from(&key[..]).unwrap();
+            let certificate = rcgen::CertificateParams::default().self_signed(&pair);
+            certificate.unwrap().der().clone()
+        });
+        let key = pem(&keys[0]).replace("CERTIFICATE", "PRIVATE KEY");
+        let read = |order: &[usize]| {
+            let chain: Vec<_> = order.iter().map(|&at| pem(&certificates[at])).collect();
+            OwnCertificate::read(chain.concat().as_bytes(), key.as_bytes())
+        };
+        for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2]] {
+            assert_eq!(read(&order).unwrap().0.cert, certificates, "{order:?}");
+        }
+        assert!(read(&[1, 2]).is_err());
+    }
 
     #[test]
     fn pem_is_read_as_saved() {
