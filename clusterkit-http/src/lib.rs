@@ -37,6 +37,8 @@ pub mod routes;
 pub mod server;
 #[cfg(any(feature = "server", feature = "http2"))]
 mod tasks;
+#[cfg(feature = "server")]
+mod throttle;
 #[cfg(feature = "tower")]
 pub mod tower;
 mod trace;

@@ -7,6 +7,7 @@
 //! Each end of a connection gets a [`Proof`] of the other end's identity. TCP authenticates nobody.
 
 mod dns;
+mod keep_alive;
 mod merged;
 mod peeked;
 
@@ -25,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 pub use dns::DnsCache;
+pub use keep_alive::keep_alive;
 pub(crate) use merged::Merged;
 pub use peeked::Peeked;
 
@@ -221,7 +223,7 @@ pub trait Listener: Debug + Send + Sync + 'static {
     async fn accept(&self) -> io::Result<Arrival>;
 }
 
-/// The network of the operating system.
+/// The network of the operating system. Its connections have TCP keep-alive.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct TcpNetwork;
@@ -240,6 +242,8 @@ impl Network for TcpNetwork {
         let stream = TcpStream::connect((to.host, to.port)).await?;
         // Disable Nagle's algorithm, or a small request waits until the previous one is acknowledged.
         stream.set_nodelay(true)?;
+        // A sandbox may lack the options, and the connection works without them.
+        let _ = keep_alive::outgoing(&SockRef::from(&stream));
         Ok((Box::new(stream), Proof::Plain))
     }
 
@@ -325,6 +329,7 @@ impl Listener for TcpListener {
         // Disable Nagle's algorithm, or a small response waits until the previous one is acknowledged. The call fails
         // if the connection was reset already. The first read then reports the error.
         let _ = stream.set_nodelay(true);
+        let _ = keep_alive::incoming(&SockRef::from(&stream));
         let stream: BoxStream = Box::new(stream);
         Ok(Arrival {
             address,

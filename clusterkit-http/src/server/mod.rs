@@ -23,7 +23,7 @@ mod usage;
 #[cfg(feature = "tower")]
 pub(crate) use message::Content;
 #[cfg(feature = "tower")]
-pub(crate) use service::finish;
+pub(crate) use service::{finish, mark_refusal};
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -44,10 +44,12 @@ use crate::link;
 use crate::net::{Arrival, Caller};
 use linked::PendingLink;
 pub(crate) use shared::finish;
+#[cfg(feature = "tower")]
+pub(crate) use shared::mark_refusal;
 use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
 
 /// The response to a connection above the limit.
-const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\ncontent-length: 0\r\n\r\n";
+const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\nx-clusterkit-no-effect: 1\r\ncontent-length: 0\r\n\r\n";
 
 /// The body budget. One address gets at most half of it, and bodies up to 16 KiB are exempt. When it is exhausted,
 /// further bodies get 429.
@@ -97,12 +99,12 @@ impl Service {
             shared: Arc::new(Shared {
                 handler,
                 budget: Budget::new(BODY_BUDGET_BYTES),
+                #[cfg(feature = "tower")]
+                parked: parked::Parked::new(limits.reserved_connections),
                 limits,
                 closing,
                 http,
                 clock: Arc::default(),
-                #[cfg(feature = "tower")]
-                parked: parked::Parked::default(),
             }),
         }
     }
@@ -266,11 +268,9 @@ impl Shared {
         in_flight: &mut InFlight,
     ) -> hyper::Response<ResponseBody> {
         #[cfg(feature = "tower")]
-        if let Some(parked) = self.parked.take(&request, &state.caller)
-            && in_flight.admit(super::RequestClass::Client)
-        {
+        if let Some(parked) = self.parked.take(&request, &state.caller, in_flight) {
             in_flight.begin();
-            return parked;
+            return parked.unwrap_or_else(|()| finish(Method::Get, *overloaded(), &self.closing));
         }
         let method = Method::from_hyper(request.method());
         // After a panic, this request still gets a response, and other requests continue.

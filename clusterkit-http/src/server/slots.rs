@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::service::Service;
 use super::usage::Usage;
+use crate::throttle::Throttle;
 
 /// How long a new connection waits for another one to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -27,7 +28,7 @@ pub(crate) struct Slots {
     service: Service,
     ordinary: Pool,
     reserved: Pool,
-    has_warned: bool,
+    warning: Throttle,
 }
 
 /// The slot of one connection.
@@ -51,7 +52,7 @@ impl Slots {
             ordinary: Pool::new(service.limits().connections),
             reserved: Pool::new(service.limits().reserved_connections),
             service,
-            has_warned: false,
+            warning: Throttle::new(),
         }
     }
 
@@ -68,7 +69,7 @@ impl Slots {
                 permit,
             });
         }
-        if !std::mem::replace(&mut self.has_warned, true) {
+        if self.warning.allows() {
             tracing::warn!(
                 limit = size,
                 "refusing clients at the connection limit, which is at most a quarter of the open-file limit (ulimit -n); one \

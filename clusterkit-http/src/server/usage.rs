@@ -42,6 +42,9 @@ pub(super) struct InFlight {
     clock: Arc<AtomicU64>,
     /// Whether the request has fully arrived. Until then, the connection is treated as idle.
     has_arrived: bool,
+    /// Released with the request.
+    #[cfg(feature = "tower")]
+    pub(super) permit: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
 impl Usage {
@@ -69,6 +72,8 @@ impl Usage {
             usage: self.clone(),
             clock: Arc::clone(clock),
             has_arrived: false,
+            #[cfg(feature = "tower")]
+            permit: None,
         }
     }
 

@@ -216,6 +216,48 @@ async fn a_large_response_and_a_stream_are_fetched_without_a_second_call_of_the_
 }
 
 #[tokio::test]
+async fn an_owner_without_a_free_slot_sends_a_large_response_at_once_and_a_stream_later() {
+    let mut limits = ServerLimits::default();
+    (limits.connections, limits.reserved_connections) = (16, 4);
+    let (pair, _server) = Pair::start_with(false, limits).await;
+    // These requests keep the multiplexed connection from being evicted.
+    let (mut mux, _) = pair.upgrade("").await;
+    let mut tickets = Vec::new();
+    for (id, target) in [(1, "/large"), (2, "/stream")] {
+        write_frame(&mut mux, 1, id, target).await;
+        tickets.push(String::from_utf8(read_frame(&mut mux).await.2).unwrap());
+    }
+    let status = async |target: &str, headers: &str| {
+        let mut stream = TcpStream::connect(&pair.address).await.unwrap();
+        let head = format!("GET {target} HTTP/1.1\r\n{headers}\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        (String::from_utf8(head).unwrap(), stream)
+    };
+    let mut streams = Vec::new();
+    loop {
+        let (head, stream) = status("/stream", "").await;
+        if !head.starts_with("HTTP/1.1 200") {
+            break;
+        }
+        streams.push(stream);
+    }
+    let fetch = async |ticket: &str| {
+        status("/health", &format!("x-clusterkit-parked: {ticket}\r\n"))
+            .await
+            .0
+    };
+    assert!(fetch(&tickets[0]).await.contains("content-length: 1048576"));
+    assert!(fetch(&tickets[1]).await.starts_with("HTTP/1.1 503"));
+    drop(streams);
+    let fetched = async { while !fetch(&tickets[1]).await.contains(&tickets[1]) {} };
+    timeout(LIMIT, fetched).await.unwrap();
+}
+
+#[tokio::test]
 async fn each_request_is_authorised_and_a_panic_fails_only_one() {
     let (pair, _server) = Pair::start(false).await;
     let shared = pair.multiplex().await;

@@ -1,43 +1,74 @@
 //! Responses that do not fit on a multiplexed connection, until the forwarding node fetches them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use clusterkit_core::id::KeyId;
 use hyper::Response;
-use hyper::header::HeaderValue;
+use hyper::body::Body;
+use hyper::header::{CONNECTION, HeaderValue};
+use tokio::sync::Semaphore;
 
 use crate::headers::FORWARDED;
 use crate::mux;
 use crate::net::{Caller, Proof};
+use crate::server::RequestClass;
 use crate::server::body::ResponseBody;
+use crate::server::usage::InFlight;
 
 /// The parked responses of a server, by ticket and by the key of their caller.
-#[derive(Default)]
-pub(super) struct Parked(Mutex<BTreeMap<Ticket, Response<ResponseBody>>>);
+pub(super) struct Parked {
+    responses: Mutex<BTreeMap<Ticket, Response<ResponseBody>>>,
+    /// The share of the reserved connection slots that fetches may take from peers.
+    reserved: Arc<Semaphore>,
+}
 
 pub(super) type Ticket = (String, Option<KeyId>);
 
 impl Parked {
-    /// Takes the response that `request` fetches.
+    pub(super) fn new(reserved_connections: usize) -> Self {
+        Self {
+            responses: Mutex::default(),
+            reserved: Arc::new(Semaphore::new(reserved_connections.div_ceil(4))),
+        }
+    }
+
+    /// Takes the response that `request` fetches. Returns an error, and keeps the response, if the slot of the
+    /// connection may not carry it.
     pub(super) fn take<B>(
         &self,
         request: &hyper::Request<B>,
         caller: &Caller,
-    ) -> Option<Response<ResponseBody>> {
+        in_flight: &mut InFlight,
+    ) -> Option<Result<Response<ResponseBody>, ()>> {
         // A client must not fetch through a node, with the node's key.
         if request.uri().path() != mux::PATH || request.headers().contains_key(FORWARDED) {
             return None;
         }
         let ticket = request.headers().get(mux::TICKET)?.to_str().ok()?;
-        let mut response = self.lock().remove(&(ticket.to_owned(), key_of(caller)))?;
+        let (key, mut responses) = ((ticket.to_owned(), key_of(caller)), self.lock());
+        let response = responses.get_mut(&key)?;
+        if !in_flight.admit(RequestClass::Client) {
+            // The handler has run, so a response is worth a reserved slot, unless it may never end.
+            let permit = Arc::clone(&self.reserved).try_acquire_owned().ok();
+            in_flight.permit = permit.filter(|_| response.body().size_hint().exact().is_some());
+            if in_flight.permit.is_none() {
+                return Some(Err(()));
+            }
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        let mut response = responses.remove(&key)?;
         let ticket = HeaderValue::from_str(ticket).ok()?;
         response.headers_mut().insert(mux::TICKET, ticket);
-        Some(response)
+        Some(Ok(response))
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<Ticket, Response<ResponseBody>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

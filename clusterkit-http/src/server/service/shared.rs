@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use hyper::StatusCode;
 use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::server::conn::http1;
+use hyper::{HeaderMap, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use crate::Method;
+use crate::headers::NO_EFFECT;
 use crate::server::body::{ApplicationBody, ResponseBody};
 use crate::server::budget::Budget;
 use crate::server::handler::{Handler, ServerLimits};
@@ -60,6 +61,7 @@ pub(crate) fn finish(
         mut headers,
         content,
     } = response;
+    mark_refusal(status, &mut headers, true);
     let body = match content {
         Content::Whole(body) if method == Method::Head => {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
@@ -82,4 +84,13 @@ pub(crate) fn finish(
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     *converted.headers_mut() = headers;
     converted
+}
+
+/// Sets [`NO_EFFECT`] on a response with status 429 or 503 that lacks it. `is_own` is false for a relayed response, which
+/// may be a proxy's.
+pub(crate) fn mark_refusal(status: u16, headers: &mut HeaderMap, is_own: bool) {
+    if matches!(status, 429 | 503) {
+        let value = HeaderValue::from_static(if is_own { "1" } else { "0" });
+        headers.entry(NO_EFFECT).or_insert(value);
+    }
 }
