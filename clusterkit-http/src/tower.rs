@@ -48,7 +48,7 @@ use crate::headers::{EPOCH, FORWARDED, UNSEEN};
 use crate::net::{Caller, Proof};
 use crate::routes::ClusterApi;
 use crate::server::tunnel::{Tunnel, is_upgrade};
-use crate::server::{Closing, Content, Handler, Request, Response, finish};
+use crate::server::{Closing, Content, Handler, Request, Response, finish, mark_refusal};
 use crate::{clock, trace};
 
 /// The headers that [`forward`] does not copy.
@@ -233,11 +233,12 @@ pub fn continue_trace(span: &Span, headers: &HeaderMap) {
     trace::adopt(span, headers);
 }
 
-/// Returns whether these are the headers of a gRPC request.
+/// Returns whether these are the headers of a gRPC request. gRPC-Web is plain HTTP.
 #[must_use]
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let suffix = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
 }
 
 /// Collects `body`, and adds its trailers to `headers`. [`forward`] turns the headers into trailers again.
@@ -273,7 +274,13 @@ impl Handler for Unserved {
         is_grpc(&head.headers)
     }
 
-    async fn handle(&self, _request: Request) -> Response {
+    async fn handle(&self, request: Request) -> Response {
+        if is_grpc(&request.headers) && request.path().starts_with("/clusterkit.v1.Cluster/") {
+            // No service of the application will serve it, so its client must not wait.
+            let mut response = Response::typed(200, "application/grpc", Bytes::new());
+            set_grpc_status(&mut response.headers, "12", "gRPC is off on this node"); // UNIMPLEMENTED
+            return response;
+        }
         let response = self.refuse(503, "the application on this node has set no service yet");
         response.header("retry-after", "1").header(UNSEEN, "1")
     }
@@ -421,6 +428,7 @@ pub async fn forward_until(
         .map_err(|error| HttpError::protocol(address, error))?;
     let body = Full::new(response.body().clone());
     let mut headers = without_hop_by_hop(response.headers);
+    mark_refusal(status.as_u16(), &mut headers, false);
     let mut converted = HyperResponse::new(match fields::take_trailers(&mut headers) {
         Some(trailers) => body.with_trailers(ready(Some(Ok(trailers)))).boxed_unsync(),
         None => body.boxed_unsync(),
@@ -445,6 +453,7 @@ pub fn refusal(is_grpc: bool, problem: &Problem) -> HyperResponse<WholeBody> {
     if matches!(problem.status(), 429 | 503) {
         headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
     }
+    mark_refusal(problem.status(), headers, true);
     response
 }
 

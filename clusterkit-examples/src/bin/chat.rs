@@ -159,6 +159,8 @@ async fn main() -> anyhow::Result<()> {
         return Ok(node.run_until_signal().await?);
     };
     let users = TcpListener::bind(("127.0.0.1", port.trim().parse()?)).await?;
+    // Otherwise a client that has vanished keeps its WebSocket.
+    clusterkit::net::keep_alive(&users)?;
     let server =
         axum::serve(users, app).with_graceful_shutdown(async move { cluster.left().await });
     tokio::try_join!(node.run_until_signal(), server.into_future())?;

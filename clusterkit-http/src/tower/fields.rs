@@ -1,11 +1,12 @@
 //! The header and trailer fields of forwarded messages: hop-by-hop fields (RFC 9110, section 7.6.1), `Forwarded`
-//! (RFC 7239), and the trailers of gRPC.
+//! (RFC 7239), and the timeout and the trailers of gRPC.
 //!
 //! The connections between nodes are HTTP/1.1, which carries only trailers that the head has announced. So the owner
 //! packs all trailers of a gRPC response into one. An earlier release does not ask for that with `TE: trailers`, and
 //! sends and expects trailers as headers of a buffered response.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -21,6 +22,19 @@ use crate::headers::TRAILER_PREFIX;
 
 /// The trailer that carries all others, as `name=value&name=value`.
 const PACKED: &str = "x-clusterkit-trailers";
+
+const TIMEOUT: &str = "grpc-timeout";
+
+/// The units of [`TIMEOUT`] in nanoseconds, and the limit of its number: eight digits.
+const TIMEOUT_UNITS: [(char, u128); 6] = [
+    ('n', 1),
+    ('u', 1_000),
+    ('m', 1_000_000),
+    ('S', 1_000_000_000),
+    ('M', 60_000_000_000),
+    ('H', 3_600_000_000_000),
+];
+const TIMEOUT_MAX: u128 = 99_999_999;
 
 /// The fields that are never forwarded.
 static HOP_BY_HOP: [HeaderName; 5] = [
@@ -93,6 +107,25 @@ pub(super) fn forwarded(
         element.extend([";proto=", scheme]);
     }
     element
+}
+
+/// Shortens the `grpc-timeout` of a request by the time that it has `spent` on this node.
+pub(super) fn deduct_timeout(headers: &mut HeaderMap, spent: Duration) {
+    let shortened = || {
+        let given = headers.get(TIMEOUT)?.to_str().ok()?;
+        let given = TIMEOUT_UNITS.iter().find_map(|&(unit, nanos)| {
+            Some(u128::from(given.strip_suffix(unit)?.parse::<u32>().ok()?) * nanos)
+        })?;
+        // The value must be positive.
+        let left = given.saturating_sub(spent.as_nanos()).max(1);
+        let (unit, nanos) = TIMEOUT_UNITS
+            .iter()
+            .find(|(_, nanos)| left / nanos <= TIMEOUT_MAX)?;
+        HeaderValue::try_from(format!("{}{unit}", left / nanos)).ok()
+    };
+    if let Some(shortened) = shortened() {
+        headers.insert(TIMEOUT, shortened);
+    }
 }
 
 /// Returns `body` with its trailers packed into one, which it announces in `headers`.
@@ -170,4 +203,26 @@ pub(super) fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
         headers.remove(format!("{TRAILER_PREFIX}{name}"));
     }
     Some(trailers).filter(|trailers| !trailers.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_shortened_in_any_unit() {
+        for (given, expected) in [
+            ("300m", "50000000n"),
+            ("2S", "1750000u"),
+            ("1H", "3599750m"),
+            ("99999999H", "99999998H"),
+            ("5u", "1n"),
+            ("soon", "soon"),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(TIMEOUT, HeaderValue::from_static(given));
+            deduct_timeout(&mut headers, Duration::from_millis(250));
+            assert_eq!(headers[TIMEOUT], expected);
+        }
+    }
 }

@@ -16,17 +16,19 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use futures_util::stream;
+use futures_util::{TryFutureExt, stream};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body, Frame, SizeHint};
+use hyper::ext::Protocol;
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderValue, TE, TRANSFER_ENCODING,
+    CONNECTION, CONTENT_LENGTH, FORWARDED, HOST, HeaderValue, SEC_WEBSOCKET_ACCEPT,
+    SEC_WEBSOCKET_KEY, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use super::ending::{until, without_errors};
 use super::multiplexed::{Call, Muxes, Outcome};
@@ -35,8 +37,10 @@ use super::{BodyError, REROUTED_GRACE, StreamedBody, WholeBody, fields, is_grpc}
 use crate::api::{Problem, ProblemCode};
 use crate::client::{ClientLimits, Download, HttpClient, HttpError};
 use crate::net::{Caller, Network, Proof};
+use crate::server::mark_refusal;
 pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
+use crate::throttle::Throttle;
 use crate::{clock, headers, mux, trace};
 
 /// The time from the end of a request to the head of its response, or to the end of a small response.
@@ -48,22 +52,31 @@ const STREAMS_MAX: usize = 8_192;
 /// The number of concurrent small exchanges with one node from which on they are multiplexed. Fewer gain nothing.
 const MULTIPLEX_FROM: usize = 4;
 
+/// The delay before a parked response is fetched again from an owner without a free connection slot.
+const FETCH_BACKOFF: Duration = Duration::from_millis(200);
+
 const NO_SLOT: &str = "this node forwards as many streams as it may: 8,192, and at most an eighth of its open-file limit (ulimit -n)";
 
 /// The slots for the streams that a node forwards. Clones share them.
 #[derive(Clone, Debug)]
-pub struct StreamSlots(Arc<Semaphore>);
+pub struct StreamSlots((Arc<Semaphore>, Arc<Throttle>));
 
 impl StreamSlots {
     /// Returns the slots for a process on `network`.
     #[must_use]
     pub fn new(network: &dyn Network) -> Self {
         let share = network.open_file_limit().map_or(usize::MAX, |it| it / 8);
-        Self(Arc::new(Semaphore::new(share.min(STREAMS_MAX))))
+        let slots = Arc::new(Semaphore::new(share.min(STREAMS_MAX)));
+        Self((slots, Arc::new(Throttle::new())))
     }
 
     fn take(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0).try_acquire_owned().ok()
+        let (slots, warnings) = &self.0;
+        let slot = Arc::clone(slots).try_acquire_owned().ok();
+        if slot.is_none() && warnings.allows() {
+            tracing::warn!("no stream slot is free: {NO_SLOT}");
+        }
+        slot
     }
 }
 
@@ -82,7 +95,11 @@ pub struct Outgoing {
     headers: HeaderMap,
     upload: Upload,
     upgrade: Option<OnUpgrade>,
+    /// Whether the client has asked for the upgrade over HTTP/2.
+    is_connect: bool,
     slot: Option<OwnedSemaphorePermit>,
+    /// Up to when the time spent on this node has been deducted from `grpc-timeout`.
+    deducted_at: Instant,
 }
 
 /// What follows the head of a forwarded response.
@@ -174,6 +191,9 @@ impl Proxy {
         client: Option<IpAddr>,
         by: &str,
     ) -> Result<Outgoing, Box<Problem>> {
+        let prepared_at = clock::now();
+        append_forwarded(&mut head, client);
+        let is_connect = connect_to_upgrade(&mut head);
         let upgrade = head.extensions.remove::<OnUpgrade>();
         let upgrade = upgrade.filter(|_| is_upgrade(&head.headers));
         let upload = Upload::begin(body).await?;
@@ -198,24 +218,8 @@ impl Proxy {
                 headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
             }
         }
-        // HTTP/2 has the host in the `:authority` pseudo-header instead.
-        if let Some(authority) = head.uri.authority()
-            && let Ok(host) = HeaderValue::try_from(authority.as_str())
-        {
+        if let Some(host) = authority(&head.uri) {
             headers.entry(HOST).or_insert(host);
-        }
-        let caller = head.extensions.get::<Caller>();
-        let scheme = caller.map(|it| {
-            if it.proof == Proof::Plain {
-                "http"
-            } else {
-                "https"
-            }
-        });
-        let client = caller.map(|it| it.address.ip()).or(client);
-        let element = fields::forwarded(client, headers.get(HOST), scheme);
-        if let Ok(element) = HeaderValue::try_from(element) {
-            headers.append(FORWARDED, element);
         }
         let by = HeaderValue::try_from(by).unwrap_or(const { HeaderValue::from_static("unknown") });
         headers.insert(headers::FORWARDED, by);
@@ -231,7 +235,9 @@ impl Proxy {
             headers,
             upload,
             upgrade,
+            is_connect,
             slot,
+            deducted_at: prepared_at,
         })
     }
 
@@ -258,7 +264,11 @@ impl Proxy {
             sleep(RESPONSE_TIMEOUT).await;
         };
         let (begun, is_sent) = (clock::now(), AtomicBool::new(false));
-        let mut sending = pin!(self.exchange(address, request, &is_sent));
+        let sending = self.exchange(address, request, &is_sent);
+        let mut sending = pin!(sending.map_ok(|mut response| {
+            mark_refusal(response.status().as_u16(), response.headers_mut(), false);
+            response
+        }));
         let grace = tokio::select! {
             biased;
             () = rerouted => REROUTED_GRACE,
@@ -288,6 +298,8 @@ impl Proxy {
             Some(_) => None,
             None => Some(self.client.permit(address, RESPONSE_TIMEOUT).await?),
         };
+        let since = std::mem::replace(&mut request.deducted_at, clock::now());
+        fields::deduct_timeout(&mut request.headers, request.deducted_at - since);
         let mut fetched = None;
         if let Some(mut call) = self.multiplex(address, request, permit.as_ref()) {
             is_sent.store(true, Ordering::Relaxed);
@@ -352,14 +364,21 @@ impl Proxy {
             let response = self.client.begin(address, message, &is_sent).await;
             response.map_err(|error| io::Error::other(error.to_string()))
         };
-        let mut response = match attempt().await {
-            Ok(response) => response,
-            // The pooled connection may have been stale. A ticket works only once.
-            Err(_) => attempt().await?,
-        };
-        match response.headers_mut().remove(mux::TICKET) == Some(ticket) {
-            true => Ok(response),
-            false => Err(io::Error::other("the owner has lost the response")),
+        loop {
+            let mut response = match attempt().await {
+                Ok(response) => response,
+                // The pooled connection may have been stale. A ticket works only once.
+                Err(_) => attempt().await?,
+            };
+            if response.headers_mut().remove(mux::TICKET).as_ref() == Some(&ticket) {
+                return Ok(response);
+            }
+            if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+                return Err(io::Error::other("the owner has lost the response"));
+            }
+            // The owner has no free slot, and keeps the response. `send` limits the wait.
+            drop(response);
+            sleep(FETCH_BACKOFF).await;
         }
     }
 
@@ -375,6 +394,15 @@ impl Proxy {
         let broken = |error: io::Error| HttpError::interrupted(address, error);
         let is_upgraded = head.status == StatusCode::SWITCHING_PROTOCOLS;
         fields::remove_hop_by_hop(&mut head.headers, is_upgraded);
+        if request.is_connect && is_upgraded {
+            head.status = StatusCode::OK;
+            for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_ACCEPT] {
+                head.headers.remove(name);
+            }
+        } else if request.is_connect && head.status.is_success() {
+            // The client would take it for an open tunnel.
+            return Err(HttpError::protocol(address, "the upgrade was ignored"));
+        }
         let reply = if is_upgraded {
             let Some((client, server)) = request.upgrade.take().zip(head.extensions.remove())
             else {
@@ -431,14 +459,69 @@ fn whole(data: Bytes, headers: &mut HeaderMap) -> WholeBody {
     StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>))).boxed_unsync()
 }
 
+/// Marks a response of the application with status 429 or 503 as one that had no effect.
+pub fn mark_own<B>(mut response: Response<B>) -> Response<B> {
+    mark_refusal(response.status().as_u16(), response.headers_mut(), true);
+    response
+}
+
 /// Returns whether `head` asks for an upgrade that its connection allows.
 #[must_use]
 pub fn can_upgrade(head: &Parts) -> bool {
-    is_upgrade(&head.headers) && head.extensions.get::<OnUpgrade>().is_some()
+    let asks = is_upgrade(&head.headers) || connect_protocol(head).is_some();
+    asks && head.extensions.get::<OnUpgrade>().is_some()
 }
 
-/// Puts a tunnel between the client and the handler of a request that [`can_upgrade`]. After a response with status
-/// 101, the caller runs it.
+/// Returns the protocol of an extended `CONNECT`, the upgrade of HTTP/2 (RFC 8441).
+fn connect_protocol(head: &Parts) -> Option<HeaderValue> {
+    let head = Some(head).filter(|it| it.method == Method::CONNECT)?;
+    HeaderValue::from_str(head.extensions.get::<Protocol>()?.as_str()).ok()
+}
+
+/// Turns an extended `CONNECT` into an upgrade of HTTP/1.1. Returns whether `head` was one.
+fn connect_to_upgrade(head: &mut Parts) -> bool {
+    let Some(protocol) = connect_protocol(head) else {
+        return false;
+    };
+    head.method = Method::GET;
+    head.headers.insert(UPGRADE, protocol);
+    // HTTP/2 has no key. It protects against caches, and there is none between nodes.
+    let key = HeaderValue::from_static("AAAAAAAAAAAAAAAAAAAAAA==");
+    head.headers.insert(SEC_WEBSOCKET_KEY, key);
+    true
+}
+
+/// Appends an element that describes the client to the header `Forwarded`. `client` is its address, unless the
+/// extensions have a [`Caller`].
+pub fn append_forwarded(head: &mut Parts, client: Option<IpAddr>) {
+    let caller = head.extensions.get::<Caller>();
+    let scheme = caller.map(|it| match it.proof {
+        Proof::Plain => "http",
+        _ => "https",
+    });
+    let client = caller.map(|it| it.address.ip()).or(client);
+    let host = head
+        .headers
+        .get(HOST)
+        .cloned()
+        .or_else(|| authority(&head.uri));
+    if let Ok(element) = HeaderValue::try_from(fields::forwarded(client, host.as_ref(), scheme)) {
+        head.headers.append(FORWARDED, element);
+    }
+}
+
+/// Shortens the `grpc-timeout` of a request by the time that it has `spent` before [`Proxy::prepare`].
+pub fn deduct_timeout(head: &mut Parts, spent: Duration) {
+    fields::deduct_timeout(&mut head.headers, spent);
+}
+
+/// Returns the host of a request over HTTP/2, which has it in the pseudo-header `:authority`.
+fn authority(uri: &Uri) -> Option<HeaderValue> {
+    HeaderValue::try_from(uri.authority()?.as_str()).ok()
+}
+
+/// Puts a tunnel between the client and the handler of a request that [`can_upgrade`]. After a response that accepts
+/// the upgrade, the caller runs it.
 ///
 /// # Cancel safety
 /// After the future is dropped, the request cannot upgrade.

@@ -3,6 +3,10 @@
 
 mod body;
 mod key;
+mod origin;
+#[cfg(feature = "axum")]
+mod router;
+mod serve;
 #[cfg(test)]
 mod tests;
 
@@ -10,10 +14,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::{Incarnation, PartitionId, RaftId};
 use clusterkit_core::node::Node;
@@ -21,30 +25,23 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::client::HttpError;
 use clusterkit_http::headers::{FORWARDED, OWNER, UNSEEN};
 use clusterkit_http::query::unescape;
-use clusterkit_http::routes::{ApiLimits, ClusterApi};
-use clusterkit_http::server::{Handler, Request as ServerRequest, Response as ServerResponse};
 use clusterkit_http::tower::proxy::{self, Proxy, Reply};
 use clusterkit_http::tower::{
-    Body, BodyError, Endpoints, ReceivedUri, StreamedBody, StreamingHandler, TowerHandler,
-    WholeBody, continue_trace, is_grpc, refusal,
+    Body, BodyError, ReceivedUri, StreamedBody, WholeBody, continue_trace, is_grpc, refusal,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Uri};
-use http_body_util::{Either, Full};
-use tokio::runtime::Handle;
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http_body_util::{Either, Limited};
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::{Instrument as _, Span};
 
-use crate::config::options::Options;
 use crate::node::ClusterKit;
-use crate::rt::runtime::Runtimes;
-use crate::rt::tasks::{Ended, Task};
-use crate::service::backend::NodeBackend;
+use crate::rt::tasks::Task;
 pub use key::OwnedKey;
 use key::Streams;
 
@@ -73,14 +70,18 @@ type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 ///   response that comes after the ownership has ended is replaced by status 504. The handler finds the ownership as
 ///   [`OwnedKey`] in the extensions of the request.
 /// - A response of unknown length or an upgraded connection ends with the ownership: see [`OwnedKey::releasing`].
-/// - Another node is a reverse proxy. It forwards the request with a `Forwarded` header, and streams bodies and upgraded
-///   connections in both directions. The response must begin within 30 s after the end of the request. If the owner
+/// - Another node is a reverse proxy. It forwards the request, and streams bodies and upgraded connections, also
+///   WebSockets over HTTP/2, in both directions.
+///   The response must begin within 30 s after the end of the request. If the owner
 ///   changes meanwhile, a request that was not sent yet goes to the new owner, and one that was sent gets status 504
 ///   unless its response begins within 1 s. So does a request whose forwarding node has been cut off from the cluster
 ///   for three leases.
 /// - A request that was forwarded to the wrong node gets status 421 with the address of the owner in the header
 ///   `x-clusterkit-owner`, and a gRPC request the status `UNAVAILABLE` with this header. The forwarding node then
 ///   retries, for up to 5 s.
+/// - Status 429 or 503 from the inner service promises that the request had no effect, so clients retry it. The layer
+///   adds the header `x-clusterkit-no-effect`, by which they tell it from a proxy's.
+/// - The node that the client has reached appends an element to the header `Forwarded`, even if it is the owner.
 /// - A request without a key runs where it arrives, without an [`OwnedKey`].
 ///
 /// On the cluster port, the layer works under axum's `nest`. On the application's own port, see `keep_prefix` (feature
@@ -207,6 +208,11 @@ impl OwnerLayer {
     pub const fn keep_prefix(mut self) -> Self {
         self.keeps_prefix = true;
         self
+    }
+
+    /// Returns whether the service that gets forwarded requests takes at most [`BODY_MAX_BYTES`].
+    fn limits_bodies(&self) -> bool {
+        self.service.is_none() && self.streams.limits_bodies.load(Ordering::Relaxed)
     }
 
     /// Returns the id and the address of the owner of `partition`. That can be this node, when it has become the owner
@@ -375,7 +381,8 @@ impl OwnerLayer {
         };
         let target = head.uri.path_and_query()?;
         let location = HeaderValue::try_from(format!("{scheme}//{address}{target}")).ok()?;
-        let mut response = Response::new(WholeBody::default());
+        // Our clients follow the header with the owner, and read the epoch in the error document.
+        let mut response = self.misdirected(partition, false);
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         response.headers_mut().insert(LOCATION, location);
         Some(response)
@@ -507,27 +514,51 @@ where
             continue_trace(&span, request.headers());
         }
         async move {
-            let (head, body) = request.into_parts();
+            let (mut head, body) = request.into_parts();
+            let (node, arrived_at) = (layer.node.inner(), layer.node.now());
+            // Nodes do not authenticate to the port of a service.
+            if layer.service.is_none() && !origin::is_from_member(node, &head) {
+                head.headers.remove(FORWARDED);
+            }
+            let is_forwarded = head.headers.contains_key(FORWARDED);
+            // As a forwarding node does, so that the last element is never the client's own.
+            let record_client = |head: &mut Parts| {
+                if !is_forwarded {
+                    proxy::append_forwarded(head, client_address(head));
+                }
+            };
             let Some(key) = (layer.key)(&head) else {
+                record_client(&mut head);
                 let response = inner.call(Request::from_parts(head, body)).await?;
-                return Ok(response.map(Either::Left));
+                return Ok(proxy::mark_own(response).map(Either::Left));
             };
             let partition = layer.node.partition(&key);
             let is_grpc = is_grpc(&head.headers);
             // Whether the client can tell an aborted response of unknown length from a complete one.
             let can_abort = layer.unwinds || is_grpc || body::is_axum::<S, B>();
-            let node = layer.node.inner();
+            let length = body.size_hint();
+            let is_limited = layer.limits_bodies() && !is_forwarded && !is_grpc;
+            if is_limited && length.lower() > BODY_MAX_BYTES as u64 {
+                let message = format!(
+                    "the body has {} bytes, the limit of `ClusterKit::serve` is {BODY_MAX_BYTES}: `serve_streaming` has none",
+                    length.lower()
+                );
+                return Ok(layer.refuse(false, ProblemCode::BodyTooLarge, &message).map(Either::Right));
+            }
+            let is_bounded = length.upper().is_some_and(|it| it <= BODY_MAX_BYTES as u64);
             let mut waiting = Some((head, body));
             let guarded = layer.node.guard(partition, async |token| {
-                let (mut head, body) = waiting.take()?;
+                // No limit can be put on a body of the caller's type, so the owner forwards it to itself.
+                let (mut head, body) = waiting.take_if(|_| is_bounded || !is_limited)?;
+                record_client(&mut head);
+                let is_connect = head.method == Method::CONNECT;
                 head.extensions.insert(layer.streams.key(token));
                 let tunnel = match proxy::can_upgrade(&head) {
                     true => Box::pin(proxy::intercept_upgrade(&mut head)).await,
                     false => None,
                 };
-                let length = body.size_hint().upper();
                 let handling = inner.call(Request::from_parts(head, body));
-                let response = if length.is_some_and(|it| it <= BODY_MAX_BYTES as u64) {
+                let response = if is_bounded {
                     handling.await
                 } else {
                     // The request is a stream, which must not outlive the ownership.
@@ -538,7 +569,8 @@ where
                     }
                 };
                 Some(response.map(|response| {
-                    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+                    let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS
+                        || (is_connect && response.status().is_success());
                     let body = response.body();
                     let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
                     // A handover must not complete between the guard and the stream.
@@ -555,6 +587,7 @@ where
             let response = match (guarded, waiting) {
                 (Ok(Some(handled)), _) => {
                     let (response, tunnel, stream) = handled?;
+                    let response = proxy::mark_own(response);
                     let Some((token, _running)) = stream else {
                         return Ok(response.map(Either::Left));
                     };
@@ -577,14 +610,20 @@ where
                     refusal.map(Either::Right)
                 }
                 // A gRPC server of the application may not speak HTTP/1.1, as the connections between nodes do.
-                (_, Some((head, _)))
-                    if head.headers.contains_key(FORWARDED)
+                (_, Some(_))
+                    if is_forwarded
                         || (layer.service.is_some() && is_grpc) =>
                 {
                     layer.misdirected(partition, is_grpc).map(Either::Right)
                 }
-                (_, Some((head, body))) => {
-                    let forwarding = layer.forward(partition, head, proxy::streamed(body));
+                (_, Some((mut head, body))) => {
+                    let waited = layer.node.now().saturating_since(arrived_at);
+                    proxy::deduct_timeout(&mut head, waited);
+                    let body = match is_limited && !is_bounded {
+                        true => proxy::streamed(Limited::new(body, BODY_MAX_BYTES)),
+                        false => proxy::streamed(body),
+                    };
+                    let forwarding = layer.forward(partition, head, body);
                     let response = Box::pin(forwarding).await;
                     match can_abort {
                         true => response,
@@ -602,134 +641,5 @@ where
         }
         .instrument(span)
         .boxed()
-    }
-}
-
-impl Options {
-    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's, even while the
-    /// node is still looking for its cluster. [`ClusterKit::serve`] has the details. Use that function for a service
-    /// that needs the node, as [`OwnerLayer`] does.
-    pub fn serve<S, R>(mut self, service: S) -> Self
-    where
-        S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
-        S::Future: Send,
-        S::Error: fmt::Display + Send,
-        R: Body<Data = Bytes> + Send + 'static,
-        R::Error: Into<BodyError>,
-    {
-        let handler = Arc::new(TowerHandler::new(service, BODY_MAX_BYTES));
-        self.program = Some(Arc::new(move |runtimes| {
-            let (handler, runtimes) = (Arc::clone(&handler), runtimes.clone());
-            Arc::new(OnAppRuntime { handler, runtimes })
-        }));
-        self
-    }
-}
-
-impl ClusterKit {
-    /// Lets `service` handle all requests to the port of the cluster whose paths are not the cluster's: an axum
-    /// `Router`, for example. It replaces an earlier service. These paths are reserved: everything below `/v1/` and
-    /// `/peer/`, `/health`, `/ready` and `/metrics`, and from the Go releases `/cluster`, `/partitions`, `/nodes`,
-    /// `/consensus` and `/join`.
-    ///
-    /// In a cluster that is not secured, every client that reaches this port can also remove nodes. So give a public
-    /// service a port of its own, with [`Options::service`](crate::Options::service) and [`OwnerLayer::service`].
-    /// ClusterKit does not check the origin of requests to the service.
-    ///
-    /// Until this function is called, these requests go to the service of [`Options::serve`], or get status 503.
-    ///
-    /// Requests run on the async runtime that started the node, with their whole body, up to 16 MiB. Clients may use
-    /// HTTP/1.1 or HTTP/2, which gRPC needs: without TLS, HTTP/2 requires prior knowledge. The service can stream its
-    /// response and upgrade the connection. For streamed requests, use [`Self::serve_streaming`]. When the node stops,
-    /// responses are sent to their end; one that is idle for half a second is aborted, and so are upgraded connections.
-    pub fn serve<S, R>(&self, service: S)
-    where
-        S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + Sync + 'static,
-        S::Future: Send,
-        S::Error: fmt::Display + Send,
-        R: Body<Data = Bytes> + Send + 'static,
-        R::Error: Into<BodyError>,
-    {
-        self.set_handler(TowerHandler::new(service, BODY_MAX_BYTES));
-    }
-
-    /// Does the same as [`Self::serve`], but `service` gets each request at once and reads its body while it arrives:
-    /// for large uploads, and for gRPC calls that stream requests.
-    ///
-    /// The body has no size limit, so the service must set one. The extractors of axum and the messages of tonic have one
-    /// by default. Over HTTP/1.1, a body fails after 60 s without data, except that of a gRPC call.
-    pub fn serve_streaming<S, R>(&self, service: S)
-    where
-        S: Service<Request<StreamedBody>, Response = Response<R>> + Clone + Send + Sync + 'static,
-        S::Future: Send,
-        S::Error: fmt::Display + Send,
-        R: Body<Data = Bytes> + Send + 'static,
-        R::Error: Into<BodyError>,
-    {
-        self.set_handler(StreamingHandler::new(service));
-    }
-
-    fn set_handler(&self, handler: impl Handler) {
-        let handler = Arc::new(handler);
-        let runtimes = self.inner().runtimes.clone();
-        let program: Arc<dyn Handler> = Arc::new(OnAppRuntime { handler, runtimes });
-        self.inner().program.store(Some(Arc::new(program)));
-    }
-
-    /// Returns what operators and clients of the cluster use, such as `/v1/topology` and `/metrics`, as a service for
-    /// another server of the application. With axum: `router.nest_service("/cluster", ck.endpoints())`.
-    ///
-    /// Other nodes do not use it: they need the port of the cluster.
-    ///
-    /// In a cluster that is not secured, every client that reaches these paths can remove nodes. In a secured one,
-    /// clients send a token: give the other server TLS, or the token crosses the network in the clear.
-    #[must_use]
-    pub fn endpoints(&self) -> Endpoints {
-        let backend = NodeBackend::new(Arc::clone(self.inner())).without_app();
-        let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
-        let api = api.allow_origins(self.inner().settings.reception.origins.clone());
-        Endpoints::new(api, self.inner().local.stop.clone())
-    }
-}
-
-/// Runs requests on the runtime of the application, so that they cannot block that of the node.
-struct OnAppRuntime<H> {
-    handler: Arc<H>,
-    runtimes: Runtimes,
-}
-
-#[async_trait]
-impl<H: Handler> Handler for OnAppRuntime<H> {
-    fn accept(&self, head: &ServerRequest) -> Result<usize, Box<ServerResponse>> {
-        self.handler.accept(head)
-    }
-
-    fn streams_body(&self, head: &ServerRequest) -> bool {
-        self.handler.streams_body(head)
-    }
-
-    fn refuse_body(&self, head: &ServerRequest, status: u16, message: &str) -> ServerResponse {
-        self.handler.refuse_body(head, status, message)
-    }
-
-    async fn handle(&self, request: ServerRequest) -> ServerResponse {
-        if Handle::current().id() == self.runtimes.program.id() {
-            return self.handler.handle(request).await;
-        }
-        let handler = Arc::clone(&self.handler);
-        let handling = async move { handler.handle(request).await }.in_current_span();
-        match Task::spawn_on(&self.runtimes.program, handling)
-            .join()
-            .await
-        {
-            Ended::Done(response) => response,
-            Ended::Panicked(panic) => {
-                tracing::error!(%panic, "the application's service panicked");
-                self.refuse(500, "the service panicked")
-            }
-            Ended::Aborted => {
-                self.refuse(504, "the application stopped while it handled the request")
-            }
-        }
     }
 }

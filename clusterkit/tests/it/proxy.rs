@@ -1,6 +1,8 @@
 //! `OwnerLayer` as a reverse proxy: streams, upgrades, the fidelity of requests, and the end of streams with the
 //! ownership. The client writes HTTP/1.1 itself, so that the tests see and stall every byte.
 
+mod any_node;
+
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -15,7 +17,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::ws::{Message, WebSocketUpgrade};
 use axum::extract::{DefaultBodyLimit, Extension, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::middleware::map_request;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
@@ -191,12 +193,17 @@ fn application(node: &ClusterKit, probe: &Arc<Probe>) -> Router {
     let routes = Router::new()
         .route("/{key}/echo", any(echo))
         .route("/{key}/length", get("twelve bytes"))
+        .route("/{key}/busy", get(StatusCode::SERVICE_UNAVAILABLE))
+        .route(
+            "/{key}/headers",
+            any(async |headers: HeaderMap| format!("{headers:?}")),
+        )
         .route("/{key}/port", get(port))
         .route("/{key}/small", small)
         .route("/{key}/upload", post(upload))
         .route("/{key}/download", get(download))
         .route("/{key}/events", get(events))
-        .route("/{key}/socket", get(socket))
+        .route("/{key}/socket", any(socket))
         .route("/{key}/call", post(call))
         .layer(layer.clone())
         .route(
@@ -443,6 +450,19 @@ async fn streams_and_upgrades_are_forwarded_with_back_pressure() {
     );
     let head = pair.open(owner, "GET redirected", "").await.head().await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+
+    // The call's key is one of the other node, as with an outdated topology.
+    let other = &pair.cluster.nodes[1];
+    let is_its = |key: &String| other.topology().is_primary(other.partition(key.as_bytes()));
+    let key = (0..).map(|it: u32| it.to_string()).find(is_its).unwrap();
+    let (client, http) = (
+        other.client().connect().await.unwrap(),
+        HttpClient::default(),
+    );
+    let request = HttpRequest::get(format!("/api/{}/redirected", pair.key));
+    let call = client.call(key.as_bytes()).deadline(LIMIT);
+    let response = call.send_http(&http, request.within(LIMIT)).await;
+    assert_eq!(response.unwrap().body(), "here");
     pair.cluster.stop().await;
 }
 

@@ -1,6 +1,6 @@
 //! [`OwnedKey`], and what ties the streams of a handler to it.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -102,6 +102,8 @@ pub(super) struct Streams {
     number: u64,
     inner: Weak<Inner>,
     pub(super) slots: StreamSlots,
+    /// Whether the service of the cluster port buffers every forwarded body.
+    pub(super) limits_bodies: AtomicBool,
     /// They outlive their requests, and perhaps their service. Each ends when the node stops, at the latest.
     tunnels: Mutex<TaskSet<()>>,
 }
@@ -119,6 +121,7 @@ impl Streams {
             number: COUNT.fetch_add(1, Ordering::Relaxed),
             inner: weak,
             slots: StreamSlots::new(&*inner.settings.environment.network),
+            limits_bodies: AtomicBool::new(false),
             tunnels: Mutex::new(TaskSet::new()),
         });
         nodes.push(Arc::clone(&streams));
