@@ -25,6 +25,7 @@ use crate::api::v1::{
     ExplainDocument, PlansDocument, RebalanceDocument, RotationRequest, StatusDocument,
     TokenRequest,
 };
+use crate::api::verify::Comparison;
 use crate::api::{Problem, ProblemCode};
 use crate::server::{Handler, Request};
 
@@ -139,6 +140,28 @@ pub trait Snapshots: Send + Sync + 'static {
         offset: u64,
         chunk: Bytes,
     ) -> Result<bool, Problem>;
+
+    /// Takes the next chunk of a snapshot, and changes nothing. Returns true once this node's store has found no fault
+    /// with its first page, which by default it does not look at.
+    async fn check(
+        &self,
+        _partition: PartitionId,
+        _transfer: u64,
+        _offset: u64,
+        _chunk: Bytes,
+    ) -> Result<bool, Problem> {
+        Ok(true)
+    }
+
+    /// Compares the replicas of `partition`. Is repeated with the same `transfer` while it returns `None`.
+    async fn compare(
+        &self,
+        _partition: PartitionId,
+        _transfer: u64,
+    ) -> Result<Option<Comparison>, Problem> {
+        let message = "this node cannot compare replicas";
+        Err(Problem::new(ProblemCode::Rejected, message))
+    }
 }
 
 /// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who requests a

@@ -1,7 +1,7 @@
 //! [`BackupClient`]: online backup and restore of a cluster, over the endpoints below `/v1/backup`.
 //!
-//! `create` and `restore` have the two procedures, `files` the directory of a backup, and `requests` the retries.
-//! `clusterkit-replica` takes and installs the snapshots.
+//! `create` and `restore` have the two procedures, `verify` compares replicas, `files` has the directory of a
+//! backup, and `requests` the retries. `clusterkit-replica` takes and installs the snapshots.
 
 mod create;
 mod error;
@@ -9,12 +9,14 @@ mod files;
 mod progress;
 mod requests;
 mod restore;
+mod verify;
 
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::client::HttpClient;
 use clusterkit_http::input;
 
@@ -127,6 +129,20 @@ impl BackupClient {
         let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
         let restoring = restore::restore(&nodes, directory.as_ref(), self.overwrite, &tracker);
         Box::pin(restoring).await
+    }
+
+    /// Compares the replicas of each partition at one position, while the cluster serves. Returns one comparison for
+    /// each partition: see [`Comparison::differing`]. A replica that is found damaged is fetched again.
+    ///
+    /// # Errors
+    /// [`BackupError::Request`] if a partition could not be read within the retry timeout, or its store has no
+    /// canonical snapshots. [`BackupError::Incompatible`] if the cluster has no replicated partitions.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn verify_replicas(&self) -> Result<Vec<Comparison>, BackupError> {
+        let (nodes, tracker) = (self.nodes(), Tracker::new(&self.on_progress));
+        Box::pin(verify::verify(&nodes, &tracker)).await
     }
 
     fn nodes(&self) -> Nodes<'_> {

@@ -15,6 +15,10 @@ pub enum BackupPhase {
     Verifying,
     /// A restore sends the snapshots to the cluster.
     Restoring,
+    /// A restore asks the cluster whether its store can read the snapshots.
+    Checking,
+    /// [`verify_replicas`](crate::BackupClient::verify_replicas) compares the replicas.
+    Comparing,
 }
 
 /// The progress of a backup or a restore.

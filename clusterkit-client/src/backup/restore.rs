@@ -2,7 +2,8 @@
 //!
 //! A marker in the custom data makes replicated partitions refuse the application's requests. So nothing but the restore
 //! changes them, and a second run can replace any of them again. The marker also records the progress. It is written
-//! only after the backup was verified and the cluster was found empty, and is deleted last.
+//! only after the backup was verified, found readable by the cluster's store, and the cluster was found empty. It is
+//! deleted last.
 //!
 //! Each run puts its own number into the marker. That fences earlier runs: primaries refuse their snapshots, and they
 //! change or delete only a marker that they have written.
@@ -19,7 +20,7 @@ use clusterkit_http::api::backup::{
     FORMAT, ManifestDocument, PartitionContentDocument, RESTORE_KEY, RestoreMarker, UploadDocument,
     decode_custom_data,
 };
-use clusterkit_http::client::{HttpRequest, HttpResponse};
+use clusterkit_http::client::{HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -69,6 +70,7 @@ pub(super) async fn restore(
     };
     // Before the marker, which would interrupt a cluster that is in use.
     if restored.is_none() && (marker.is_none() || overwrite) {
+        restore.check_readable().await?;
         restore.check_target(&existing).await?;
     }
     match restore.run(&cluster, &existing, marker, restored).await {
@@ -211,6 +213,46 @@ impl Restore<'_> {
             if !is_empty? && !self.own.overwrite {
                 let found = format!("partition {partition} has data");
                 return Err(BackupError::NotEmpty { found });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the cluster's store can read the first page of every snapshot.
+    async fn check_readable(&self) -> Result<(), BackupError> {
+        let partitions = self.backup.summary.partitions;
+        self.tracker.begin(BackupPhase::Checking, partitions);
+        let checks = stream::iter(0..partitions)
+            .map(|partition| self.nodes.retry(move || self.check_first_page(partition)))
+            .buffered(CONCURRENCY)
+            .inspect_ok(|()| self.tracker.add_partition());
+        match checks.try_collect().await {
+            Err(BackupError::Request(error)) => match error.problem() {
+                Some(problem) if problem.code == ProblemCode::Rejected => {
+                    let reason = problem.message.clone();
+                    Err(BackupError::Incompatible { reason })
+                }
+                // The node's build has no such check.
+                _ if matches!(error, HttpError::Status { status: 404, .. }) => Ok(()),
+                _ => Err(error.into()),
+            },
+            checked => checked,
+        }
+    }
+
+    async fn check_first_page(&self, partition: u32) -> Result<(), BackupError> {
+        let (transfer, mut offset) = (fastrand::u64(..), 0);
+        let mut reader = self.backup.files.reader(&partition_file(partition)).await?;
+        while let Some((chunk, rest)) = reader.next().await? {
+            let path = format!("/v1/backup/checks/{partition}?transfer={transfer}&offset={offset}");
+            (offset, reader) = (offset + chunk.len(), rest);
+            self.tracker.add_bytes(chunk.len());
+            let request = HttpRequest::post(path).body(chunk);
+            let checked = self
+                .nodes
+                .send(request, HttpResponse::json::<UploadDocument>);
+            if checked.await?.done {
+                break;
             }
         }
         Ok(())

@@ -56,12 +56,12 @@ pub struct PartitionContentDocument {
     pub empty: bool,
 }
 
-/// `PUT /v1/backup/partitions/{partition}`.
+/// `PUT /v1/backup/partitions/{partition}` and `POST /v1/backup/checks/{partition}`.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct UploadDocument {
-    /// Whether the snapshot is committed on the replicas of the partition.
+    /// Whether the snapshot is committed on the replicas of the partition, or has passed the check.
     pub done: bool,
 }
 

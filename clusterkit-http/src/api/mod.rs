@@ -16,6 +16,7 @@ mod status;
 mod text;
 mod topology;
 pub mod v1;
+pub mod verify;
 
 pub use clusterkit_core::text::{counted, describe};
 pub use delta::TopologyDelta;

@@ -1,5 +1,5 @@
-//! The endpoints below `/v1/backup`. `clusterkit-client` makes a backup or a restore of them, and
-//! [`Snapshots`](crate::backend::Snapshots) reaches the replicated partitions.
+//! The endpoints below `/v1/backup` and `/v1/verify`. `clusterkit-client` makes a backup, a restore or a verification of
+//! them, and [`Snapshots`] reaches the replicated partitions.
 
 use std::sync::Arc;
 
@@ -12,7 +12,9 @@ use crate::api::backup::{
     FORMAT, ManifestDocument, PartitionContentDocument, UploadDocument, encode_custom_data,
 };
 use crate::api::compat::HashConfigDocument;
+use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, ProblemCode, rfc3339};
+use crate::backend::Snapshots;
 use crate::server::{Request, Response};
 
 impl ClusterApi {
@@ -37,8 +39,12 @@ impl ClusterApi {
         Ok(Response::binary(200, encode_custom_data(&view.state)))
     }
 
-    /// `GET`, `POST` and `PUT /v1/backup/partitions/{partition}`.
-    pub(super) async fn snapshot(&self, request: &Request, partition: PartitionId) -> RouteResult {
+    /// Returns the access to `partition`, and the number of the transfer.
+    fn snapshots(
+        &self,
+        request: &Request,
+        partition: PartitionId,
+    ) -> Result<(Arc<dyn Snapshots>, u64), Problem> {
         let count = self.formed()?.view.topology.partition_count();
         if partition.value() >= count {
             let limit = format_args!("below {count}");
@@ -49,6 +55,32 @@ impl ClusterApi {
             Problem::new(ProblemCode::Rejected, message)
         })?;
         let transfer = params::number(request, "transfer", 0, &(0..=u64::MAX))?;
+        Ok((snapshots, transfer))
+    }
+
+    /// `POST /v1/backup/checks/{partition}`.
+    pub(super) async fn check_snapshot(
+        &self,
+        request: &Request,
+        partition: PartitionId,
+    ) -> RouteResult {
+        let (snapshots, transfer) = self.snapshots(request, partition)?;
+        let offset = params::number(request, "offset", 0, &(0..=u64::MAX))?;
+        let checking = snapshots.check(partition, transfer, offset, request.body().clone());
+        let done = checking.await?;
+        Ok(Response::json(200, &UploadDocument { done }))
+    }
+
+    /// `POST /v1/verify/{partition}`.
+    pub(super) async fn verify(&self, request: &Request, partition: PartitionId) -> RouteResult {
+        let (snapshots, transfer) = self.snapshots(request, partition)?;
+        let comparison = snapshots.compare(partition, transfer).await?;
+        Ok(Response::json(200, &VerifyDocument { comparison }))
+    }
+
+    /// `GET`, `POST` and `PUT /v1/backup/partitions/{partition}`.
+    pub(super) async fn snapshot(&self, request: &Request, partition: PartitionId) -> RouteResult {
+        let (snapshots, transfer) = self.snapshots(request, partition)?;
         let offset = params::number(request, "offset", 0, &(0..=u64::MAX))?;
         Ok(match request.method() {
             Method::Post => {

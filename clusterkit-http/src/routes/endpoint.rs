@@ -54,6 +54,8 @@ pub(super) enum Endpoint {
     Manifest,
     AllData,
     Snapshot(PartitionId),
+    CheckSnapshot(PartitionId),
+    Verify(PartitionId),
     Authority,
     RotateAuthority,
     Tokens,
@@ -107,6 +109,15 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
 
 const READ: &[Method] = &[Method::Get, Method::Head];
 
+type OfPartition = fn(PartitionId) -> Endpoint;
+
+/// The paths that end with the number of a partition.
+const OF_PARTITION: [(&str, OfPartition); 3] = [
+    ("/v1/backup/partitions/", Endpoint::Snapshot),
+    ("/v1/backup/checks/", Endpoint::CheckSnapshot),
+    ("/v1/verify/", Endpoint::Verify),
+];
+
 impl Endpoint {
     /// Returns whether an operator can open the endpoint to plaintext callers: health, metrics, and what clients of the
     /// Go releases read.
@@ -153,12 +164,15 @@ impl Endpoint {
         {
             return Ok(Some(Self::Operation(decode("id", id)?)));
         }
-        if let Some(number) = path.strip_prefix("/v1/backup/partitions/")
-            && !number.is_empty()
-        {
-            let parsed = number.trim_end_matches('/').parse();
-            let parsed = parsed.map_err(|_| Problem::invalid("partition", number, "a number"))?;
-            return Ok(Some(Self::Snapshot(PartitionId(parsed))));
+        for (prefix, endpoint) in OF_PARTITION {
+            if let Some(number) = path.strip_prefix(prefix)
+                && !number.is_empty()
+            {
+                let parsed = number.trim_end_matches('/').parse();
+                let parsed =
+                    parsed.map_err(|_| Problem::invalid("partition", number, "a number"))?;
+                return Ok(Some(endpoint(PartitionId(parsed))));
+            }
         }
         if let Some(name) = path.strip_prefix("/v1/tokens/")
             && !name.is_empty()
@@ -214,6 +228,8 @@ impl Endpoint {
             Self::Pause(_) => "/v1/pauses/WORK",
             Self::Data(_) => "/v1/data/KEY",
             Self::Snapshot(_) => "/v1/backup/partitions/NUMBER",
+            Self::CheckSnapshot(_) => "/v1/backup/checks/NUMBER",
+            Self::Verify(_) => "/v1/verify/NUMBER",
             Self::Token(_) => "/v1/tokens/NAME",
             Self::Ui(_) => "/ui",
             #[cfg(feature = "grpc")]
@@ -265,6 +281,8 @@ impl Endpoint {
             | Self::Recovery
             | Self::Rebalance
             | Self::RotateAuthority
+            | Self::CheckSnapshot(_)
+            | Self::Verify(_)
             | Self::Death
             | Self::Peer(_) => &[Method::Post],
             #[cfg(feature = "grpc")]
@@ -298,6 +316,8 @@ impl Endpoint {
             Self::Operations => &["limit"],
             Self::DataList => &["after", "limit", "prefix"],
             Self::Data(_) => &["consistent"],
+            Self::CheckSnapshot(_) => &["offset", "transfer"],
+            Self::Verify(_) => &["transfer"],
             Self::Snapshot(_) if matches!(method, Method::Put) => &["offset", "run", "transfer"],
             Self::Snapshot(_) if !self.only_reads(method) => &["offset", "transfer"],
             Self::Topology

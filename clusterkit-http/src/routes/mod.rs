@@ -304,6 +304,8 @@ impl ClusterApi {
             Endpoint::Manifest => self.manifest().await,
             Endpoint::AllData => self.all_data().await,
             Endpoint::Snapshot(partition) => self.snapshot(request, partition).await,
+            Endpoint::CheckSnapshot(partition) => self.check_snapshot(request, partition).await,
+            Endpoint::Verify(partition) => self.verify(request, partition).await,
             Endpoint::Authority => self.authority(),
             Endpoint::RotateAuthority => self.rotate_authority(request).await,
             Endpoint::Tokens => self.tokens(request).await,

@@ -22,10 +22,11 @@ use crate::api::v1::{
     PlansDocument, RebalanceDocument, RecoveryDocument, RecoveryRequest, RotationDocument,
     RotationRequest, SettledDocument, StatusDocument, TokenMade, TokenRequest, TokensDocument,
 };
+use crate::api::verify::VerifyDocument;
 use crate::api::{Problem, TopologyDocument};
 
 /// The paths with a value in them. [`FIXED`] has the others.
-const WITH_VALUE: [&str; 10] = [
+const WITH_VALUE: [&str; 12] = [
     "/v1/nodes/{id}",
     "/v1/nodes/{id}/drain",
     "/v1/nodes/{id}/remove",
@@ -35,6 +36,8 @@ const WITH_VALUE: [&str; 10] = [
     "/v1/pauses/{work}",
     "/v1/data/{key}",
     "/v1/backup/partitions/{partition}",
+    "/v1/backup/checks/{partition}",
+    "/v1/verify/{partition}",
     "/v1/tokens/{name}",
 ];
 
@@ -313,6 +316,14 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
             "Whether a partition is empty",
             schema::<PartitionContentDocument>(s),
         ),
+        Endpoint::CheckSnapshot(_) => (
+            "Check that the store can read a snapshot",
+            schema::<UploadDocument>(s),
+        ),
+        Endpoint::Verify(_) => (
+            "Compare the replicas of a partition",
+            schema::<VerifyDocument>(s),
+        ),
         Endpoint::Authority => ("The cluster's CA certificates", Value::Null),
         Endpoint::RotateAuthority => ("Rotate the cluster's CA", schema::<RotationDocument>(s)),
         Endpoint::Tokens if posts => ("Create a token", schema::<TokenMade>(s)),
@@ -350,6 +361,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Tokens if posts => Some((JSON, body::<TokenRequest>())),
         Endpoint::Data(_) if sends => Some((BYTES, json!({ "maxLength": DATA_VALUE_MAX_BYTES }))),
         Endpoint::Snapshot(_) if method == Method::Put => Some((BYTES, json!({}))),
+        Endpoint::CheckSnapshot(_) => Some((BYTES, json!({}))),
         _ => None,
     };
     let response = match endpoint {

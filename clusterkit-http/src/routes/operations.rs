@@ -5,6 +5,7 @@ use std::sync::Arc;
 use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::pause::Work;
+use clusterkit_core::state::ClusterState;
 
 use super::legacy::NO_EPOCH;
 use super::{ClusterApi, RouteResult, params};
@@ -58,7 +59,10 @@ impl ClusterApi {
     pub(super) async fn may_stop(&self, request: &Request) -> RouteResult {
         let given = request.query().text("nodes").unwrap_or_default();
         let nodes: Result<Vec<NodeId>, _> = input::list(&given).map(NodeId::new).collect();
-        let nodes: Vec<NodeId> = nodes?.into_iter().map(|id| self.member_id(id)).collect();
+        let mut nodes: Vec<NodeId> = nodes?.into_iter().map(|id| self.member_id(id)).collect();
+        if let Ok(formed) = self.formed() {
+            add_ids_with_commas(&mut nodes, &given, &formed.view.state);
+        }
         if nodes.is_empty() {
             return Err(Problem::invalid(
                 "nodes",
@@ -116,4 +120,16 @@ impl ClusterApi {
 fn not_running(id: &str) -> Problem {
     let message = format!("no operation `{id}` is running");
     Problem::new(ProblemCode::UnknownOperation, message)
+}
+
+/// Adds the members whose ids contain commas and occur in `list`, in place of their parts. A part stays if it names a
+/// member too: stopping more nodes is the safe reading.
+fn add_ids_with_commas(nodes: &mut Vec<NodeId>, list: &str, state: &ClusterState) {
+    let list = format!(",{list},");
+    let ids = state.nodes().map(|node| &node.id);
+    for id in ids.filter(|id| id.as_str().contains(',') && list.contains(&format!(",{id},"))) {
+        let is_part = |node: &NodeId| input::list(id.as_str()).any(|part| *node == part);
+        nodes.retain(|node| !is_part(node) || state.node_by_id(node.as_str()).is_some());
+        nodes.push(id.clone());
+    }
 }

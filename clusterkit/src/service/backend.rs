@@ -45,6 +45,8 @@ use crate::member::local::Phase;
 use crate::member::peer_handler::Peers;
 use crate::security::ca::Overlap;
 
+const RESTORING: &str = "a restore is unfinished: replicated partitions serve no requests";
+
 /// This node, as the endpoints see it.
 #[derive(Debug)]
 pub(crate) struct NodeBackend {
@@ -186,7 +188,10 @@ impl Backend for NodeBackend {
     }
 
     fn unready_because(&self) -> Option<String> {
-        self.inner.unready()
+        // Not part of `is_ready`: an application may wait for that before it continues the restore.
+        self.inner.unready().or_else(|| {
+            RestoreMarker::of(&self.inner.view().state).map(|_| String::from(RESTORING))
+        })
     }
 
     fn unhealthy_because(&self) -> Option<String> {
@@ -219,7 +224,7 @@ impl Backend for NodeBackend {
         }
         if RestoreMarker::of(&view.state).is_some() && status.verdict != Verdict::Unavailable {
             status.verdict = Verdict::Degraded;
-            status.text = "a restore is unfinished: replicated partitions serve no requests".into();
+            status.text = RESTORING.into();
             status.next = Some("if `clusterkit restore` has ended, run it again".into());
         }
         let outage = external.and_then(ExternalLog::outage);
@@ -233,6 +238,14 @@ impl Backend for NodeBackend {
                 true => String::from("run `clusterkit recover --connect` with all running nodes"),
                 false => format!("repair {name}: the nodes then continue by themselves"),
             });
+        }
+        if self.inner.is_starved() {
+            let starved = format!(
+                "{} is starved of CPU: reserve cores for it, or raise its CPU limit",
+                self.inner.local.spec.id
+            );
+            let next = status.next.map(|next| format!("{starved}; {next}"));
+            status.next = next.or(Some(starved));
         }
         StatusDocument::new(status, &votes, view).on_control_plane(name, outage)
     }
@@ -295,6 +308,11 @@ impl Backend for NodeBackend {
                 "Times at which this node has become the leader",
                 self.inner.measured.leaderships.load(Ordering::Relaxed),
             ),
+            Figure {
+                name: "starved",
+                help: "Whether the threads of this node have recently been scheduled much too late",
+                value: FigureValue::Gauge(self.inner.is_starved().into()),
+            },
             Figure {
                 name: "authority_copies",
                 help: "Whether this node holds the cluster's CA key",

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use clusterkit_client::BackupClient;
+use clusterkit_client::verify::Comparison;
+use clusterkit_client::{BackupClient, BackupError};
 use clusterkit_http::client::{ClientLimits, HttpClient};
 
 use crate::admin::Admin;
@@ -35,5 +36,18 @@ impl Admin<'_> {
             Some(operator) => client.by(operator),
             None => client,
         }
+    }
+
+    /// Compares the replicas of each partition of `clusterkit-replica`: see [`BackupClient::verify_replicas`], which can
+    /// also report its progress.
+    ///
+    /// # Errors
+    /// As that function.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    #[doc(alias("scrub", "checksum"))]
+    pub async fn verify(self) -> Result<Vec<Comparison>, BackupError> {
+        self.backups().verify_replicas().await
     }
 }

@@ -160,7 +160,7 @@ const REQUESTS: [(Method, &str, &str, &str); 48] = [
 
 /// The others: they do not return JSON, or need replicated partitions, a secured cluster or one without a quorum. Other
 /// tests use them.
-const NOT_TRIED: [(&str, &str); 13] = [
+const NOT_TRIED: [(&str, &str); 15] = [
     ("get", "/metrics"),
     ("post", "/join"),
     ("get", "/v1/watch"),
@@ -170,6 +170,8 @@ const NOT_TRIED: [(&str, &str); 13] = [
     ("get", "/v1/backup/partitions/{partition}"),
     ("post", "/v1/backup/partitions/{partition}"),
     ("put", "/v1/backup/partitions/{partition}"),
+    ("post", "/v1/backup/checks/{partition}"),
+    ("post", "/v1/verify/{partition}"),
     ("post", "/v1/recovery"),
     ("post", "/v1/authority/rotate"),
     ("post", "/v1/tokens"),
