@@ -14,6 +14,7 @@ use std::time::Duration;
 use clusterkit_core::id::{PartitionId, RaftId};
 use clusterkit_core::topology::Topology;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
+use clusterkit_http::headers::OWNER;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
@@ -116,11 +117,12 @@ impl<'a> Call<'a> {
 
     /// Sends the call as an HTTP request, and returns the first response with a 2xx status.
     ///
-    /// It is retried after the statuses 421, 429 and 503, and after other server errors if it is
-    /// [idempotent](Self::idempotent). Each attempt also has the timeout of `request`.
+    /// It is retried after status 421, and after 429 and 503 if they are [known to be a node's](HttpError::is_retryable).
+    /// An [idempotent](Self::idempotent) call is retried after any 429 or server error. Each attempt also has the timeout
+    /// of `request`, and follows one redirect of an `OwnerLayer` to the owner.
     ///
     /// # Errors
-    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404 or a redirect, and when the
+    /// As [`Self::send`]. [`CallError::Refused`] for all other statuses, such as 404 or another redirect, and when the
     /// node does not announce the [`service`](Self::service).
     ///
     /// # Cancel safety
@@ -141,7 +143,13 @@ impl<'a> Call<'a> {
                 })?,
             };
             let response = http.send(address, request.clone()).await?;
-            response.require_success(address)
+            match response.header(OWNER).filter(|_| response.status() == 307) {
+                Some(owner) => http
+                    .send(owner, request.clone())
+                    .await?
+                    .require_success(owner),
+                None => response.require_success(address),
+            }
         })
         .await
     }

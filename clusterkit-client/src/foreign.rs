@@ -2,13 +2,52 @@
 
 #[cfg(feature = "reqwest")]
 mod of_reqwest {
-    use crate::{CallFailure, CallOutcome};
+    use clusterkit_http::headers::{NO_EFFECT, UNSEEN};
+    use reqwest::{Error, RequestBuilder, Response};
 
-    /// Use [`reqwest::Response::error_for_status`]: otherwise a response with an error status is a success.
-    impl CallFailure for reqwest::Error {
+    use crate::{Call, CallError, CallFailure, CallOutcome, Target};
+
+    impl Call<'_> {
+        /// Sends the call with reqwest, and returns the first response with a status below 400. `request` builds the
+        /// request of each attempt. It is retried as by [`Self::send_http`].
+        ///
+        /// # Errors
+        /// As [`Self::send`].
+        ///
+        /// # Cancel safety
+        /// As [`Self::send`].
+        pub async fn send_reqwest(
+            self,
+            mut request: impl FnMut(Target) -> RequestBuilder,
+        ) -> Result<Response, CallError<Error>> {
+            self.send(|target| {
+                let sending = request(target).send();
+                async { error_for_status(sending.await?) }
+            })
+            .await
+        }
+    }
+
+    /// Keeps whether the response is known to be a node's. An error has no headers, but the fragment of its URL is free.
+    fn error_for_status(response: Response) -> Result<Response, Error> {
+        let has = |name: &&str| response.headers().get(*name).is_some_and(|it| it == "1");
+        let is_ours = [NO_EFFECT, UNSEEN].iter().any(has);
+        response.error_for_status().map_err(|mut error| {
+            if let Some(url) = error.url_mut().filter(|_| is_ours) {
+                url.set_fragment(Some(NO_EFFECT));
+            }
+            error
+        })
+    }
+
+    /// Prefer [`Call::send_reqwest`]. With [`Call::send`], a response with an error status is a success unless you call
+    /// [`Response::error_for_status`], after which 429 and 503 cannot be told from a proxy's, and are unknown outcomes.
+    impl CallFailure for Error {
         fn outcome(&self) -> CallOutcome {
-            match self.status() {
-                Some(status) => CallOutcome::of_status(status.as_u16()),
+            let is_ours = self.url().and_then(|it| it.fragment()) == Some(NO_EFFECT);
+            match self.status().map(|it| it.as_u16()) {
+                Some(429 | 503) if is_ours => CallOutcome::Unavailable,
+                Some(status) => CallOutcome::of_status(status),
                 None if self.is_builder() || self.is_redirect() => CallOutcome::Fatal,
                 None if self.is_connect() => CallOutcome::Unavailable,
                 None => CallOutcome::Unknown,
@@ -26,7 +65,7 @@ mod of_tonic {
     use std::error::Error;
 
     use clusterkit_core::id::Epoch;
-    use clusterkit_http::headers::{EPOCH, UNSEEN};
+    use clusterkit_http::headers::{EPOCH, NO_EFFECT, UNSEEN};
     use tonic::{Code, ConnectError, Status, TimeoutExpired};
 
     use crate::{CallFailure, CallOutcome};
@@ -41,16 +80,16 @@ mod of_tonic {
                     epoch: epoch.filter(|epoch| *epoch > 0).map(Epoch),
                 };
             }
+            let is_ours =
+                metadata.contains_key(EPOCH) || metadata.get(NO_EFFECT).is_some_and(|it| it == "1");
             match self.code() {
-                // The connection broke, perhaps after the request was sent.
-                Code::Unavailable
-                    if self.source().is_some() && !is_caused_by::<ConnectError>(self) =>
-                {
-                    CallOutcome::Unknown
+                Code::Unavailable if is_ours || is_caused_by::<ConnectError>(self) => {
+                    CallOutcome::Unavailable
                 }
-                Code::Unavailable => CallOutcome::Unavailable,
+                // Otherwise, `Unavailable` may be a broken connection, or a proxy that has delivered the request.
                 // `ResourceExhausted` can also mean that the response was too large for the client.
-                Code::ResourceExhausted
+                Code::Unavailable
+                | Code::ResourceExhausted
                 | Code::Cancelled
                 | Code::Unknown
                 | Code::DeadlineExceeded

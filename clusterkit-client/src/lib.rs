@@ -62,6 +62,7 @@ pub use clusterkit_core::node::{Drain, Node, NodeSpec, NodeStatus};
 pub use clusterkit_core::security::{Grant, Permission};
 pub use clusterkit_core::time::UnixMillis;
 pub use clusterkit_core::topology::{Location, LookupError, Topology};
+pub use clusterkit_http::api::verify;
 pub use clusterkit_http::client as http;
 pub use clusterkit_http::net;
 pub use clusterkit_tls::{Token, TokenError};
@@ -74,3 +75,5 @@ pub use routing::{Candidate, DefaultRouting, ReadFrom, RouteRequest, RoutingPoli
 pub use simple::SimpleClient;
 pub use source::{SourceError, TopologyFeed, TopologySource};
 pub use target::{Target, TargetRole};
+#[doc(hidden)]
+pub use tasks::without_threads;

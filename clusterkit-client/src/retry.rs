@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
 use clusterkit_core::id::Epoch;
+use clusterkit_http::api::ProblemCode;
 use clusterkit_http::client::HttpError;
 
 /// Outcome of an attempt that returned no result.
@@ -28,13 +29,12 @@ pub enum CallOutcome {
 }
 
 impl CallOutcome {
-    /// Returns the outcome of an attempt that got the HTTP error `status`.
+    /// Returns the outcome of an attempt that got the HTTP error `status`, from the server or a proxy.
     pub(crate) const fn of_status(status: u16) -> Self {
         match status {
             421 => Self::Moved { epoch: None },
-            429 | 503 => Self::Unavailable,
-            // Other server errors, such as a crashed handler, can occur after the request was executed.
-            500.. => Self::Unknown,
+            // A crashed handler, or a proxy that has lost its connection, responds after the request was executed.
+            429 | 500.. => Self::Unknown,
             _ => Self::Fatal,
         }
     }
@@ -84,18 +84,27 @@ pub trait CallFailure: std::error::Error + Send + Sync + 'static {
 
 impl CallFailure for HttpError {
     fn outcome(&self) -> CallOutcome {
+        let is_stale_route = || {
+            self.problem()
+                .is_some_and(|it| it.code == ProblemCode::StaleRoute)
+        };
         match self {
             Self::Unreachable { .. } => CallOutcome::Unavailable,
             Self::Timeout { .. }
             | Self::Interrupted { .. }
             | Self::Protocol { .. }
             | Self::BodyTooLarge { .. } => CallOutcome::Unknown,
-            Self::Status { status: 421, .. } => CallOutcome::Moved {
-                epoch: self
-                    .problem()
-                    .map(|problem| problem.epoch)
-                    .filter(|epoch| *epoch != Epoch::default()),
-            },
+            Self::Status { status, .. }
+                if *status == 421 || (*status == 307 && is_stale_route()) =>
+            {
+                CallOutcome::Moved {
+                    epoch: self
+                        .problem()
+                        .map(|problem| problem.epoch)
+                        .filter(|epoch| *epoch != Epoch::default()),
+                }
+            }
+            Self::Status { .. } if self.is_retryable() => CallOutcome::Unavailable,
             Self::Status { status, .. } => CallOutcome::of_status(*status),
             _ => CallOutcome::Fatal,
         }

@@ -27,5 +27,18 @@ impl Follower {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> std::io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    match INLINE.try_with(|()| ()) {
+        Ok(()) => work(),
+        Err(_) => tokio::task::spawn_blocking(work).await?,
+    }
+}
+
+tokio::task_local! {
+    static INLINE: ();
+}
+
+/// Runs `work`, whose access to files then blocks the calling task. A simulation has no other threads.
+#[doc(hidden)]
+pub async fn without_threads<T>(work: impl Future<Output = T>) -> T {
+    INLINE.scope((), work).await
 }

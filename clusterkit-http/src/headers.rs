@@ -21,9 +21,12 @@ pub const OPERATOR: &str = "x-clusterkit-operator";
 pub const NODE: &str = "x-clusterkit-node";
 /// The id of the node that forwarded a client's request.
 pub const FORWARDED: &str = "x-clusterkit-forwarded";
-/// The address of the owner of the key, on responses with status 421.
+/// The address of the owner of the key, on responses with status 421, and on redirects to it.
 pub const OWNER: &str = "x-clusterkit-owner";
 /// Marks the response to a request that no application handler has seen.
 pub const UNSEEN: &str = "x-clusterkit-unseen";
+/// On responses with status 429 or 503: `1` if the request had no effect. These statuses alone do not show that, because
+/// a proxy can send them after it has delivered the request. A forwarding node sets `0` on one that lacks the header.
+pub const NO_EFFECT: &str = "x-clusterkit-no-effect";
 /// The prefix of headers that carry the trailers of a response from one node to another.
 pub const TRAILER_PREFIX: &str = "x-clusterkit-trailer-";

@@ -287,7 +287,11 @@ async fn statuses_have_the_expected_outcomes() {
     for case in list(&cases["http_statuses"]) {
         let (status, body) = (&case["status"], case["body"].as_str().unwrap_or_default());
         let length = body.len();
-        let response = format!("HTTP/1.1 {status} \r\ncontent-length: {length}\r\n\r\n{body}");
+        let headers = case["headers"].as_object().into_iter().flatten();
+        let headers = headers.map(|(name, value)| format!("{name}: {}\r\n", text(value)));
+        let headers = headers.collect::<Vec<_>>().concat();
+        let response =
+            format!("HTTP/1.1 {status} \r\n{headers}content-length: {length}\r\n\r\n{body}");
         let (address, _server) = respond_once(response).await;
         let (http, request) = (HttpClient::default(), HttpRequest::get("/").within(NEVER));
         let response = soon(http.send(&address, request)).await.unwrap();

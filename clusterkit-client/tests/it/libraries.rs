@@ -15,7 +15,7 @@ const MOVED: CallOutcome = CallOutcome::Moved { epoch: None };
 async fn errors_of_reqwest_have_an_outcome() {
     let by_status = [
         (421, MOVED),
-        (503, CallOutcome::Unavailable),
+        (503, CallOutcome::Unknown),
         (500, CallOutcome::Unknown),
         (404, CallOutcome::Fatal),
     ];
@@ -41,7 +41,7 @@ async fn errors_of_reqwest_have_an_outcome() {
 #[test]
 fn errors_of_tonic_have_an_outcome() {
     let by_code = [
-        (Code::Unavailable, CallOutcome::Unavailable),
+        (Code::Unavailable, CallOutcome::Unknown),
         (Code::ResourceExhausted, CallOutcome::Unknown),
         (Code::DeadlineExceeded, CallOutcome::Unknown),
         (Code::Internal, CallOutcome::Unknown),
@@ -66,10 +66,17 @@ fn errors_of_tonic_have_an_outcome() {
 async fn a_simple_client_asks_the_nodes_in_turn() {
     let client = SimpleClient::new(["a:1", "b:2", "c:3"]).unwrap();
     let asked = Mutex::new(String::new());
+    let from_node = |code| {
+        let mut status = Status::new(code, "");
+        status
+            .metadata_mut()
+            .insert("x-clusterkit-epoch", 12.into());
+        status
+    };
     let ask = async |outcome: Option<Code>| {
         let answer = client.send(|address| {
             asked.lock().unwrap().push_str(&address[..1]);
-            std::future::ready(outcome.map_or(Ok(()), |code| Err(Status::new(code, ""))))
+            std::future::ready(outcome.map_or(Ok(()), |code| Err(from_node(code))))
         });
         let _ = answer.await;
         std::mem::take(&mut *asked.lock().unwrap())

@@ -81,6 +81,8 @@ pub enum ProblemCode {
     PeerMalformed,
     /// 503: a peer is starting or stopping.
     PeerUnavailable,
+    /// 415: a gRPC method does not support the content type or the compression.
+    UnsupportedMediaType,
     /// A code that this build does not know.
     #[serde(other)]
     Unrecognized,
@@ -108,6 +110,7 @@ impl ProblemCode {
             Self::CursorExpired => 410,
             Self::PreconditionFailed => 412,
             Self::BodyTooLarge => 413,
+            Self::UnsupportedMediaType => 415,
             Self::StaleRoute => 421,
             Self::AddressUnverified => 422,
             Self::TooMany => 429,
@@ -146,6 +149,7 @@ impl ProblemCode {
             Self::CursorExpired => "cursor_expired",
             Self::PreconditionFailed => "precondition_failed",
             Self::BodyTooLarge => "body_too_large",
+            Self::UnsupportedMediaType => "unsupported_media_type",
             Self::StaleRoute => "stale_route",
             Self::AddressUnverified => "address_unverified",
             Self::TooMany => "too_many",

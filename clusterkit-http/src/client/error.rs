@@ -68,7 +68,8 @@ pub enum HttpError {
         address: String,
         /// The HTTP status.
         status: u16,
-        /// The error document in the response.
+        /// The error document in the response. One is made up from the body of a response with
+        /// [`NO_EFFECT`](crate::headers::NO_EFFECT).
         problem: Option<Box<Problem>>,
     },
 }
@@ -101,24 +102,38 @@ impl HttpError {
         }
     }
 
-    /// Returns whether the server may have acted although no response arrived.
+    /// Returns whether the server may have acted although no response arrived, or only one that may be a proxy's.
     #[must_use]
     pub const fn is_outcome_unknown(&self) -> bool {
-        matches!(self, Self::Timeout { .. } | Self::Interrupted { .. })
+        match self {
+            Self::Timeout { .. }
+            | Self::Interrupted { .. }
+            | Self::Status {
+                status: 502 | 504,
+                problem: None,
+                ..
+            } => true,
+            Self::Status {
+                status: 429 | 503, ..
+            } => !self.is_retryable(),
+            _ => false,
+        }
     }
 
     /// Returns whether it is safe to send the same request again, later or to another address. This is so if the
-    /// request never reached the server, or if the server rejected it only temporarily.
+    /// request never reached the server, or if the server rejected it only temporarily. A proxy can respond with 429 or
+    /// 503 after it has delivered the request, so these statuses need an error document with one of their codes.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable { .. }
-                | Self::Status {
-                    status: 421 | 429 | 503,
-                    ..
-                }
-        )
+        match self {
+            Self::Unreachable { .. } | Self::Status { status: 421, .. } => true,
+            Self::Status {
+                status: 429 | 503,
+                problem: Some(problem),
+                ..
+            } => matches!(problem.code.status(), 429 | 503),
+            _ => false,
+        }
     }
 
     /// Returns the error document of the server, if there is one.

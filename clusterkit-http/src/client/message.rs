@@ -12,7 +12,8 @@ use serde::de::DeserializeOwned;
 use super::HttpError;
 use super::connection::Message;
 use crate::Method;
-use crate::api::Problem;
+use crate::api::{Problem, ProblemCode};
+use crate::headers::{NO_EFFECT, UNSEEN};
 use crate::net::Expect;
 use crate::trace;
 
@@ -20,6 +21,8 @@ use crate::trace;
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// The largest body that is decoded as a [`Problem`].
 const PROBLEM_MAX_BYTES: usize = 64 << 10;
+/// How much of any other body becomes the message of a [`Problem`].
+const MESSAGE_MAX_BYTES: usize = 300;
 
 /// A request for [`super::HttpClient`].
 #[derive(Clone, Debug)]
@@ -239,7 +242,32 @@ impl HttpResponse {
         Err(HttpError::Status {
             address: address.to_owned(),
             status: self.status,
-            problem: self.problem().map(Box::new),
+            problem: self.refusal().or_else(|| self.problem()).map(Box::new),
+        })
+    }
+
+    /// Returns why the request had no effect, if the status is 429 or 503 and is known to be a node's. Earlier releases
+    /// show that only by their error document.
+    pub(crate) fn refusal(&self) -> Option<Problem> {
+        let code = match self.status {
+            429 => ProblemCode::TooMany,
+            503 => ProblemCode::NotReady,
+            _ => return None,
+        };
+        let document = self
+            .problem()
+            .filter(|it| matches!(it.code.status(), 429 | 503));
+        let is_marked = [NO_EFFECT, UNSEEN]
+            .iter()
+            .any(|it| self.header(it) == Some("1"));
+        document.or_else(|| {
+            let text =
+                String::from_utf8_lossy(&self.body[..self.body.len().min(MESSAGE_MAX_BYTES)]);
+            let message = match text.trim() {
+                "" => "the request had no effect",
+                text => text,
+            };
+            is_marked.then(|| Problem::new(code, message))
         })
     }
 }

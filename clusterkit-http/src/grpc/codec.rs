@@ -40,7 +40,8 @@ pub(crate) fn decode<M: Message + Default>(mut body: Bytes) -> Result<M, Problem
         return Err(malformed("the body has no gRPC message"));
     };
     if flag != 0 {
-        return Err(malformed("compressed gRPC messages are not supported"));
+        let message = "compressed gRPC messages are not supported";
+        return Err(Problem::new(ProblemCode::UnsupportedMediaType, message));
     }
     if length as usize != body.len() {
         let limit = format!("{}, the size of the only message", body.len());

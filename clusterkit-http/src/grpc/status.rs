@@ -27,6 +27,9 @@ pub(super) fn trailers(problem: &Problem) -> HeaderMap {
     let name = HeaderValue::from_static(problem.code.as_str());
     trailers.insert(headers::CODE, name);
     trailers.insert(headers::EPOCH, problem.epoch.value().into());
+    if problem.code == ProblemCode::UnsupportedMediaType {
+        trailers.insert("grpc-accept-encoding", HeaderValue::from_static("identity"));
+    }
     trailers
 }
 
@@ -38,7 +41,7 @@ const fn code(problem: ProblemCode) -> Code {
         403 => Code::PermissionDenied,
         404 if matches!(problem, ProblemCode::NotFound) => Code::Unimplemented,
         404 => Code::NotFound,
-        405 => Code::Unimplemented,
+        405 | 415 => Code::Unimplemented,
         408 => Code::DeadlineExceeded,
         409 | 410 | 412 | 422 => Code::FailedPrecondition,
         413 | 429 => Code::ResourceExhausted,

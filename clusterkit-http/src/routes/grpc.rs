@@ -35,7 +35,11 @@ impl ClusterApi {
         let content_type = request.header("content-type");
         if !codec::is_supported(content_type) {
             let given = content_type.unwrap_or_default();
-            return Err(Problem::invalid("content-type", given, codec::CONTENT_TYPE));
+            let invalid = Problem::invalid("content-type", given, codec::CONTENT_TYPE);
+            return Err(Problem::new(
+                ProblemCode::UnsupportedMediaType,
+                invalid.message,
+            ));
         }
         match rpc {
             Rpc::GetTopology => self.rpc_get_topology(decode(request)?),

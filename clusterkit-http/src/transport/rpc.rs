@@ -98,8 +98,8 @@ pub(super) fn refusal(peer: PeerAddress, response: &HttpResponse) -> TransportEr
     let Some(problem) = response.problem() else {
         let detail = format!("status {}", response.status());
         return match response.status() {
-            // The server had too many connections and did not read the request.
-            503 => TransportError::Unreachable {
+            // The server had too many connections and did not read the request. Any other 503 may be a proxy's.
+            503 if response.refusal().is_some() => TransportError::Unreachable {
                 peer,
                 source: detail.into(),
             },

@@ -270,6 +270,28 @@ async fn custom_data_is_written_conditionally_and_within_its_limits() {
 }
 
 #[tokio::test]
+async fn compression_and_other_content_types_are_refused_as_the_protocol_requires() {
+    let served = Cluster::default().serve().await;
+    let send = async |kind: &str| {
+        let request =
+            HttpRequest::post("/clusterkit.v1.Cluster/GetStatus").header("content-type", kind);
+        let compressed = request
+            .header("grpc-encoding", "gzip")
+            .body(&b"\x01\0\0\0\0"[..]);
+        HttpClient::default()
+            .send(&served.address, compressed)
+            .await
+            .unwrap()
+    };
+    let refused = send("application/grpc").await;
+    let fields = ["grpc-status", "grpc-accept-encoding"].map(|it| refused.header(it));
+    assert_eq!(fields, [Some("12"), Some("identity")]);
+    for kind in ["application/json", "application/grpc-web"] {
+        assert_eq!(send(kind).await.status(), 415, "{kind}");
+    }
+}
+
+#[tokio::test]
 async fn health_follows_the_readiness_of_the_node() {
     let served = Cluster::default().serve().await;
     let grpc = served.grpc().await;
@@ -343,6 +365,8 @@ async fn with_grpc_off_only_the_service_peer_is_the_nodes() {
     let reflection = grpc.exchange::<()>(REFLECTION[0], stream::pending::<()>());
     let unserved = next(&mut reflection.await.unwrap()).await.unwrap_err();
     assert!(unserved.message().contains("503"), "{unserved}");
+    let off = grpc.call::<()>("GetTopology", ()).await.unwrap_err();
+    assert_eq!(off.code(), Code::Unimplemented);
 
     let (reporter, health) = tonic_health::server::health_reporter();
     let serving = tonic_health::ServingStatus::Serving;
