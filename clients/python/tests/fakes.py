@@ -2,8 +2,10 @@
 
 import json
 import queue
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -76,6 +78,41 @@ def hang(context):
         ended.wait()
 
 
+class Relay:
+    """Relays TCP to `target`. After `silence`, open connections carry nothing, and report to `closed`."""
+
+    def __init__(self, target):
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self.closed, self._sockets, self._silent = queue.SimpleQueue(), [], set()
+        threading.Thread(target=self._accept, args=(target,), daemon=True).start()
+
+    def silence(self):
+        self._silent = set(self._sockets)
+
+    def close(self):
+        for it in (self._listener, *self._sockets):
+            with suppress(OSError):
+                it.shutdown(socket.SHUT_RDWR)
+            it.close()
+
+    def _accept(self, target):
+        with suppress(OSError):
+            while True:
+                ends = self._listener.accept()[0], socket.create_connection(target.split(":"))
+                self._sockets.extend(ends)
+                for direction in (ends, ends[::-1]):
+                    threading.Thread(target=self._copy, args=direction, daemon=True).start()
+
+    def _copy(self, source, sink):
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                if source not in self._silent:
+                    sink.sendall(data)
+        if source in self._silent:
+            self.closed.put(None)
+
+
 class FakeService(ThreadingHTTPServer):
     """Records requests, and responds by calling `respond` with the handler."""
 
@@ -103,8 +140,10 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.requests.append((self.client_address, self.path, self.headers, body))
         self.server.respond(self)
 
-    def reply(self, status, body, missing=0):
+    def reply(self, status, body, missing=0, headers=()):
         self.send_response(status)
+        for name, value in headers:
+            self.send_header(name, value)
         self.send_header("Content-Length", str(len(body) + missing))
         self.end_headers()
         self.wfile.write(body)

@@ -1,19 +1,22 @@
 """Tests of connecting, watching, calling and closing, against scripted servers on real sockets."""
 
+import os
 import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import grpc
 import pytest
-from fakes import CASES, LIMIT, connect, hang, topology
+from fakes import CASES, LIMIT, FakeService, Relay, connect, hang, topology
 
 import clusterkit
-from clusterkit import AttemptError, Client, Outcome, ReadFrom, _call, _limits, classify
+from clusterkit import AttemptError, Client, Outcome, ReadFrom, _call, _follower, _limits, classify
 from clusterkit._settings import parse_seeds, parse_token
 from clusterkit.v1 import clusterkit_pb2 as pb
 
 KEY = CASES["key"]
+NO_EFFECT = ("X-ClusterKit-No-Effect", "1")
 
 
 def delta(base_epoch, epoch, **fields):
@@ -50,6 +53,49 @@ def test_a_failed_connect_names_its_cause(nodes, dead_address):
     with pytest.raises(clusterkit.TopologyError, match="algorithm is 'crc32', must be one of xxh3_64, md5"):
         connect(nodes[0].address, wait_for_seeds=LIMIT)
     assert not our_threads()
+
+
+def test_seeds_without_grpc_are_not_waited_for():
+    server = grpc.server(ThreadPoolExecutor(1))
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    with pytest.raises(clusterkit.ConnectError, match="is CLUSTERKIT_GRPC set"):
+        connect(address, wait_for_seeds=100 * LIMIT)
+    assert server.stop(None).wait(LIMIT)
+
+
+def test_an_inherited_client_raises_and_leaves_the_connections_alone(client, service, monkeypatch):
+    def put():
+        return client.request(KEY, "PUT", "/", body=b"", service="kv")
+
+    put()
+    # `test_cluster` forks for real: these servers would not survive it.
+    with monkeypatch.context() as child:
+        child.setattr(os, "getpid", lambda: -1)
+        for action in (
+            put,
+            lambda: client.locate(KEY),
+            lambda: client.channel(service.address),
+            lambda: client.wait_until(lambda _: True),
+        ):
+            with pytest.raises(clusterkit.ForkedError, match="create it after the fork"):
+                action()
+        client.close()
+    put()
+    first, second = (request[0] for request in service.requests)
+    assert first == second
+
+
+def test_a_channel_leaves_a_connection_that_has_gone_silent(nodes, monkeypatch):
+    monkeypatch.setattr(_follower, "PING_INTERVAL", 1)
+    monkeypatch.setattr(_follower, "PING_TIMEOUT", 1)
+    with closing(Relay(nodes[0].address)) as relay:
+        nodes[0].topology = topology("initial", relay.address)
+        with connect(relay.address):
+            next_watch(nodes)
+            relay.silence()
+            relay.closed.get(timeout=LIMIT)
+            next_watch(nodes)
 
 
 def test_arguments_are_checked_and_no_error_shows_the_token(tmp_path, dead_address):
@@ -193,12 +239,16 @@ def test_a_failed_request_says_whether_it_may_have_had_an_effect(client, service
         return client.request(KEY, "PUT", path, body=b"", service=service)
 
     statuses = iter([503, 421, 404])
-    service.respond = lambda handler: handler.reply(next(statuses), b"\x1bwhy")
+    service.respond = lambda handler: handler.reply(next(statuses), b"\x1bwhy", headers=[NO_EFFECT])
     with pytest.raises(clusterkit.RefusedError, match=r"attempt 3 on a: status 404: '\\x1bwhy'") as raised:
         put()
     assert raised.value.status == 404
 
-    for partial in (lambda _: None, lambda handler: handler.reply(200, b"half", missing=4)):
+    for partial in (
+        lambda _: None,
+        lambda handler: handler.reply(200, b"half", missing=4),
+        lambda handler: handler.reply(503, b"upstream connect error or disconnect/reset before headers"),
+    ):
         service.requests.clear()
         service.respond = lambda handler, partial=partial: (
             partial(handler),
@@ -215,6 +265,27 @@ def test_a_failed_request_says_whether_it_may_have_had_an_effect(client, service
     monkeypatch.setattr(_call, "ATTEMPTS_MAX", 2)
     with pytest.raises(clusterkit.UnservedError, match="cannot connect"):
         put(service="dead")
+
+
+def test_interim_responses_are_skipped(client, service):
+    def respond(handler):
+        handler.wfile.write(b"HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n")
+        handler.reply(200, handler.path.encode())
+
+    service.respond = respond
+    for path in ("/first", "/second"):
+        response = client.request(KEY, "PUT", path, body=b"", service="kv")
+        assert (response.body.decode(), "link" in response.headers) == (path, False)
+
+
+def test_only_a_redirect_to_the_owner_is_followed(client, service):
+    with closing(FakeService()) as owner:
+        service.respond = lambda handler: handler.reply(307, b"", headers=[("x-clusterkit-owner", owner.address)])
+        assert client.request(KEY, "PUT", "/a", body=b"value", service="kv").body == b"fine"
+        service.respond = lambda handler: handler.reply(307, b"", headers=[("location", f"//{owner.address}/a")])
+        with pytest.raises(clusterkit.RefusedError):
+            client.request(KEY, "PUT", "/a", body=b"value", service="kv")
+        assert [(request[1], request[3]) for request in owner.requests] == [("/a", b"value")]
 
 
 def test_a_request_to_a_hanging_service_times_out_and_is_retried(nodes, service):

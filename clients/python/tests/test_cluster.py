@@ -129,6 +129,34 @@ def test_the_example_of_the_readme_runs(cluster):
     assert (partition, json.loads(value), status) == ("1", {"key": "user:1", "value": "Ada"}, "404")
 
 
+def test_the_child_of_a_fork_needs_a_client_of_its_own(cluster):
+    program = """
+import os, sys
+from clusterkit import Client, ForkedError
+
+def connect():
+    return Client(sys.argv[1], token=sys.argv[2], ca_file=sys.argv[3], wait_for_seeds=60, deadline=60)
+
+def put(client):
+    return client.request("a", "PUT", "/kv/set?key=a", body=b"", idempotent=True).status
+
+with connect() as parent:
+    put(parent)
+    if os.fork() == 0:
+        try:
+            put(parent)
+        except ForkedError:
+            parent.close()
+            print("child", put(connect()), flush=True)
+        os._exit(0)
+    os.wait()
+    print("parent", put(parent))
+"""
+    arguments = [cluster.first.address, cluster.credentials["token"], cluster.credentials["ca_file"]]
+    run = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=LIMIT)
+    assert run.stdout.splitlines() == ["child 200", "parent 200"], run.stderr
+
+
 def test_a_grpc_call_has_the_token_and_the_nodes_agree_on_partitions(cluster):
     with connect(cluster.first.address, **cluster.credentials) as client:
         for key in ("", "ä", "{user:1}:cart", *map(str, range(20))):

@@ -95,7 +95,7 @@ def test_a_watch_ends_with_the_expected_routes(case):
 
 def test_statuses_have_the_expected_outcomes(client, nodes):
     for case in CASES["http_statuses"]:
-        error = AttemptError.from_http(case["status"], case.get("body", "").encode())
+        error = AttemptError.from_http(case["status"], case.get("body", "").encode(), case.get("headers"))
         assert (error.outcome.value, error.epoch) == (case["outcome"], case.get("epoch", 0)), case
     for case in CASES["grpc_statuses"]:
 

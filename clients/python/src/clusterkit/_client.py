@@ -1,9 +1,9 @@
 """`Client`: the public interface to the follower, the calls and the HTTP pool."""
 
 import itertools
+import os
 import random
 from collections.abc import Callable, Iterable, Mapping
-from os import PathLike
 from time import monotonic
 from typing import TypeVar
 from urllib.parse import quote, urlencode
@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 import grpc
 
 from ._call import Call
-from ._errors import ClosedError, NoTargetError
+from ._errors import ClosedError, ForkedError, NoTargetError
 from ._follower import Follower
 from ._http import HttpPool, Response
 from ._limits import CircuitBreaker, RetryBudget
@@ -23,14 +23,17 @@ T = TypeVar("T")
 
 
 class Client:
-    """A client of one cluster. Threads may share it. Close it, or use it in a `with` statement."""
+    """A client of one cluster. Threads may share it. Close it, or use it in a `with` statement.
+
+    Processes cannot share it: in the child of a `fork`, `close` does nothing and all else raises `ForkedError`.
+    """
 
     def __init__(
         self,
         seeds: str | Iterable[str],
         *,
         token: str | None = None,
-        ca_file: str | PathLike[str] | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
         deadline: float = 5,
         attempt_timeout: float = 1,
         wait_for_seeds: float = 0,
@@ -59,6 +62,7 @@ class Client:
         check_seconds(0, wait_for_seeds=wait_for_seeds)
         check_seconds(0.001, deadline=deadline, attempt_timeout=attempt_timeout, request_timeout=request_timeout)
         check_seconds(0.01, idle_timeout=idle_timeout, verify_interval=verify_interval)
+        self._pid = os.getpid()
         self._deadline, self._attempt_timeout = deadline, attempt_timeout
         self._authorization: dict[str, str] = {}
         credentials, tls = None, None
@@ -88,16 +92,20 @@ class Client:
 
     def close(self) -> None:
         """Ends the watch and closes all connections. Running calls make no further attempt."""
-        self._follower.close()
-        self._http.close()
+        # In a child, the connections are the parent's, and a lock may be held by a thread that does not exist.
+        if os.getpid() == self._pid:
+            self._follower.close()
+            self._http.close()
 
     @property
     def topology(self) -> Topology:
         """The current snapshot. Lookups that must agree with each other should use one snapshot."""
+        self._check_process()
         return self._follower.topology
 
     def wait_until(self, condition: Callable[[Topology], bool], timeout: float | None = None) -> bool:
         """Waits for a topology that satisfies `condition`. Returns false after `timeout` seconds or `close`."""
+        self._check_process()
         return self._follower.wait_until(condition, timeout)
 
     def locate(self, key: str | bytes) -> Target:
@@ -110,6 +118,7 @@ class Client:
 
     def channel(self, address: str) -> grpc.Channel:
         """Returns the client's gRPC channel to a node or its service, with the CA and the token. Do not close it."""
+        self._check_process()
         return self._follower.channel(address)
 
     def call(
@@ -128,8 +137,9 @@ class Client:
 
         Raises:
             CallError: Its subclass says whether the call may have taken effect.
-            ClosedError: The client was closed before the call.
+            ClosedError: The client was closed before the call, or belongs to another process.
         """
+        self._check_process()
         deadline = self._deadline if deadline is None else deadline
         check_seconds(0.001, deadline=deadline)
         if self._follower.is_closed:
@@ -163,7 +173,8 @@ class Client:
         """Sends an HTTP request as a `call`, with the token and the epoch of the partition.
 
         It goes to the address that the node announces as `service`, or without one to the node's own port. `params`
-        are added to the query string. A status such as 404 raises `RefusedError`, which has it in `status`.
+        are added to the query string. A status such as 404 raises `RefusedError`, which has it in `status`. Of all
+        redirects, only that of a node to the owner of the key is followed.
         """
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, quote_via=quote)
@@ -179,3 +190,10 @@ class Client:
             return self._http.send(address, method, path, body, all_headers, timeout)
 
         return self.call(key, attempt, idempotent=idempotent, read_from=read_from, deadline=deadline)
+
+    def _check_process(self) -> None:
+        # Not `os.register_at_fork`: servers that fork in C, such as uWSGI, may not run its hooks.
+        if os.getpid() != self._pid:
+            raise ForkedError(
+                f"the client belongs to process {self._pid}, and this is {os.getpid()}: create it after the fork"
+            )

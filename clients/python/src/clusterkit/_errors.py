@@ -17,6 +17,10 @@ class ClosedError(ClusterKitError):
     """The client is closed. Nothing was sent."""
 
 
+class ForkedError(ClosedError):
+    """The client belongs to the parent of this process. Nothing was sent; create a new client here."""
+
+
 class CallError(ClusterKitError):
     """A call failed. `__cause__` is the error of its last attempt, and `status` its HTTP status, if any."""
 

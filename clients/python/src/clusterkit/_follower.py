@@ -25,14 +25,39 @@ STAGGER = 0.1
 # A watch that ends sooner has failed, so the follower backs off if every node does that.
 WATCH_MIN = 1.0
 
+# A connection to a node is pinged after this many seconds of silence, and closed if the ping times out.
+PING_INTERVAL = 10.0
+PING_TIMEOUT = 10.0
+
+# Other gRPC servers close a connection that is pinged more often than every 5 minutes, or while it has no call.
+SERVICE_PING_INTERVAL = 330.0
+
+_GRPC_OFF = " (is CLUSTERKIT_GRPC set?)"
+
 _CHANNEL_OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.service_config_disable_resolution", 1),
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
+    # Despite its name, the timeout of a connect.
+    ("grpc.min_reconnect_backoff_ms", 5000),
+    # A node may return with another IP address.
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
     ("grpc.max_receive_message_length", 64 << 20),
+    ("grpc.http2.max_pings_without_data", 0),
 ]
+
+
+def _channel_options(is_node: bool) -> list[tuple[str, int]]:
+    return [
+        *_CHANNEL_OPTIONS,
+        ("grpc.keepalive_time_ms", int(1000 * (PING_INTERVAL if is_node else SERVICE_PING_INTERVAL))),
+        ("grpc.keepalive_permit_without_calls", int(is_node)),
+        # On Linux, grpcio also applies it to data that is not acknowledged. Versions differ in the one that pings use.
+        ("grpc.keepalive_timeout_ms", int(1000 * PING_TIMEOUT)),
+        ("grpc.http2.ping_timeout_ms", int(1000 * PING_TIMEOUT)),
+    ]
 
 
 class Follower:
@@ -55,7 +80,8 @@ class Follower:
         """Fetches the first topology, and starts to watch."""
         until, delays = monotonic() + wait_for_seeds, backoff(0.02, 0.5)
         while failures := self._query(self._seeds, None, 0, math.inf):
-            if monotonic() + (delay := next(delays)) >= until:
+            # Waiting does not help a seed that runs without gRPC.
+            if monotonic() + (delay := next(delays)) >= until or all(it.endswith(_GRPC_OFF) for it in failures):
                 raise ConnectError(f"no seed responded: {'; '.join(failures)}")
             sleep(delay)
         arguments = (idle_timeout, verify_interval)
@@ -81,10 +107,12 @@ class Follower:
             if address not in self._channels:
                 # Without the scheme, grpcio would take a host named `unix` for one.
                 target = f"dns:///{address}"
+                is_node = address in self._seeds or any(it.address == address for it in self.topology.nodes.values())
+                options = _channel_options(is_node)
                 if self._credentials is None:
-                    self._channels[address] = grpc.insecure_channel(target, _CHANNEL_OPTIONS)
+                    self._channels[address] = grpc.insecure_channel(target, options)
                 else:
-                    self._channels[address] = grpc.secure_channel(target, self._credentials, _CHANNEL_OPTIONS)
+                    self._channels[address] = grpc.secure_channel(target, self._credentials, options)
             return self._channels[address]
 
     def wait_until(self, condition: Callable[[Topology], bool], timeout: float | None) -> bool:
@@ -145,7 +173,7 @@ class Follower:
                     if self.topology.epoch >= epoch:
                         return []
                 except grpc.RpcError as error:
-                    hint = " (is CLUSTERKIT_GRPC set?)" if error.code() is grpc.StatusCode.UNIMPLEMENTED else ""
+                    hint = _GRPC_OFF if error.code() is grpc.StatusCode.UNIMPLEMENTED else ""
                     failures.append(f"{address}: {classify(error)}{hint}")
                 except TopologyError as error:
                     # Every node publishes the same, so another seed cannot help.

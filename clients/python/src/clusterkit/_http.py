@@ -13,7 +13,10 @@ from ._outcome import AttemptError, Outcome
 CONNECT_TIMEOUT = 1.0
 IDLE_TIMEOUT = 20.0
 IDLE_MAX = 128
+INTERIM_MAX = 1000
 RESPONSE_MAX_BYTES = 64 << 20
+
+OWNER_HEADER = "x-clusterkit-owner"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +39,19 @@ class HttpPool:
     def send(
         self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], timeout: float
     ) -> Response:
+        """Returns a success, or raises `AttemptError`. Follows one redirect to the owner of the key."""
         until = monotonic() + timeout
+        response = self._exchange(address, method, path, body, headers, until)
+        if response.status == 307 and (owner := response.headers.get(OWNER_HEADER)):
+            response = self._exchange(owner, method, path, body, headers, until)
+        if not 200 <= response.status < 300:
+            raise AttemptError.from_http(response.status, response.body, response.headers)
+        return response
+
+    def _exchange(
+        self, address: str, method: str, path: str, body: bytes | None, headers: Mapping[str, str], until: float
+    ) -> Response:
+        timeout = max(until - monotonic(), 0.001)
         connection = self._reuse(address) or self._connect(address, min(timeout, CONNECT_TIMEOUT))
         socket, is_reusable = connection.sock, False
         try:
@@ -52,11 +67,11 @@ class HttpPool:
         except http.client.InvalidURL:
             raise ValueError(f"path is {path!r}, must be percent-encoded") from None
         except (OSError, http.client.HTTPException) as error:
+            # If the server has vanished, each of its idle connections would cost another attempt.
+            self._close_idle(address)
             raise AttemptError(repr(error), Outcome.UNKNOWN, unreachable=isinstance(error, TimeoutError)) from error
         finally:
             self._release(address, connection, is_reusable)
-        if not 200 <= response.status < 300:
-            raise AttemptError.from_http(response.status, content)
         return Response(response.status, {name.lower(): value for name, value in response.getheaders()}, content)
 
     def close(self) -> None:
@@ -71,6 +86,7 @@ class HttpPool:
             if self._tls
             else http.client.HTTPConnection(address, timeout=timeout)
         )
+        connection.response_class = _FinalResponse
         try:
             connection.connect()
         except OSError as error:
@@ -95,9 +111,31 @@ class HttpPool:
                     connection.close()
         return None
 
+    def _close_idle(self, address: str) -> None:
+        with self._lock:
+            for idle_address, connection, _ in self._idle:
+                if idle_address == address:
+                    connection.close()
+            self._idle = [idle for idle in self._idle if idle[0] != address]
+
     def _release(self, address: str, connection: http.client.HTTPConnection, is_reusable: bool) -> None:
         with self._lock:
             if is_reusable and not self._is_closed and len(self._idle) < IDLE_MAX:
                 self._idle.append((address, connection, monotonic()))
             else:
                 connection.close()
+
+
+class _FinalResponse(http.client.HTTPResponse):
+    """Skips interim responses, such as 102 and 103. `http.client` skips only 100."""
+
+    def begin(self) -> None:
+        for _ in range(INTERIM_MAX):
+            super().begin()
+            if self.status == 101:
+                raise http.client.HTTPException("the server has switched protocols")
+            if self.status >= 200:
+                return
+            # `begin` does nothing while the response has headers.
+            self.headers = None  # type: ignore[assignment]
+        raise http.client.HTTPException(f"more than {INTERIM_MAX} interim responses")

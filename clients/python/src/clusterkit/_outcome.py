@@ -1,15 +1,20 @@
 """Classifies failed attempts. `_call` chooses the next step from their outcome."""
 
-import contextlib
 import json
+from collections.abc import Mapping
 from enum import Enum
-from typing import cast
+from typing import Any, cast
 
 import grpc
 
 from ._errors import ClosedError, ClusterKitError
 
 EPOCH_HEADER = "x-clusterkit-epoch"
+NO_EFFECT_HEADER = "x-clusterkit-no-effect"
+UNSEEN_HEADER = "x-clusterkit-unseen"
+
+# The codes of the error documents with status 429 and 503. They identify a node that does not send the header yet.
+_NO_EFFECT_CODES = ("too_many", "no_leader", "not_leader", "not_ready", "shutting_down", "peer_unavailable")
 
 # grpcio reports a failed connect and a broken connection with the same code. Only the message tells them apart.
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
@@ -54,19 +59,33 @@ class AttemptError(ClusterKitError):
         self.outcome, self.epoch, self.unreachable = outcome, epoch, unreachable
 
     @classmethod
-    def from_http(cls, status: int, body: bytes = b"") -> "AttemptError":
-        """Returns the error for an HTTP response that is not a success."""
+    def from_http(cls, status: int, body: bytes = b"", headers: Mapping[str, str] | None = None) -> "AttemptError":
+        """Returns the error for an HTTP response that is not a success.
+
+        A proxy can send 429 and 503 after it has delivered the request. So they have the outcome `UNKNOWN`, unless
+        `headers` or `body` show that they are a node's.
+        """
         error = cls(f"status {status}: {body[:300].decode(errors='replace').strip()!r}")
-        error.status = status
-        if status == 421:
+        error.status, document = status, _error_document(body)
+        if status == 421 or (status == 307 and document.get("code") == "stale_route"):
             error.outcome = Outcome.MOVED
-            with contextlib.suppress(ValueError, TypeError, KeyError):
-                error.epoch = int(json.loads(body)["epoch"])
+            error.epoch = epoch if isinstance(epoch := document.get("epoch"), int) else 0
         elif status in (429, 503):
-            error.outcome = Outcome.UNAVAILABLE
+            marks = [it for name, it in (headers or {}).items() if name.lower() in (NO_EFFECT_HEADER, UNSEEN_HEADER)]
+            if "1" in marks or document.get("code") in _NO_EFFECT_CODES:
+                error.outcome = Outcome.UNAVAILABLE
         elif status < 500:
             error.outcome = Outcome.FATAL
         return error
+
+
+def _error_document(body: bytes) -> dict[str, Any]:
+    """Returns the fields of a node's error document, and none for any other body."""
+    try:
+        document = json.loads(body)
+    except (ValueError, RecursionError):
+        return {}
+    return document if isinstance(document, dict) and isinstance(document.get("message"), str) else {}
 
 
 def classify(error: Exception) -> AttemptError | None:
@@ -87,10 +106,11 @@ def _classify_grpc(error: grpc.RpcError) -> AttemptError:
     # The type stubs of grpcio do not know that the entries are pairs.
     trailers = dict(cast("tuple[tuple[str, str], ...]", error.trailing_metadata() or ()))
     message, epoch = f"{code}: {details!r}", trailers.get(EPOCH_HEADER, "")
-    if "x-clusterkit-unseen" in trailers:
+    if UNSEEN_HEADER in trailers:
         return AttemptError(message, Outcome.MOVED, epoch=int(epoch) if epoch.isdecimal() else 0)
-    # The trailer shows that the status is a node's response.
-    if code == "UNAVAILABLE" and (epoch or details.startswith(_NOT_CONNECTED)):
-        return AttemptError(message, Outcome.UNAVAILABLE, unreachable=not epoch)
+    # A trailer shows that the status is neither a proxy's nor that of a broken connection.
+    is_ours = bool(epoch) or trailers.get(NO_EFFECT_HEADER) == "1"
+    if code == "UNAVAILABLE" and (is_ours or details.startswith(_NOT_CONNECTED)):
+        return AttemptError(message, Outcome.UNAVAILABLE, unreachable=not is_ours)
     outcome = Outcome.UNKNOWN if code in _MAYBE_EXECUTED else Outcome.FATAL
     return AttemptError(message, outcome, unreachable=code == "DEADLINE_EXCEEDED")
