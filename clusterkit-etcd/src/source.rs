@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use crate::client::messages::{
     Compare, CompareResult, RequestOp, Target, TxnRequest, WatchCreateRequest,
 };
-use crate::client::{EtcdClient, EtcdError, Watch};
+use crate::client::{ErrorKind, EtcdClient, EtcdError, Watch};
 use crate::options::Etcd;
 use crate::public::{Addresses, PublicKeys};
 
@@ -116,8 +116,8 @@ impl EtcdSource {
             ],
             failure: Vec::new(),
         };
-        let response = self.etcd.txn(at, &txn, REQUEST_TIMEOUT).await;
-        let response = response.map_err(|error| self.failed(at, &error))?;
+        let send = || self.etcd.txn(at, None, &txn, REQUEST_TIMEOUT);
+        let response = self.request(at, send).await?;
         if !response.succeeded {
             return Ok(None);
         }
@@ -140,6 +140,21 @@ impl EtcdSource {
             Published::Addresses(nodes.addresses)
         };
         Ok(Some((addresses.mod_revision, published)))
+    }
+
+    /// Sends a request to the endpoint `at`. A member that checks the password gets the time that this takes.
+    async fn request<T, F: Future<Output = Result<T, EtcdError>>>(
+        &self,
+        at: usize,
+        send: impl Fn() -> F,
+    ) -> Result<T, SourceError> {
+        let failed = |error| self.failed(at, &error);
+        match send().await {
+            Err(error) if error.kind == ErrorKind::LoggingIn => {}
+            result => return result.map_err(failed),
+        }
+        self.etcd.set_up(at).await.map_err(failed)?;
+        send().await.map_err(failed)
     }
 
     /// Reads the public keys, which must exist.
@@ -251,8 +266,8 @@ impl TopologySource for EtcdSource {
         let at = self.etcd.current();
         // The watch comes before the read, so that no publication falls between them.
         let request = WatchCreateRequest::key(&self.keys.addresses);
-        let watch = self.etcd.watch(at, &request, REQUEST_TIMEOUT).await;
-        let watch = watch.map_err(|error| self.failed(at, &error))?;
+        let send = || self.etcd.watch(at, None, &request, REQUEST_TIMEOUT);
+        let watch = self.request(at, send).await?;
         let (revision, first) = match self.read_first(at).await? {
             (revision, Published::Topology(topology)) => (revision, topology),
             (_, Published::Addresses(nodes)) => {

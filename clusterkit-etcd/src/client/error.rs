@@ -4,8 +4,10 @@ use clusterkit_core::text::{describe, escaped};
 use clusterkit_http::http2::Http2Error;
 use tonic::{Code, Status};
 
-/// A failed request to one endpoint. Unless the kind is `Unreachable`, a write has an unknown outcome: a full etcd even
-/// applies some writes that it refuses.
+use super::messages::EtcdId;
+
+/// A failed request to one endpoint. Unless the kind says that nothing was sent, a write has an unknown outcome: a
+/// full etcd even applies some writes that it refuses.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("etcd at {endpoint} {}: {cause}", .kind.phrase())]
 pub(crate) struct EtcdError {
@@ -21,6 +23,10 @@ pub(crate) enum ErrorKind {
     Unreachable,
     /// A timeout, a broken connection, or a member without a leader. Another endpoint may work.
     Unavailable,
+    /// The login has not ended yet, and continues. Nothing was sent.
+    LoggingIn,
+    /// The endpoint belongs to this other etcd cluster. Nothing was sent to the expected one.
+    OtherCluster(EtcdId),
     /// The user or the password is wrong or missing.
     Authentication,
     /// No role of the user allows the request.
@@ -35,10 +41,20 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
+    /// Returns whether another member of etcd may do better.
+    pub(crate) const fn is_of_member(self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable | Self::Unavailable | Self::OtherCluster(_) | Self::Other
+        )
+    }
+
     const fn phrase(self) -> &'static str {
         match self {
             Self::Unreachable => "is unreachable",
             Self::Unavailable => "is unavailable",
+            Self::LoggingIn => "is still checking the password",
+            Self::OtherCluster(_) => "belongs to another etcd cluster",
             Self::Authentication => "rejected the credentials",
             Self::Permission => "denied access",
             Self::NoSpace => "is full (NOSPACE)",

@@ -6,6 +6,9 @@
     allow(dead_code, reason = "only the engine writes")
 )]
 
+use std::fmt;
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
@@ -23,8 +26,44 @@ fn prefix_end(prefix: &str) -> Bytes {
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct ResponseHeader {
+    #[prost(uint64, tag = "1")]
+    cluster_id: u64,
     #[prost(int64, tag = "3")]
     pub(crate) revision: i64,
+}
+
+impl ResponseHeader {
+    /// Returns the cluster that has responded. etcd's gRPC proxy leaves it out of some responses.
+    pub(crate) fn etcd(self) -> Option<EtcdId> {
+        clusterkit_core::planted!(IgnoreEtcdId => return None);
+        EtcdId::new(self.cluster_id)
+    }
+}
+
+/// etcd's own cluster id. It is a hash of the first members' peer URLs and of `--initial-cluster-token`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EtcdId(NonZeroU64);
+
+impl EtcdId {
+    pub(super) fn new(id: u64) -> Option<Self> {
+        NonZeroU64::new(id).map(Self)
+    }
+
+    pub(super) const fn get(self) -> u64 {
+        self.0.get()
+    }
+
+    /// Reads the text that `Display` writes.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        Self::new(u64::from_str_radix(str::from_utf8(text).ok()?.trim(), 16).ok()?)
+    }
+}
+
+/// Hexadecimal, as in etcd's log.
+impl fmt::Display for EtcdId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -317,6 +356,8 @@ impl WatchCreateRequest {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchResponse {
+    #[prost(message, optional, tag = "1")]
+    pub(super) header: Option<ResponseHeader>,
     #[prost(bool, tag = "4")]
     pub(super) canceled: bool,
     #[prost(int64, tag = "5")]

@@ -3,43 +3,48 @@
 //! The client connects and authenticates on demand. It never chooses another endpoint by itself: only the caller knows
 //! whether a request may be repeated. `options.rs` builds it.
 
+mod call;
 mod error;
 // Tests that need etcd are selected by this name.
 #[cfg(all(test, unix))]
 #[path = "tests.rs"]
 mod etcd;
 pub(crate) mod messages;
+mod setup;
+mod tasks;
 
 use std::fmt;
-use std::future::ready;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clusterkit_http::http2::Http2Connection;
 use clusterkit_http::net::{Destination, Expect, Network};
-use futures_util::{StreamExt, stream};
-use http::uri::PathAndQuery;
-use tokio::sync::{OnceCell, oneshot};
-use tokio::time::{Instant, timeout};
-use tonic::client::Grpc;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::{Request, Streaming};
-use tonic_prost::ProstCodec;
+use tokio::time::{sleep, timeout, timeout_at};
 
+pub(crate) use call::Watch;
+use call::{Call, Token};
 pub(crate) use error::{ErrorKind, EtcdError};
-use messages::{
-    AuthenticateRequest, AuthenticateResponse, KeyValue, TxnRequest, TxnResponse,
-    WatchCreateRequest, WatchRequest, WatchResponse,
-};
+use messages::{EtcdId, TxnRequest, TxnResponse, WatchCreateRequest};
+use setup::Setup;
 
 use crate::clock;
 
-/// The largest response.
-const RESPONSE_MAX_BYTES: usize = 256 << 20;
+/// The timeout of DNS, TCP, TLS and the HTTP/2 handshake together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a rejected password is not sent again. Each attempt costs etcd a bcrypt hash.
-const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
+/// Beside a slow connection attempt, another one begins after this long, and gets this long. TCP repeats a lost `SYN`
+/// ever more rarely, and would notice late that a network partition has ended.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
+
+/// The longest backoff between two connections. It adds to an outage of etcd.
+const CONNECT_BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// The timeout of a login. etcd computes a bcrypt hash, whose cost its operator chooses.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The longest backoff between two logins.
+const LOGIN_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// A client of one etcd cluster. An endpoint is named by its position.
 pub(crate) struct EtcdClient {
@@ -54,8 +59,14 @@ pub(crate) struct Endpoint {
     url: String,
     host: String,
     port: u16,
-    connection: Cached<Http2Connection>,
-    login: Cached<Login>,
+    connection: Setup<Connection>,
+    login: Setup<Token>,
+}
+
+struct Connection {
+    http2: Http2Connection,
+    /// The etcd cluster that has responded last; 0 before the first response.
+    etcd: AtomicU64,
 }
 
 /// An etcd user and its password.
@@ -63,13 +74,6 @@ pub(crate) struct Endpoint {
 pub(crate) struct Credentials {
     pub(crate) user: String,
     pub(crate) password: String,
-}
-
-/// The result of authenticating.
-enum Login {
-    /// There is no token without credentials, or while etcd has authentication disabled.
-    Accepted(Option<AsciiMetadataValue>),
-    Rejected(EtcdError, Instant),
 }
 
 impl fmt::Debug for EtcdClient {
@@ -92,9 +96,19 @@ impl Endpoint {
             url,
             host,
             port,
-            connection: Cached::new(),
-            login: Cached::new(),
+            connection: Setup::new(CONNECT_BACKOFF_MAX),
+            login: Setup::new(LOGIN_BACKOFF_MAX),
         }
+    }
+}
+
+impl Connection {
+    fn etcd(&self) -> Option<EtcdId> {
+        EtcdId::new(self.etcd.load(Ordering::Relaxed))
+    }
+
+    fn set_etcd(&self, etcd: EtcdId) {
+        self.etcd.store(etcd.get(), Ordering::Relaxed);
     }
 }
 
@@ -129,226 +143,178 @@ impl EtcdClient {
         let _ = self.current.compare_exchange(failed, next, order, order);
     }
 
-    /// Sends a transaction to the endpoint `at`. The timeout includes connecting and authenticating.
+    /// Sends a transaction to the endpoint `at`. With `etcd`, it is sent to no other etcd cluster.
+    ///
+    /// It waits for `within` for the connection and the login, which continue afterwards, and as long for the response.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub(crate) async fn txn(
         &self,
         at: usize,
+        etcd: Option<EtcdId>,
         txn: &TxnRequest,
         within: Duration,
     ) -> Result<TxnResponse, EtcdError> {
-        let send = |call: Call| call.unary("/etcdserverpb.KV/Txn", txn.clone());
-        self.request(at, within, false, send).await
+        let send = |call: Call| async {
+            if etcd.is_some() && call.connection.etcd().is_none() {
+                call.clone().txn(TxnRequest::default()).await?;
+            }
+            call.check(call.connection.etcd())?;
+            call.txn(txn.clone()).await
+        };
+        self.request(at, etcd, within, send).await
     }
 
-    /// Opens a watch on the endpoint `at`, and waits until etcd has created it. The watch outlives its token.
+    /// Opens a watch as [`txn`](Self::txn) sends a transaction, and waits until etcd has created it. The watch outlives
+    /// its token.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub(crate) async fn watch(
         &self,
         at: usize,
+        etcd: Option<EtcdId>,
         watch: &WatchCreateRequest,
         within: Duration,
     ) -> Result<Watch, EtcdError> {
-        let send = |call: Call| call.watch(watch.clone());
-        self.request(at, within, true, send).await
+        let send = |call: Call| async {
+            // etcd 3.4 cancels a watch with an expired token as if a permission were missing.
+            if call.token.is_some() {
+                call.clone().txn(TxnRequest::default()).await?;
+            }
+            call.watch(watch.clone()).await
+        };
+        self.request(at, etcd, within, send).await
+    }
+
+    /// Waits for the connection to the endpoint `at` and for the login, until their own timeouts.
+    pub(crate) async fn set_up(&self, at: usize) -> Result<(), EtcdError> {
+        let endpoint = &self.endpoints[at];
+        let connection = self.connection(endpoint).await?;
+        self.login(endpoint, &connection).await.map(drop)
     }
 
     /// Runs `send` on a connection to the endpoint `at`, and once more with a new token if etcd rejects the token.
     async fn request<T, F: Future<Output = Result<T, EtcdError>>>(
         &self,
         at: usize,
+        etcd: Option<EtcdId>,
         within: Duration,
-        is_watch: bool,
         send: impl Fn(Call) -> F,
     ) -> Result<T, EtcdError> {
-        let endpoint = &self.endpoints[at];
-        let cell = endpoint.connection.unless(Http2Connection::is_closed);
+        let (endpoint, deadline) = (&self.endpoints[at], clock::now() + within);
+        let late = |kind| {
+            let cause = format!("no response within {within:?}");
+            EtcdError::new(kind, &endpoint.url, &cause)
+        };
+        let connection = timeout_at(deadline, self.connection(endpoint)).await;
+        let connection = connection.map_err(|_| late(ErrorKind::Unreachable))??;
         let attempts = async {
-            let connection = cell.get_or_try_init(|| self.connect(endpoint)).await?;
-            let call = |token| Call {
-                url: endpoint.url.clone(),
-                connection: connection.clone(),
-                token,
-            };
             let mut may_renew = self.credentials.is_some();
             loop {
-                let login = endpoint.login.unless(
-                    |login| matches!(login, Login::Rejected(_, until) if *until <= clock::now()),
-                );
-                let token = match login.get_or_try_init(|| self.log_in(call(None))).await? {
-                    Login::Accepted(token) => token.clone(),
-                    Login::Rejected(error, _) => return Err(error.clone()),
+                let token = timeout_at(deadline, self.login(endpoint, &connection)).await;
+                let token = token.map_err(|_| late(ErrorKind::LoggingIn))??;
+                let call = Call {
+                    url: endpoint.url.clone(),
+                    connection: Arc::clone(&connection),
+                    token: Token::clone(&token),
+                    etcd,
                 };
-                let result = send(call(token)).await;
+                let result = timeout(within, send(call)).await;
+                let result = result.map_err(|_| late(ErrorKind::Unavailable))?;
                 let is_stale = result.as_ref().is_err_and(|error| {
-                    // etcd 3.4 cancels a watch with an expired token as if a permission were missing.
+                    // Authentication may have been enabled since the login.
                     error.kind == ErrorKind::Authentication
-                        || (is_watch && error.kind == ErrorKind::Permission)
+                        || (error.kind == ErrorKind::Permission && token.is_none())
                 });
-                if !(is_stale && std::mem::take(&mut may_renew)) {
+                if !(is_stale && std::mem::take(&mut may_renew) && endpoint.login.discard(&token)) {
                     return result;
                 }
-                endpoint.login.forget(&login);
             }
         };
-        let result = timeout(within, Box::pin(attempts)).await;
-        result.unwrap_or_else(|_| {
-            let kind = match cell.initialized() {
-                true => ErrorKind::Unavailable,
-                false => ErrorKind::Unreachable,
-            };
-            // A connection whose packets are dropped would stay open for many minutes.
-            endpoint.connection.forget(&cell);
-            let cause = format!("no response within {within:?}");
-            Err(EtcdError::new(kind, &endpoint.url, &cause))
-        })
+        let result: Result<T, EtcdError> = Box::pin(attempts).await;
+        // Behind a load balancer or a name, only a new connection reaches another member. And one whose packets are
+        // dropped would stay open for many minutes.
+        if result.as_ref().is_err_and(|it| it.kind.is_of_member()) {
+            endpoint.connection.discard(&connection);
+        }
+        result
     }
 
-    async fn connect(&self, endpoint: &Endpoint) -> Result<Http2Connection, EtcdError> {
-        let to = Destination {
-            host: &endpoint.host,
-            port: endpoint.port,
-            expect: Expect::Any,
-        };
-        let opened = Http2Connection::open(&*self.network, &to).await;
-        opened.map_err(|error| EtcdError::of_connection(&endpoint.url, &error))
+    async fn connection(&self, endpoint: &Endpoint) -> Result<Arc<Connection>, EtcdError> {
+        let Endpoint {
+            url, host, port, ..
+        } = endpoint;
+        let open = || connect(Arc::clone(&self.network), url.clone(), host.clone(), *port);
+        let is_closed = |it: &Connection| it.http2.is_closed();
+        endpoint.connection.get(url, is_closed, open).await
     }
 
-    async fn log_in(&self, call: Call) -> Result<Login, EtcdError> {
+    async fn login(
+        &self,
+        endpoint: &Endpoint,
+        connection: &Arc<Connection>,
+    ) -> Result<Arc<Token>, EtcdError> {
         let Some(credentials) = &self.credentials else {
-            return Ok(Login::Accepted(None));
+            return Ok(Arc::default());
         };
-        let request = AuthenticateRequest {
-            name: credentials.user.clone(),
-            password: credentials.password.clone(),
+        let start = || {
+            let call = Call {
+                url: endpoint.url.clone(),
+                connection: Arc::clone(connection),
+                token: None,
+                etcd: None,
+            };
+            log_in(call, credentials.clone())
         };
-        let url = call.url.clone();
-        match call.unary("/etcdserverpb.Auth/Authenticate", request).await {
-            Ok(AuthenticateResponse { token }) => {
-                let invalid = |_| EtcdError::new(ErrorKind::Other, &url, "its token is not ASCII");
-                let mut token = AsciiMetadataValue::try_from(token).map_err(invalid)?;
-                token.set_sensitive(true);
-                Ok(Login::Accepted(Some(token)))
-            }
-            Err(error) if error.kind == ErrorKind::Authentication => {
-                Ok(Login::Rejected(error, clock::now() + REJECTION_BACKOFF))
-            }
-            // So nodes can get their password before the operator enables authentication.
-            Err(error) if error.to_string().contains("authentication is not enabled") => {
-                Ok(Login::Accepted(None))
-            }
-            Err(error) => Err(error),
-        }
+        endpoint.login.get(&endpoint.url, |_| false, start).await
     }
 }
 
-/// What one gRPC call needs.
-struct Call {
+async fn connect(
+    network: Arc<dyn Network>,
     url: String,
-    connection: Http2Connection,
-    token: Option<AsciiMetadataValue>,
+    host: String,
+    port: u16,
+) -> Result<Connection, EtcdError> {
+    let to = Destination {
+        host: &host,
+        port,
+        expect: Expect::Any,
+    };
+    let open = || Box::pin(Http2Connection::open(&*network, &to));
+    let hedged = async {
+        loop {
+            sleep(HEDGE_DELAY).await;
+            if let Ok(Ok(opened)) = timeout(HEDGE_DELAY, open()).await {
+                return opened;
+            }
+        }
+    };
+    let http2 = tokio::select! {
+        biased;
+        opened = open() => opened.map_err(|error| EtcdError::of_connection(&url, &error))?,
+        opened = timeout(CONNECT_TIMEOUT, hedged) => opened.map_err(|_| {
+            let cause = format!("no connection within {CONNECT_TIMEOUT:?}");
+            EtcdError::new(ErrorKind::Unreachable, &url, &cause)
+        })?,
+    };
+    let etcd = AtomicU64::new(0);
+    Ok(Connection { http2, etcd })
 }
 
-impl Call {
-    fn prepare<M>(&self, message: M) -> (Grpc<Http2Connection>, Request<M>) {
-        let mut request = Request::new(message);
-        let metadata = request.metadata_mut();
-        // Without it, a member that has lost its quorum keeps requests waiting, and watches silent.
-        metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
-        if let Some(token) = &self.token {
-            metadata.insert("token", token.clone());
+async fn log_in(call: Call, credentials: Credentials) -> Result<Token, EtcdError> {
+    let result = timeout(LOGIN_TIMEOUT, call.log_in(credentials)).await;
+    let result = result.unwrap_or_else(|_| {
+        let cause = format!("no response to the login within {LOGIN_TIMEOUT:?}");
+        Err(EtcdError::new(ErrorKind::Unavailable, &call.url, &cause))
+    });
+    result.map_err(|mut error| {
+        // The requests that wait for the login were not sent.
+        if error.kind.is_of_member() {
+            error.kind = ErrorKind::Unreachable;
         }
-        let grpc = Grpc::new(self.connection.clone());
-        (grpc.max_decoding_message_size(RESPONSE_MAX_BYTES), request)
-    }
-
-    async fn unary<M, R>(self, path: &'static str, message: M) -> Result<R, EtcdError>
-    where
-        M: prost::Message + 'static,
-        R: prost::Message + Default + 'static,
-    {
-        let (mut grpc, request) = self.prepare(message);
-        let path = PathAndQuery::from_static(path);
-        match grpc.unary(request, path, ProstCodec::default()).await {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status) => Err(EtcdError::of_status(&self.url, &status)),
-        }
-    }
-
-    async fn watch(self, create: WatchCreateRequest) -> Result<Watch, EtcdError> {
-        let create_request = Some(create);
-        // etcd's gRPC proxy ends a watch with the stream of requests, so that stays open until the watch is dropped.
-        let (open, dropped) = oneshot::channel();
-        let requests = stream::iter([WatchRequest { create_request }])
-            .chain(stream::once(dropped).filter_map(|it| ready(it.ok())));
-        let (mut grpc, request) = self.prepare(requests);
-        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-        let response = grpc.streaming(request, path, ProstCodec::default()).await;
-        let response = response.map_err(|status| EtcdError::of_status(&self.url, &status))?;
-        let mut watch = Watch {
-            responses: response.into_inner(),
-            _requests: open,
-            call: self,
-        };
-        // The first response has no events: it confirms or refuses the watch.
-        watch.next().await?;
-        Ok(watch)
-    }
-}
-
-/// An open watch. It keeps its connection open. On a frozen member it stays silent, so the caller must poll too.
-pub(crate) struct Watch {
-    responses: Streaming<WatchResponse>,
-    _requests: oneshot::Sender<WatchRequest>,
-    call: Call,
-}
-
-impl Watch {
-    /// Returns the changed keys of the next response: whole revisions, in order, or none. After an error, the watch has
-    /// ended.
-    ///
-    /// # Cancel safety
-    /// Nothing is lost when the future is dropped.
-    pub(crate) async fn next(&mut self) -> Result<Vec<KeyValue>, EtcdError> {
-        let url = &self.call.url;
-        let response = self.responses.message().await;
-        let response = response.map_err(|status| EtcdError::of_status(url, &status))?;
-        let ended = || EtcdError::new(ErrorKind::Unavailable, url, "it ended a watch");
-        let response = response.ok_or_else(ended)?;
-        if response.compact_revision > 0 {
-            let cause = format!("its history begins at {}", response.compact_revision);
-            return Err(EtcdError::new(ErrorKind::Compacted, url, &cause));
-        }
-        if response.canceled {
-            return Err(EtcdError::of_cancelled_watch(url, &response.cancel_reason));
-        }
-        Ok(response.events.into_iter().filter_map(|it| it.kv).collect())
-    }
-}
-
-/// A value that concurrent requests make once, and share until one of them finds it stale.
-struct Cached<T>(Mutex<Arc<OnceCell<T>>>);
-
-impl<T> Cached<T> {
-    fn new() -> Self {
-        Self(Mutex::default())
-    }
-
-    /// Returns the cell of the value. It is a new one if the value `is_stale`.
-    fn unless(&self, is_stale: impl FnOnce(&T) -> bool) -> Arc<OnceCell<T>> {
-        let mut cell = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if cell.get().is_some_and(is_stale) {
-            *cell = Arc::default();
-        }
-        Arc::clone(&cell)
-    }
-
-    /// Discards the value in `stale`, unless it has been replaced already. One that is still being made stays.
-    fn forget(&self, stale: &OnceCell<T>) {
-        self.unless(|value| stale.get().is_some_and(|it| std::ptr::eq(it, value)));
-    }
+        error
+    })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use etcd_server::EtcdServer;
 
 use super::messages::{RequestOp, TxnRequest, TxnResponse, WatchCreateRequest};
-use super::{ErrorKind, EtcdClient, EtcdError, Login};
+use super::{ErrorKind, EtcdClient, EtcdError};
 use crate::Etcd;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -18,7 +18,7 @@ async fn put(client: &EtcdClient, key: &str, bytes: usize) -> Result<TxnResponse
         success: vec![RequestOp::put(key, vec![0; bytes])],
         ..TxnRequest::default()
     };
-    client.txn(0, &txn, LIMIT).await
+    client.txn(0, None, &txn, LIMIT).await
 }
 
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn errors_are_classified_and_name_the_endpoint() {
     put(&client, "/a/2", 1).await.unwrap();
     server.compact().unwrap();
     let from_first = WatchCreateRequest::puts("/a/", first);
-    let mut watch = client.watch(0, &from_first, LIMIT).await.unwrap();
+    let mut watch = client.watch(0, None, &from_first, LIMIT).await.unwrap();
     assert_eq!(watch.next().await.unwrap_err().kind, ErrorKind::Compacted);
 
     // etcd refuses the first size, and its gRPC server the second.
@@ -48,12 +48,15 @@ async fn errors_are_classified_and_name_the_endpoint() {
     assert!(full.to_string().starts_with(&expected), "{full}");
 
     let from_now = WatchCreateRequest::key("/a/1");
-    let mut watch = client.watch(0, &from_now, LIMIT).await.unwrap();
+    let mut watch = client.watch(0, None, &from_now, LIMIT).await.unwrap();
     server.pause(0).unwrap();
     let (empty, brief) = (TxnRequest::default(), Duration::from_millis(50));
     // The connection is given up after a timeout, and a frozen member accepts no other.
     for kind in [ErrorKind::Unavailable, ErrorKind::Unreachable] {
-        assert_eq!(client.txn(0, &empty, brief).await.unwrap_err().kind, kind);
+        assert_eq!(
+            client.txn(0, None, &empty, brief).await.unwrap_err().kind,
+            kind
+        );
     }
     server.kill(0);
     assert_eq!(watch.next().await.unwrap_err().kind, ErrorKind::Unavailable);
@@ -71,7 +74,7 @@ async fn a_watch_ends_when_its_member_loses_the_quorum() {
     let client = Etcd::new(server.endpoints()).client().unwrap();
     server.leader().unwrap();
     let request = WatchCreateRequest::key("/a");
-    let mut watch = client.watch(0, &request, LIMIT).await.unwrap();
+    let mut watch = client.watch(0, None, &request, LIMIT).await.unwrap();
     server.kill(1);
     let ended = tokio::time::timeout(LIMIT, watch.next()).await;
     let error = ended.unwrap().unwrap_err();
@@ -88,9 +91,10 @@ async fn an_invalid_token_is_renewed_for_transactions_and_watches() {
     server.enable_auth().unwrap();
     let etcd = Etcd::new(server.endpoints()).user("node", "secret");
     let client = etcd.client().unwrap();
-    let token = || match client.endpoints[0].login.unless(|_| false).get() {
-        Some(Login::Accepted(Some(token))) => token.clone(),
-        _ => panic!("there is no token"),
+    let token = async || {
+        let endpoint = &client.endpoints[0];
+        let connection = client.connection(endpoint).await.unwrap();
+        client.login(endpoint, &connection).await.unwrap()
     };
     // Setting a password deletes the user's tokens, as their expiry does.
     let set_password = |password: &str| {
@@ -101,20 +105,20 @@ async fn an_invalid_token_is_renewed_for_transactions_and_watches() {
             .unwrap();
     };
     put(&client, "/a/1", 1).await.unwrap();
-    let first = token();
+    let first = token().await;
     let error = put(&client, "/b", 1).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Permission, "{error}");
-    assert_eq!(token(), first);
+    assert_eq!(token().await, first);
 
     set_password("secret");
     let request = WatchCreateRequest::key("/a/1");
-    let mut watch = client.watch(0, &request, LIMIT).await.unwrap();
-    let second = token();
+    let mut watch = client.watch(0, None, &request, LIMIT).await.unwrap();
+    let second = token().await;
     assert_ne!(second, first);
 
     set_password("secret");
     let revision = put(&client, "/a/1", 1).await.unwrap().revision();
-    assert_ne!(token(), second);
+    assert_ne!(token().await, second);
     assert_eq!(watch.next().await.unwrap()[0].mod_revision, revision);
 
     set_password("changed");

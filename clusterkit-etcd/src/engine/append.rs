@@ -152,7 +152,8 @@ async fn commit(
         let value = match command.len() {
             ..=INLINE_MAX_BYTES => Some(command.clone()),
             _ => {
-                let written = blob::write(shared, root, name.clone(), command).await;
+                let written =
+                    blob::write(shared, known.log.etcd, root, name.clone(), command).await;
                 let blob = written.map_err(|error| unavailable(&error))?;
                 blob.map(|blob| Stored::new(blob).bytes)
             }

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::layout::{Blob, Root, Stored, holds};
 use super::shared::Shared;
 use crate::client::EtcdError;
-use crate::client::messages::{Compare, RequestOp, TxnRequest};
+use crate::client::messages::{Compare, EtcdId, RequestOp, TxnRequest};
 
 const CHUNK_BYTES: usize = 512 << 10;
 
@@ -34,9 +34,10 @@ impl From<String> for ReadError {
     }
 }
 
-/// Writes `bytes` as the blob `name`. Returns `None` if `root` is no longer current.
+/// Writes `bytes` as the blob `name` to `etcd`. Returns `None` if `root` is no longer current.
 pub(super) async fn write(
     shared: &Shared,
+    etcd: Option<EtcdId>,
     root: &Stored<Root>,
     name: String,
     bytes: &Bytes,
@@ -48,7 +49,7 @@ pub(super) async fn write(
             success: vec![RequestOp::put(&key, bytes.slice_ref(chunk))],
             failure: Vec::new(),
         };
-        if !shared.link.send_large(&txn).await?.succeeded {
+        if !shared.link.send_large(etcd, &txn).await?.succeeded {
             return Ok(None);
         }
     }
@@ -60,9 +61,10 @@ pub(super) async fn write(
     }))
 }
 
-/// Reads `blob`, which must exist as long as `current` holds.
+/// Reads `blob` from `etcd`, where it must exist as long as `current` holds.
 pub(super) async fn read(
     shared: &Shared,
+    etcd: Option<EtcdId>,
     blob: &Blob,
     current: &[Compare],
 ) -> Result<Vec<u8>, ReadError> {
@@ -74,7 +76,7 @@ pub(super) async fn read(
             success: vec![RequestOp::get(&key)],
             failure: vec![RequestOp::get(&key)],
         };
-        let response = shared.link.send_large(&txn).await?;
+        let response = shared.link.send_large(etcd, &txn).await?;
         match response.kvs(0) {
             [chunk, ..] => bytes.extend_from_slice(&chunk.value),
             [] if response.succeeded => {

@@ -1,8 +1,9 @@
 //! Decides when a member claims the leadership, and when a leader gives it up. Sans-IO: time is an argument.
 //!
-//! A member whose lease is not renewed writes a *doubt* to etcd. A leader that reaches etcd deletes all doubts with its
-//! next confirmation. A member whose doubt stays claims the leadership. So a member that is only cut off from the
-//! leader cannot depose it. Safety rests on comparisons in etcd, never on these timers. `leadership.rs` is the driver.
+//! A member whose lease is not renewed writes a suspicion to etcd. A leader that reaches etcd refutes it, as in SWIM:
+//! its next confirmation deletes all suspicions. A member whose suspicion stays claims the leadership. So a member that
+//! is only cut off from the leader cannot depose it. Safety rests on comparisons in etcd, never on these timers.
+//! `leadership.rs` is the driver.
 
 #[cfg(test)]
 mod tests;
@@ -16,17 +17,17 @@ use clusterkit_core::time::Instant;
 /// A member that is not a standby waits for this many election timeouts, and a random part of a third as many.
 const OBSERVER_TIMEOUTS: u32 = 10;
 
-/// The longest that a live leader needs to delete a doubt after etcd has recovered, in election timeouts.
+/// The longest that a live leader needs to delete a suspicion after etcd has recovered, in election timeouts.
 const RECOVERY_TIMEOUTS: u32 = 3;
 
-/// The longest backoff between two doubts.
+/// The longest backoff between two suspicions.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The election timer of a member that is not the leader.
 #[derive(Debug)]
 pub(super) struct Election {
     timeout: Duration,
-    /// The time after which a member that is not a standby doubts.
+    /// The time after which a member that is not a standby suspects the leader.
     observer_timeout: Duration,
     /// The start of the timer: the last renewal, change of leader, or failed attempt.
     since: Instant,
@@ -42,11 +43,11 @@ pub(super) struct Election {
 #[derive(Clone, Copy, Debug)]
 enum Phase {
     Following,
-    /// The doubt is being written, perhaps in several attempts.
-    Doubting {
+    /// The suspicion is being written, perhaps in several attempts.
+    Suspecting {
         since: Instant,
     },
-    Doubted {
+    Suspected {
         revision: i64,
         at: Instant,
         took: Duration,
@@ -69,10 +70,10 @@ pub(super) enum Incumbent {
 pub(super) enum Step {
     /// Nothing before this time.
     Wait(Instant),
-    /// Write the doubt. `is_silent`: the leader has not responded at all.
-    Doubt { is_silent: bool },
-    /// Claim the leadership, if the doubt of this revision is still there.
-    Claim { doubt: Option<i64> },
+    /// Write the suspicion. `is_silent`: the leader has not responded at all.
+    Suspect { is_silent: bool },
+    /// Claim the leadership, if the suspicion of this revision is still there.
+    Claim { suspicion: Option<i64> },
 }
 
 impl Election {
@@ -92,19 +93,19 @@ impl Election {
 
     /// Returns the next step.
     pub(super) fn poll(&mut self, incumbent: Incumbent, is_standby: bool, now: Instant) -> Step {
-        if let Phase::Doubted { revision, at, took } = self.phase
+        if let Phase::Suspected { revision, at, took } = self.phase
             && incumbent != Incumbent::Vacant
         {
-            // A slow write shows that etcd delays the leader too. An observer doubts too rarely to notice that.
+            // A slow write shows that etcd delays the leader too. An observer writes too rarely to notice that.
             let longest = self.timeout * RECOVERY_TIMEOUTS;
             let grace = match is_standby {
                 true => longest.min(self.timeout / 2 + took * 2),
                 false => longest,
             };
-            let doubt = Some(revision);
+            let suspicion = Some(revision);
             return match now < at + grace {
                 true => Step::Wait(at + grace),
-                false => Step::Claim { doubt },
+                false => Step::Claim { suspicion },
             };
         }
         let timeout = match (incumbent, is_standby) {
@@ -117,13 +118,13 @@ impl Election {
             return Step::Wait(due);
         }
         if incumbent == Incumbent::Vacant {
-            return Step::Claim { doubt: None };
+            return Step::Claim { suspicion: None };
         }
         if matches!(self.phase, Phase::Following) {
-            self.phase = Phase::Doubting { since: now };
+            self.phase = Phase::Suspecting { since: now };
         }
         let is_silent = !self.has_yielded && now >= self.responded_at + self.timeout;
-        Step::Doubt { is_silent }
+        Step::Suspect { is_silent }
     }
 
     /// Records a response of the leader.
@@ -145,18 +146,18 @@ impl Election {
         self.has_yielded = true;
     }
 
-    /// Records that etcd has stored the doubt.
-    pub(super) fn doubted(&mut self, revision: i64, now: Instant) {
-        if let Phase::Doubting { since } = self.phase {
+    /// Records that etcd has stored the suspicion.
+    pub(super) fn suspected(&mut self, revision: i64, now: Instant) {
+        if let Phase::Suspecting { since } = self.phase {
             let (at, took) = (now, now.saturating_since(since));
-            self.phase = Phase::Doubted { revision, at, took };
+            self.phase = Phase::Suspected { revision, at, took };
             self.back_off();
         }
     }
 
     /// Records that a claim has failed.
     pub(super) fn lost(&mut self, now: Instant) {
-        if !matches!(self.phase, Phase::Doubted { .. }) {
+        if !matches!(self.phase, Phase::Suspected { .. }) {
             self.back_off();
         }
         (self.since, self.phase) = (now, Phase::Following);
@@ -167,7 +168,7 @@ impl Election {
     pub(super) fn paused(&mut self, pause: Duration, now: Instant) {
         self.since = now.min(self.since + pause);
         self.responded_at = now.min(self.responded_at + pause);
-        if let Phase::Doubted { at, .. } = &mut self.phase {
+        if let Phase::Suspected { at, .. } = &mut self.phase {
             *at = now.min(*at + pause);
         }
     }
@@ -179,8 +180,8 @@ impl Election {
 
 /// The members that have called a leader silent.
 ///
-/// A leader that reaches only etcd would mark all other nodes down. Doubts of members that still get responses are not
-/// counted: a slow etcd causes them, and would delay any other leader as well.
+/// A leader that reaches only etcd would mark all other nodes down. Suspicions of members that still get responses are
+/// not counted: a slow etcd causes them, and would delay any other leader as well.
 #[derive(Debug)]
 pub(super) struct Complaints {
     validity: Duration,

@@ -1,4 +1,4 @@
-//! [`Follower`]: applies the log to the local state, and notices when etcd has lost entries.
+//! [`Follower`]: applies the log to the local state, and notices when etcd has lost entries or is a copy.
 //!
 //! One path serves the start, a broken watch and a compaction: read the current keys, then watch from that revision. So
 //! etcd's history is never needed. Watches can lose events or stay silent, so the follower counts the entries against
@@ -19,8 +19,8 @@ use super::layout::{self, Blob, FORMAT, LastEntry, Position, Root, Snapshot, Sto
 use super::recovery;
 use super::shared::{Outcome, Shared};
 use crate::client::messages::{
-    Compare, CompareResult, KeyValue, RangeRequest, RequestOp, Target, TxnRequest,
-    WatchCreateRequest,
+    Compare, CompareResult, EtcdId, KeyValue, RangeRequest, RequestOp, ResponseHeader, Target,
+    TxnRequest, WatchCreateRequest,
 };
 use crate::client::{ErrorKind, Watch};
 
@@ -39,6 +39,8 @@ pub(super) struct Follower {
     log: Replica,
     /// The revision of etcd at the last read.
     revision: i64,
+    /// Whether the last read found a log that does not record its etcd cluster.
+    is_unrecorded: bool,
     /// The outcomes of this process's entries that are not published yet.
     outcomes: Vec<(String, Outcome)>,
 }
@@ -53,8 +55,10 @@ impl Follower {
                 ..Replica::default()
             },
             revision: 0,
+            is_unrecorded: false,
             outcomes: Vec::new(),
         };
+        let mut may_wait = true;
         loop {
             match follower
                 .read()
@@ -65,6 +69,15 @@ impl Follower {
                 Err(ReadError::Outdated) => {}
                 Err(ReadError::Fatal(reason)) => return Err(EngineError::Fatal(reason.into())),
                 Err(ReadError::Etcd(error)) => {
+                    // The next call would begin the connection and the login again.
+                    let is_slow =
+                        matches!(error.kind, ErrorKind::Unreachable | ErrorKind::LoggingIn);
+                    if is_slow
+                        && std::mem::take(&mut may_wait)
+                        && follower.shared.link.set_up().await
+                    {
+                        continue;
+                    }
                     return Err(match error.kind {
                         ErrorKind::Authentication | ErrorKind::Permission => {
                             EngineError::Fatal(error.into())
@@ -88,7 +101,9 @@ impl Follower {
         if let Some(found) = found.filter(|found| *found != own) {
             return Err(ReadError::Fatal(format!(
                 "the data directory belongs to cluster {own}, but the prefix {prefix:?} in etcd holds \
-                 cluster {found}: check the endpoints, the prefix and the name of the cluster"
+                 cluster {found}: check the endpoints, the prefix and the name of the cluster. If that \
+                 cluster was formed by mistake, stop its nodes, delete the prefix, start the nodes of this \
+                 one, and run `clusterkit recover`"
             )));
         }
         match context.state.state().cluster() {
@@ -131,6 +146,9 @@ impl Follower {
             }
             return Ok(());
         }
+        if self.is_unrecorded {
+            record_home(&shared).await;
+        }
         let request = WatchCreateRequest::puts(&shared.keys.log, self.revision + 1);
         let mut watch = shared.link.watch(&request).await?;
         // etcd may have been restored between the read and the watch.
@@ -148,16 +166,31 @@ impl Follower {
         let keys = &shared.keys;
         let last = self.log.position.last.as_ref();
         let last = last.map_or_else(|| keys.barrier.clone(), |it| keys.entry(&it.name));
-        let gets = [&keys.root, &keys.head, &keys.leader, &last].map(|key| RequestOp::get(key));
+        let gets = [&keys.root, &keys.head, &keys.leader, &last, &keys.home];
+        let gets = gets.map(|key| RequestOp::get(key));
         // With the delete, this goes through etcd's log. A stale read would look like a restore.
         let txn = TxnRequest {
             success: [&gets[..], &[RequestOp::delete(&keys.barrier)]].concat(),
             ..TxnRequest::default()
         };
-        let response = shared.link.send(&txn).await.result?;
-        let [root, head, leader, last] = [0, 1, 2, 3].map(|at| response.kvs(at).first());
+        let mut result = shared.link.send(&txn).await.result;
+        if let Err(ErrorKind::OtherCluster(other)) = result.as_ref().map_err(|it| it.kind) {
+            result = shared.link.send_to(Some(other), &txn).await.result;
+        }
+        let response = result?;
+        let [root, head, leader, last, recorded] =
+            [0, 1, 2, 3, 4].map(|at| response.kvs(at).first());
         let root = root.map(parse_root).transpose()?;
+        let recorded = recorded
+            .filter(|_| root.is_some())
+            .map(parse_home)
+            .transpose()?;
+        let found = response.header.and_then(ResponseHeader::etcd);
+        let home = self.home(root.as_ref().map(|it| &it.value), recorded, found);
+        shared.link.set_home(home);
         let divergence = self.divergence(root.as_ref().map(|it| &it.value), head, last);
+        // `recover` must not lose the entries that only a copy has, so they are applied too.
+        self.log.etcd = found;
         if divergence.is_none() {
             match (&root, head) {
                 (Some(root), _) => self.read_entries(root, head).await?,
@@ -168,9 +201,37 @@ impl Follower {
             }
             self.log.leader = leader.map(Stored::parse).transpose()?;
         }
-        (self.log.root, self.log.divergence) = (root, divergence);
+        // A node that belongs here may also find a log that was copied over its own.
+        let original = [home, recorded]
+            .into_iter()
+            .flatten()
+            .find(|it| found.is_some_and(|found| found != *it));
+        self.log.divergence = match divergence {
+            Some(Divergence::Foreign(_)) => divergence,
+            _ => original.map(Divergence::Copied).or(divergence),
+        };
+        self.is_unrecorded = root.is_some() && recorded.is_none();
+        self.log.root = root;
         self.revision = response.revision();
         Ok(())
+    }
+
+    /// Returns the etcd cluster that this process belongs to, after it has read `root` and the id `recorded` from `found`.
+    fn home(
+        &self,
+        root: Option<&Root>,
+        recorded: Option<EtcdId>,
+        found: Option<EtcdId>,
+    ) -> Option<EtcdId> {
+        let state = self.shared.context.state.state();
+        let is_recovered = root.is_some_and(|root| {
+            state.cluster() == Some(root.cluster) && root.generation > state.generation()
+        });
+        let known = self.shared.link.home();
+        let known = known.filter(|_| state.cluster().is_some() && !is_recovered);
+        // An empty or foreign prefix says nothing about where the own log is.
+        let is_own = state.cluster().is_none() || state.cluster() == root.map(|it| it.cluster);
+        known.or_else(|| recorded.or(found).filter(|_| is_own))
     }
 
     /// Compares the log in etcd with the applied one. `last` is the key of the last applied entry.
@@ -220,7 +281,7 @@ impl Follower {
         let (keys, index) = (&shared.keys, root.value.index(head));
         if let Some(snapshot) = self.needed_snapshot(&root.value) {
             let current = [holds(&keys.root, Some(root))];
-            let bytes = blob::read(&shared, &snapshot.blob, &current).await?;
+            let bytes = blob::read(&shared, self.log.etcd, &snapshot.blob, &current).await?;
             let decode = move || codec::decode_state("the snapshot in etcd", &bytes);
             let state = shared.context.execution.run(decode).await?;
             let state = state.map_err(|error| describe(&error))?;
@@ -241,7 +302,7 @@ impl Follower {
                 success: vec![RequestOp::range(page)],
                 failure: Vec::new(),
             };
-            let response = shared.link.send_large(&txn).await?;
+            let response = shared.link.send_large(self.log.etcd, &txn).await?;
             if !response.succeeded {
                 return Err(ReadError::Outdated);
             }
@@ -315,7 +376,9 @@ impl Follower {
         let command = match entry.value.first() {
             Some(b'{') => {
                 let blob = Stored::<Blob>::parse(entry)?.value;
-                blob::read(shared, &blob, current).await?.into()
+                blob::read(shared, self.log.etcd, &blob, current)
+                    .await?
+                    .into()
             }
             _ => entry.value.clone(),
         };
@@ -399,6 +462,26 @@ async fn check_space(shared: &Shared) {
     if shared.link.send(&txn).await.result.is_ok() {
         shared.link.has_space();
     }
+}
+
+/// Records in etcd which etcd cluster the log is in, unless another node has. After a failure, the next read leads here.
+async fn record_home(shared: &Shared) {
+    let (key, known) = (&shared.keys.home, shared.known());
+    if let Some(home) = shared.link.home().filter(|_| !known.is_halted()) {
+        let txn = TxnRequest {
+            compare: [shared.guard(&known), vec![layout::written_at(key, 0)]].concat(),
+            success: vec![RequestOp::put(key, home.to_string())],
+            failure: Vec::new(),
+        };
+        let _ = shared.link.attempt(&txn, shared.link.timeout).await;
+    }
+}
+
+fn parse_home(kv: &KeyValue) -> Result<EtcdId, String> {
+    EtcdId::parse(&kv.value).ok_or_else(|| {
+        let key = String::from_utf8_lossy(&kv.key);
+        format!("the key {key:?} in etcd is not a hexadecimal cluster id")
+    })
 }
 
 fn parse_root(kv: &KeyValue) -> Result<Stored<Root>, String> {

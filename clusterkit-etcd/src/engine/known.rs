@@ -8,6 +8,7 @@ use clusterkit_raft::{StandbyCandidate, choose_standbys};
 
 use super::election::Incumbent;
 use super::layout::{Leader, Position, Root, Stored, Witness};
+use crate::client::messages::EtcdId;
 
 /// The number of standbys beside the leader.
 const STANDBYS: u32 = 4;
@@ -15,6 +16,8 @@ const STANDBYS: u32 = 4;
 /// The log as `follow.rs` has applied it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {
+    /// The etcd cluster that it was read from.
+    pub(super) etcd: Option<EtcdId>,
     pub(super) root: Option<Stored<Root>>,
     pub(super) leader: Option<Stored<Leader>>,
     pub(super) position: Position,
@@ -29,6 +32,8 @@ pub(super) enum Divergence {
     Reverted,
     /// The prefix holds this other cluster.
     Foreign(ClusterId),
+    /// The log is a copy. Its original is in this etcd cluster, where it may continue.
+    Copied(EtcdId),
 }
 
 /// A consistent view of the log, for the tasks that write to it.
@@ -160,6 +165,13 @@ impl Known {
                 || String::from("the node with the highest log index"),
                 |it| format!("node `{}`, which has log index {}", it.node, it.index),
             );
+            if let (Some(Divergence::Copied(home)), Some(found)) = (self.log.divergence, self.log.etcd) {
+                return format!(
+                    "etcd has the cluster id {found}, but the log below {prefix:?} belongs to the etcd with \
+                     id {home}: correct the endpoints. If etcd was moved or restored from a backup, stop \
+                     the old etcd for good, then run `clusterkit recover` on {node}"
+                );
+            }
             format!(
                 "etcd has lost committed entries, because it was restored from a backup or the prefix \
                  {prefix:?} was deleted: if the endpoints and the prefix are right, run \

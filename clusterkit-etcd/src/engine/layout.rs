@@ -22,11 +22,13 @@ pub(super) struct Keys {
     pub(super) leader: String,
     /// The round of the leader's last proposal in this term: see `Round`.
     pub(super) round: String,
+    /// The id of the etcd cluster that the log is in. A copy in another one still has the old id here.
+    pub(super) home: String,
     /// Never exists. Deleting it sends a transaction through etcd's log, and adds no revision.
     pub(super) barrier: String,
     pub(super) entries: String,
     pub(super) blobs: String,
-    pub(super) doubts: String,
+    pub(super) suspicions: String,
 }
 
 impl Keys {
@@ -39,10 +41,11 @@ impl Keys {
             head: key("log/head"),
             leader: key("log/leader"),
             round: key("round"),
+            home: key("cluster-id"),
             barrier: key("log/barrier"),
             entries: key("log/entry/"),
             blobs: key("blob/"),
-            doubts: key("doubt/"),
+            suspicions: key("doubt/"),
         }
     }
 
@@ -142,7 +145,7 @@ pub(super) struct Root {
     pub(super) segment: u64,
     /// Covers at least the segments that are not kept.
     pub(super) snapshot: Option<Snapshot>,
-    /// Set once a member has noticed that etcd has lost entries.
+    /// Set once a member has noticed that etcd has lost entries, or is a copy.
     pub(super) halted: Option<Witness>,
 }
 
@@ -228,7 +231,7 @@ pub(super) struct Leader {
 
 /// The value of a key below `doubt/`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Doubt {
+pub(super) struct Suspicion {
     /// `None` for a new node.
     pub(super) member: Option<RaftId>,
     pub(super) incarnation: Incarnation,
@@ -258,6 +261,6 @@ mod tests {
         );
         let process = r#""member": 1, "incarnation": {"count": 2, "random": 3}"#;
         assert_stable::<Leader>(&format!(r#"{{"term": 4, {process}}}"#));
-        assert_stable::<Doubt>(&format!(r#"{{{process}, "silent": true}}"#));
+        assert_stable::<Suspicion>(&format!(r#"{{{process}, "silent": true}}"#));
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::append::{Fence, append};
 use super::election::{Complaints, Election, Step};
 use super::known::Known;
-use super::layout::{self, Doubt, Leader, Stored, holds, written_at};
+use super::layout::{self, Leader, Stored, Suspicion, holds, written_at};
 use super::shared::{Shared, lock};
 use crate::client::EtcdError;
 use crate::client::messages::{DeleteRangeRequest, RequestOp, TxnRequest};
@@ -100,12 +100,12 @@ impl Leadership {
         let (mut complaints, mut timeout) = (Complaints::new(self.timeout), shared.link.timeout);
         loop {
             let begun = clock::now();
-            if let Ok(Some(doubts)) = confirm(shared, record, timeout).await {
+            if let Ok(Some(suspicions)) = confirm(shared, record, timeout).await {
                 *lock(&self.confirmed) = Some((record.value.term, begun));
                 let (known, now) = (shared.known(), self.now());
-                for doubt in doubts.iter().filter(|it| it.silent) {
-                    if let Some(member) = doubt.member.filter(|it| Some(*it) != known.me) {
-                        complaints.record(member, doubt.incarnation, now);
+                for suspicion in suspicions.iter().filter(|it| it.silent) {
+                    if let Some(member) = suspicion.member.filter(|it| Some(*it) != known.me) {
+                        complaints.record(member, suspicion.incarnation, now);
                     }
                 }
                 let is_live = |member| known.state.is_live(member);
@@ -133,7 +133,7 @@ impl Leadership {
         while let known = shared.known()
             && let Some(me) = known.me
         {
-            let (key, now) = (format!("{}{me}", shared.keys.doubts), self.now());
+            let (key, now) = (format!("{}{me}", shared.keys.suspicions), self.now());
             let step = lock(&self.election).poll(known.incumbent(), known.is_standby(), now);
             match step {
                 Step::Wait(until) => {
@@ -145,13 +145,14 @@ impl Leadership {
                         lock(&self.election).paused(late, self.now());
                     }
                 }
-                Step::Doubt { is_silent } => match doubt(shared, record, &key, is_silent).await {
-                    Ok(Some(revision)) => lock(&self.election).doubted(revision, self.now()),
+                Step::Suspect { is_silent } => match suspect(shared, record, &key, is_silent).await
+                {
+                    Ok(Some(revision)) => lock(&self.election).suspected(revision, self.now()),
                     Ok(None) | Err(_) => sleep(context.heartbeat).await,
                 },
-                Step::Claim { doubt } => {
-                    let doubt = doubt.map(|revision| (&*key, revision));
-                    let claimed = begin_term(shared, record, (me, context.incarnation), doubt);
+                Step::Claim { suspicion } => {
+                    let suspicion = suspicion.map(|revision| (&*key, revision));
+                    let claimed = begin_term(shared, record, (me, context.incarnation), suspicion);
                     if let Err(error) = claimed.await {
                         tracing::debug!(%error, "this node was not elected");
                         lock(&self.election).lost(self.now());
@@ -200,18 +201,18 @@ pub(super) async fn resign(shared: &Shared) {
     }
 }
 
-/// Begins the term after that of `record`, if `record` and the revision of the key in `doubt` are still current.
+/// Begins the term after that of `record`, if `record` and the revision of the key in `suspicion` are still current.
 pub(super) async fn begin_term(
     shared: &Shared,
     record: &Stored<Leader>,
     (node, incarnation): (RaftId, Incarnation),
-    doubt: Option<(&str, i64)>,
+    suspicion: Option<(&str, i64)>,
 ) -> Result<(), ProposeError> {
     let (term, at) = (record.value.term + 1, shared.context.wall_clock.wall());
     let mut fence = Fence::new(shared, record);
     fence
         .compare
-        .extend(doubt.map(|(key, revision)| written_at(key, revision)));
+        .extend(suspicion.map(|(key, revision)| written_at(key, revision)));
     let next = Leader {
         term,
         member: Some(node),
@@ -227,39 +228,39 @@ pub(super) fn replace_leader(shared: &Shared, next: &Stored<Leader>) -> Vec<Requ
     vec![
         RequestOp::put(&shared.keys.leader, next.bytes.clone()),
         RequestOp::put(&shared.keys.round, layout::round(0)),
-        RequestOp::delete_range(DeleteRangeRequest::prefix(&shared.keys.doubts)),
+        RequestOp::delete_range(DeleteRangeRequest::prefix(&shared.keys.suspicions)),
     ]
 }
 
-/// Deletes and returns all doubts, if `record` is current. Without doubts, this goes through etcd's log but adds no
+/// Deletes and returns all suspicions, if `record` is current. Without any, this goes through etcd's log but adds no
 /// revision.
 pub(super) async fn confirm(
     shared: &Shared,
     record: &Stored<Leader>,
     timeout: Duration,
-) -> Result<Option<Vec<Doubt>>, EtcdError> {
+) -> Result<Option<Vec<Suspicion>>, EtcdError> {
     let Some(mut txn) = if_current(shared, record) else {
         return Ok(None);
     };
     txn.success
         .push(RequestOp::delete_range(DeleteRangeRequest {
             prev_kv: true,
-            ..DeleteRangeRequest::prefix(&shared.keys.doubts)
+            ..DeleteRangeRequest::prefix(&shared.keys.suspicions)
         }));
     let response = shared.link.attempt(&txn, timeout).await?;
     if !response.succeeded {
         shared.hurry.notify_one();
         return Ok(None);
     }
-    let doubts = response
+    let suspicions = response
         .kvs(0)
         .iter()
         .filter_map(|it| Stored::parse(it).ok());
-    Ok(Some(doubts.map(|it| it.value).collect()))
+    Ok(Some(suspicions.map(|it| it.value).collect()))
 }
 
-/// Writes a doubt to `key` and returns its revision, if `record` is current.
-pub(super) async fn doubt(
+/// Writes a suspicion to `key` and returns its revision, if `record` is current.
+pub(super) async fn suspect(
     shared: &Shared,
     record: &Stored<Leader>,
     key: &str,
@@ -268,13 +269,13 @@ pub(super) async fn doubt(
     let Some(mut txn) = if_current(shared, record) else {
         return Ok(None);
     };
-    let doubt = Doubt {
+    let suspicion = Suspicion {
         member: shared.known().me,
         incarnation: shared.context.incarnation,
         silent,
     };
     txn.success
-        .push(RequestOp::put(key, Stored::new(doubt).bytes));
+        .push(RequestOp::put(key, Stored::new(suspicion).bytes));
     let response = shared.link.send(&txn).await.result?;
     if !response.succeeded {
         shared.hurry.notify_one();

@@ -1,12 +1,17 @@
 //! [`Link`]: requests to etcd with failover between its endpoints, and the record of why they fail.
+//!
+//! Requests go only to the *home* etcd cluster, which has the log that the local state continues. A copy of it passes
+//! every comparison, so only its cluster id tells it apart.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use tokio::time::{Instant, sleep};
 
-use crate::client::messages::{TxnRequest, TxnResponse, WatchCreateRequest};
+use super::shared::lock;
+use crate::client::messages::{EtcdId, TxnRequest, TxnResponse, WatchCreateRequest};
 use crate::client::{ErrorKind, EtcdClient, EtcdError, Watch};
 use crate::clock;
 
@@ -25,6 +30,7 @@ pub(super) struct Link {
     client: EtcdClient,
     /// The timeout of the first attempt of a small request.
     pub(super) timeout: Duration,
+    home: Mutex<Option<EtcdId>>,
     health: Mutex<Health>,
 }
 
@@ -51,8 +57,24 @@ impl Link {
         Self {
             client,
             timeout: election_timeout.max(TIMEOUT_MIN),
+            home: Mutex::default(),
             health: Mutex::default(),
         }
+    }
+
+    /// Returns the home etcd cluster. Without one, any is used.
+    pub(super) fn home(&self) -> Option<EtcdId> {
+        *lock(&self.home)
+    }
+
+    pub(super) fn set_home(&self, etcd: Option<EtcdId>) {
+        *lock(&self.home) = etcd;
+    }
+
+    /// Waits until one endpoint has a connection and a login, however slow they are. Returns `false` if none has.
+    pub(super) async fn set_up(&self) -> bool {
+        let all = (0..self.client.urls().len()).map(|at| Box::pin(self.client.set_up(at)));
+        select_ok(all).await.is_ok()
     }
 
     /// Sends `txn` once. After a failure, the next request goes to another endpoint.
@@ -62,49 +84,73 @@ impl Link {
         timeout: Duration,
     ) -> Result<TxnResponse, EtcdError> {
         let at = self.client.current();
-        self.record(at, self.client.txn(at, txn, timeout).await)
+        self.record(at, self.client.txn(at, self.home(), txn, timeout).await)
     }
 
     /// Sends a small `txn` until etcd responds. Its comparisons must make repeating it harmless.
     pub(super) async fn send(&self, txn: &TxnRequest) -> Sent {
-        self.retry(txn, self.timeout).await
+        self.send_to(self.home(), txn).await
     }
 
-    /// Does the same as [`send`](Self::send), for a large request or response.
-    pub(super) async fn send_large(&self, txn: &TxnRequest) -> Result<TxnResponse, EtcdError> {
-        self.retry(txn, self.timeout * 8).await.result
+    /// Does the same as [`send`](Self::send), to an etcd cluster that need not be the home.
+    pub(super) async fn send_to(&self, etcd: Option<EtcdId>, txn: &TxnRequest) -> Sent {
+        self.retry(etcd, txn, self.timeout).await
     }
 
-    async fn retry(&self, txn: &TxnRequest, first: Duration) -> Sent {
+    /// Does the same as [`send_to`](Self::send_to), for a large request or response.
+    pub(super) async fn send_large(
+        &self,
+        etcd: Option<EtcdId>,
+        txn: &TxnRequest,
+    ) -> Result<TxnResponse, EtcdError> {
+        self.retry(etcd, txn, self.timeout * 8).await.result
+    }
+
+    /// Ends early with `OtherCluster` if an endpoint belongs to another etcd cluster, and all others fail too.
+    async fn retry(&self, etcd: Option<EtcdId>, txn: &TxnRequest, first: Duration) -> Sent {
         let deadline = clock::now() + RETRY_TIMEOUT.max(first * 4);
         let (mut timeout, mut is_uncertain, mut failures) = (first, false, 0);
-        loop {
-            let begun = clock::now();
-            let result = self.attempt(txn, timeout).await;
-            let kind = result.as_ref().err().map(|error| error.kind);
-            is_uncertain |= matches!(
-                kind,
-                Some(ErrorKind::Unavailable | ErrorKind::NoSpace | ErrorKind::Other)
-            );
-            if !kind.is_some_and(is_transient) || clock::now() >= deadline {
-                return Sent {
-                    result,
-                    is_uncertain,
-                };
+        let mut other_cluster = None;
+        let result = loop {
+            let (begun, at) = (clock::now(), self.client.current());
+            let error = match self.record(at, self.client.txn(at, etcd, txn, timeout).await) {
+                Ok(response) => break Ok(response),
+                Err(error) => error,
+            };
+            match error.kind {
+                ErrorKind::Unavailable | ErrorKind::NoSpace | ErrorKind::Other => {
+                    is_uncertain = true;
+                }
+                ErrorKind::OtherCluster(_) => other_cluster = Some(error.clone()),
+                _ => {}
+            }
+            let is_transient = error.kind.is_of_member() || error.kind == ErrorKind::LoggingIn;
+            if !is_transient || clock::now() >= deadline {
+                break Err(other_cluster.unwrap_or(error));
             }
             if clock::now() >= begun + timeout {
                 timeout = (timeout * 2).min(first * 4);
             }
             failures += 1;
             if failures % self.client.urls().len() == 0 {
+                if let Some(error) = other_cluster {
+                    break Err(error);
+                }
                 sleep(RETRY_PAUSE).await;
             }
+        };
+        Sent {
+            result,
+            is_uncertain,
         }
     }
 
     pub(super) async fn watch(&self, request: &WatchCreateRequest) -> Result<Watch, EtcdError> {
-        let at = self.client.current();
-        self.record(at, self.client.watch(at, request, self.timeout * 4).await)
+        let (at, within) = (self.client.current(), self.timeout * 4);
+        self.record(
+            at,
+            self.client.watch(at, self.home(), request, within).await,
+        )
     }
 
     /// Returns why etcd cannot be used. One failed endpoint is not an outage.
@@ -167,14 +213,6 @@ impl Link {
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.health)
     }
-}
-
-/// Returns whether another endpoint, or a later attempt, may succeed without an operator.
-const fn is_transient(kind: ErrorKind) -> bool {
-    matches!(
-        kind,
-        ErrorKind::Unreachable | ErrorKind::Unavailable | ErrorKind::Other
-    )
 }

@@ -7,6 +7,8 @@
 //!   applied is there. So nobody writes to a log that was trimmed, halted or restored without its knowledge.
 //! - The leader's writes and confirmations also compare `log/leader`. A new term changes that key, so it is ordered
 //!   after everything that the previous leader has committed or confirmed.
+//! - A copy of etcd passes both comparisons. So these writes go only to the etcd cluster with the id that the log has
+//!   recorded, and a node that finds the log in another one halts it there.
 //!
 //! `layout` has the keys, `append` and `follow` the log, `election` and `leadership` the leader, `snapshot` the
 //! trimming, and `recovery` the way out of a restore.

@@ -3,6 +3,9 @@
 //! Continuing from the older state would use epochs twice, and promote replicas that lack acknowledged writes. So every
 //! member keeps a checkpoint of its state in its own storage. A member that has applied a lost entry halts the log for
 //! all nodes. An operator then replaces the log by the state of that member, in a new generation.
+//!
+//! A log in an etcd with another cluster id is treated in the same way, even if it is complete: its original may still
+//! be in use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +28,12 @@ use super::leadership::replace_leader;
 use super::shared::Shared;
 use super::{blob, snapshot};
 use crate::client::EtcdError;
-use crate::client::messages::{RequestOp, TxnRequest};
+use crate::client::messages::{EtcdId, RequestOp, TxnRequest};
 
 const CHECKPOINT_KEY: &str = "etcd.checkpoint";
+
+/// The id of the etcd cluster that the checkpoint belongs to.
+const HOME_KEY: &str = "etcd.cluster-id";
 
 /// The pause after a checkpoint, for each MiB that it has begun.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
@@ -49,12 +55,14 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
         let bytes = storage.meta(CHECKPOINT_KEY)?;
         let decoded = bytes.map(|it| codec::decode::<Checkpoint>(CHECKPOINT_KEY, &it));
         let damaged = |error| StorageError::damaged(&*storage, error);
-        decoded.transpose().map_err(damaged)
+        let home = storage.meta(HOME_KEY)?.and_then(|it| EtcdId::parse(&it));
+        decoded.transpose().map_err(damaged).map(|it| (it, home))
     };
     let loaded = context.execution.run(load).await;
     let loaded = loaded.map_err(|panic| EngineError::Fatal(panic.into()))?;
-    let checkpoint = loaded.map_err(|error| EngineError::Fatal(error.into()))?;
+    let (checkpoint, home) = loaded.map_err(|error| EngineError::Fatal(error.into()))?;
     let checkpoint = checkpoint.filter(|it| it.state.cluster() == context.cluster);
+    shared.link.set_home(home.filter(|_| checkpoint.is_some()));
     let (position, state) = checkpoint
         .map(|it| (it.position, it.state))
         .unwrap_or_default();
@@ -66,7 +74,9 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
 pub(super) async fn save_checkpoints(shared: &Shared) {
     let (mut saved, mut has_failed) = (0, false);
     loop {
-        let is_due = |it: &Known| it.me.is_some() && it.log.position.index > saved;
+        // A state without this member would make its directory useless for a recovery.
+        let is_member = |it: &Known| it.me.is_some_and(|me| it.state.node(me).is_some());
+        let is_due = |it: &Known| is_member(it) && it.log.position.index > saved;
         shared.stop.run_until_cancelled(shared.until(is_due)).await;
         let (is_last, known) = (shared.stop.is_cancelled(), shared.known());
         let mut pause = CHECKPOINT_PAUSE;
@@ -97,10 +107,16 @@ async fn save_checkpoint(shared: &Shared, known: &Known) -> Result<usize, String
         position: known.log.position.clone(),
         state: Arc::clone(&known.state),
     };
+    let home = shared.link.home().map(|id| WriteOp::SetMeta {
+        key: HOME_KEY,
+        value: id.to_string().into(),
+    });
     let save = move || {
         let value = codec::encode(CHECKPOINT_KEY, &checkpoint).map_err(|it| describe(&it))?;
         let (key, bytes, value) = (CHECKPOINT_KEY, value.len(), value.into());
-        let written = storage.write(&[WriteOp::SetMeta { key, value }]);
+        let written = storage.write(&Vec::from_iter(
+            home.into_iter().chain([WriteOp::SetMeta { key, value }]),
+        ));
         written.map(|()| bytes).map_err(|it| describe(&it))
     };
     shared.context.execution.run(save).await?
@@ -118,8 +134,11 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
     let (Some(me), Some(cluster)) = (me, known.state.cluster()) else {
         return Ok(false);
     };
-    if known.log.divergence != Some(Divergence::Reverted)
-        || known.witness().is_some_and(|it| it.index >= index)
+    let divergence = known.log.divergence;
+    if !matches!(
+        divergence,
+        Some(Divergence::Reverted | Divergence::Copied(_))
+    ) || known.witness().is_some_and(|it| it.index >= index)
     {
         return Ok(false);
     }
@@ -136,7 +155,8 @@ pub(super) async fn halt(shared: &Shared) -> Result<bool, EtcdError> {
         success: vec![RequestOp::put(&shared.keys.root, Stored::new(halted).bytes)],
         failure: Vec::new(),
     };
-    shared.link.send(&txn).await.result.map(|_| true)
+    let sent = shared.link.send_to(known.log.etcd, &txn).await;
+    sent.result.map(|_| true)
 }
 
 /// Replaces the halted log by a snapshot of this member's state in a new generation, which this process leads.
@@ -152,6 +172,7 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     let known = known.ok_or_else(|| shared.behind())?;
     let (root, witness, me) = check_recovery(&known, context.disk, lost).map_err(refused)?;
 
+    let etcd = known.log.etcd;
     let mut state = ClusterState::clone(&known.state);
     let (mut term, at) = (known.term(), context.wall_clock.wall());
     let index = loop {
@@ -170,7 +191,7 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
     // The segment after that of `root` may have an unfinished snapshot.
     let segment = root.value.segment + 2;
     let name = layout::name(segment, &shared.next_id());
-    let blob = blob::write(shared, root, name, &bytes.map_err(refused)?).await;
+    let blob = blob::write(shared, etcd, root, name, &bytes.map_err(refused)?).await;
     let changed = || {
         refused(String::from(
             "another node has changed the halted log: try again",
@@ -195,10 +216,11 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
         member: Some(me),
         incarnation: context.incarnation,
     });
-    let begin = vec![
+    let mut begin = vec![
         RequestOp::put(&keys.root, next.bytes.clone()),
         RequestOp::delete(&keys.head),
     ];
+    begin.extend(etcd.map(|id| RequestOp::put(&keys.home, id.to_string())));
     let (trim, lead) = (
         snapshot::trim(keys, segment),
         replace_leader(shared, &leader),
@@ -208,7 +230,7 @@ pub(super) async fn recover(shared: &Shared, lost: &[RaftId]) -> Result<(), Prop
         success: [begin, trim, lead].concat(),
         failure: vec![RequestOp::get(&keys.root)],
     };
-    let sent = shared.link.send(&txn).await;
+    let sent = shared.link.send_to(etcd, &txn).await;
     let response = sent.result.as_ref().map_err(|error| failed(&sent, error))?;
     if !response.succeeded && !response.kvs(0).iter().any(|it| it.value == next.bytes) {
         return Err(changed());

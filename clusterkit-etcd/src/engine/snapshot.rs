@@ -70,7 +70,8 @@ async fn write(shared: &Shared, known: &Known, id: &str, bytes: &Bytes) -> Resul
     let (keys, log) = (&shared.keys, &known.log);
     let Some(root) = &log.root else { return Ok(()) };
     let segment = root.value.segment + 1;
-    let Some(blob) = blob::write(shared, root, layout::name(segment, id), bytes).await? else {
+    let name = layout::name(segment, id);
+    let Some(blob) = blob::write(shared, log.etcd, root, name, bytes).await? else {
         return Ok(());
     };
     let position = log.position.clone();
@@ -86,7 +87,7 @@ async fn write(shared: &Shared, known: &Known, id: &str, bytes: &Bytes) -> Resul
     };
     txn.compare.push(holds(&keys.leader, log.leader.as_ref()));
     txn.success.push(RequestOp::put(&keys.root, next.bytes));
-    shared.link.send_large(&txn).await.map(drop)
+    shared.link.send_large(log.etcd, &txn).await.map(drop)
 }
 
 /// Returns the operations that delete the entries and blobs of all segments before `kept`.

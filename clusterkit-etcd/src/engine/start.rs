@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::append::{Fence, append, failed, unavailable};
 use super::layout::{self, Leader, Root, Stored, written_at};
-use super::leadership::{begin_term, confirm, doubt, if_current, replace_leader};
+use super::leadership::{begin_term, confirm, if_current, replace_leader, suspect};
 use super::shared::Shared;
 use crate::client::messages::{RequestOp, TxnRequest};
 use crate::clock;
@@ -59,7 +59,7 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
     let Some(vacancy) = vacate(shared).await? else {
         return Ok(None);
     };
-    // A member that is alive fills the vacancy at once. Other new nodes have their doubts deleted.
+    // A member that is alive fills the vacancy at once. Other new nodes have their suspicions deleted.
     let leases_expire = clock::now() + context.leases.wait();
     while clock::now() < leases_expire {
         if shared.known().log.leader.as_ref() != Some(&vacancy) {
@@ -102,7 +102,7 @@ pub(super) async fn adopt(shared: &Shared, spec: NodeSpec) -> Result<Option<Raft
     Ok(member)
 }
 
-/// Deposes a leader that does not delete a doubt. Returns the new `leader` record, which names no member.
+/// Deposes a leader that does not delete a suspicion. Returns the new `leader` record, which names no member.
 async fn vacate(shared: &Shared) -> Result<Option<Stored<Leader>>, ProposeError> {
     let known = shared.running().await?;
     // The key of the CA is never in etcd.
@@ -110,9 +110,9 @@ async fn vacate(shared: &Shared) -> Result<Option<Stored<Leader>>, ProposeError>
     let Some(record) = record.filter(|_| !known.state.is_secured()) else {
         return Ok(None);
     };
-    let key = format!("{}new-{}", shared.keys.doubts, shared.process);
+    let key = format!("{}new-{}", shared.keys.suspicions, shared.process);
     let begun = clock::now();
-    let written = doubt(shared, record, &key, true).await;
+    let written = suspect(shared, record, &key, true).await;
     let Some(revision) = written.map_err(|error| unavailable(&error))? else {
         return Ok(None);
     };

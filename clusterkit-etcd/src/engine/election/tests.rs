@@ -14,7 +14,7 @@ fn standby(election: &mut Election, millis: u64) -> Step {
     election.poll(Incumbent::Other, true, at(millis))
 }
 
-const SILENT: Step = Step::Doubt { is_silent: true };
+const SILENT: Step = Step::Suspect { is_silent: true };
 
 #[test]
 fn a_member_whose_lease_is_renewed_writes_nothing() {
@@ -30,9 +30,12 @@ fn a_standby_claims_within_half_a_lease_of_a_crash() {
     let mut election = election();
     assert_eq!(standby(&mut election, 299), Step::Wait(at(300)));
     assert_eq!(standby(&mut election, 300), SILENT);
-    election.doubted(7, at(310));
+    election.suspected(7, at(310));
     assert_eq!(standby(&mut election, 310), Step::Wait(at(480)));
-    assert_eq!(standby(&mut election, 480), Step::Claim { doubt: Some(7) });
+    assert_eq!(
+        standby(&mut election, 480),
+        Step::Claim { suspicion: Some(7) }
+    );
 }
 
 #[test]
@@ -40,8 +43,8 @@ fn a_member_cut_off_from_the_leader_backs_off_until_a_renewal() {
     let (mut election, mut now, mut pauses) = (election(), at(300), Vec::new());
     for _ in 0..7 {
         assert_eq!(election.poll(Incumbent::Other, true, now), SILENT);
-        election.doubted(7, now);
-        // The leader has deleted the doubt.
+        election.suspected(7, now);
+        // The leader has deleted the suspicion.
         election.lost(now);
         let Step::Wait(next) = election.poll(Incumbent::Other, true, now) else {
             panic!("no backoff");
@@ -55,12 +58,12 @@ fn a_member_cut_off_from_the_leader_backs_off_until_a_renewal() {
 }
 
 #[test]
-fn a_leader_that_lost_etcd_is_doubted_but_not_called_silent() {
+fn a_leader_that_lost_etcd_is_suspected_but_not_called_silent() {
     let mut election = election();
     election.responded(false, at(250));
     assert_eq!(
         standby(&mut election, 300),
-        Step::Doubt { is_silent: false }
+        Step::Suspect { is_silent: false }
     );
 }
 
@@ -70,18 +73,18 @@ fn after_an_election_in_etcd_the_leader_has_time_to_return() {
     for attempt in [300, 600, 1_200, 1_800] {
         assert_eq!(standby(&mut election, attempt), SILENT);
     }
-    election.doubted(7, at(1_805));
+    election.suspected(7, at(1_805));
     assert_eq!(standby(&mut election, 1_805), Step::Wait(at(2_705)));
     election.responded(true, at(2_500));
     assert_eq!(standby(&mut election, 2_705), Step::Wait(at(2_800)));
 }
 
 #[test]
-fn a_renewal_during_the_write_withdraws_the_doubt() {
+fn a_renewal_during_the_write_withdraws_the_suspicion() {
     let mut election = election();
     assert_eq!(standby(&mut election, 300), SILENT);
     election.responded(true, at(305));
-    election.doubted(7, at(310));
+    election.suspected(7, at(310));
     assert_eq!(standby(&mut election, 500), Step::Wait(at(605)));
 }
 
@@ -98,27 +101,27 @@ fn an_observer_leaves_the_standbys_time() {
     let mut observer = |millis| election.poll(Incumbent::Other, false, at(millis));
     assert!(matches!(observer(3_590), Step::Wait(_)));
     assert_eq!(observer(3_610), SILENT);
-    election.doubted(7, at(3_610));
+    election.suspected(7, at(3_610));
     let step = election.poll(Incumbent::Other, false, at(3_610));
     assert_eq!(step, Step::Wait(at(4_510)));
 }
 
 #[test]
-fn a_leader_that_is_known_to_be_gone_is_replaced_without_a_doubt() {
-    let claim = Step::Claim { doubt: None };
+fn a_leader_that_is_known_to_be_gone_is_replaced_without_a_suspicion() {
+    let claim = Step::Claim { suspicion: None };
     assert_eq!(election().poll(Incumbent::Vacant, true, at(0)), claim);
     let observer = |millis| election().poll(Incumbent::Vacant, false, at(millis));
     assert_eq!((observer(0), observer(300)), (Step::Wait(at(300)), claim));
 }
 
 #[test]
-fn a_restarted_leader_doubts_its_predecessor_at_once() {
+fn a_restarted_leader_suspects_its_predecessor_at_once() {
     let mut election = election();
     let step = election.poll(Incumbent::Predecessor, true, at(0));
-    assert_eq!(step, Step::Doubt { is_silent: false });
-    election.doubted(7, at(0));
+    assert_eq!(step, Step::Suspect { is_silent: false });
+    election.suspected(7, at(0));
     let step = election.poll(Incumbent::Predecessor, true, at(150));
-    assert_eq!(step, Step::Claim { doubt: Some(7) });
+    assert_eq!(step, Step::Claim { suspicion: Some(7) });
 }
 
 #[test]
@@ -127,7 +130,7 @@ fn a_leader_that_gave_way_does_not_complain_before_it_has_heard_another() {
     election.yielded();
     assert_eq!(
         standby(&mut election, 300),
-        Step::Doubt { is_silent: false }
+        Step::Suspect { is_silent: false }
     );
     election.responded(true, at(400));
     assert_eq!(standby(&mut election, 700), SILENT);

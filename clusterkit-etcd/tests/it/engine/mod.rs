@@ -1,11 +1,13 @@
 //! The control plane on a real etcd. Each [`Process`] stands for one process of a node, without its heartbeats.
 
+mod fork;
 mod leader;
 mod log;
 mod outage;
 mod process;
 mod proxy;
 mod restore;
+mod setup;
 
 use clusterkit_etcd::Etcd;
 use clusterkit_raft::testing::check_engine;

@@ -2,8 +2,9 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use clusterkit_etcd::Etcd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -22,6 +23,7 @@ const END_STREAM: u8 = 1;
 pub(super) struct Proxy {
     /// The settings of a node behind this proxy.
     pub(super) etcd: Etcd,
+    pub(super) address: String,
     rules: Arc<Rules>,
     _task: JoinSet<()>,
 }
@@ -31,6 +33,8 @@ type RequestRule = (&'static [u8], Fault, oneshot::Sender<()>);
 
 #[derive(Default)]
 struct Rules {
+    /// The port of etcd for new connections.
+    port: AtomicU16,
     is_cut: watch::Sender<bool>,
     request: Mutex<Option<RequestRule>>,
     /// The marker of responses that are dropped, and how many.
@@ -46,6 +50,8 @@ pub(super) enum Fault {
     LoseResponseAndCut,
     /// etcd gets neither it nor anything else.
     Cut,
+    /// etcd gets it, and all later requests of its connection, after this time.
+    Slow(Duration),
     /// etcd gets it when a sender arrives here. That sender signals etcd's response.
     Delay(oneshot::Receiver<oneshot::Sender<()>>),
 }
@@ -53,22 +59,29 @@ pub(super) enum Fault {
 impl Proxy {
     pub(super) async fn start(server: &EtcdServer) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let etcd = Etcd::new(listener.local_addr().unwrap().to_string());
-        let (rules, port) = (Arc::<Rules>::default(), server.port(0));
+        let address = listener.local_addr().unwrap().to_string();
+        let rules = Arc::<Rules>::default();
+        rules.port.store(server.port(0), Ordering::Relaxed);
         let (shared, mut task) = (Arc::clone(&rules), JoinSet::new());
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 if !*shared.is_cut.borrow() {
-                    connections.spawn(relay(client, port, Arc::clone(&shared)));
+                    connections.spawn(relay(client, Arc::clone(&shared)));
                 }
             }
         });
         Self {
-            etcd,
+            etcd: Etcd::new(&address),
+            address,
             rules,
             _task: task,
         }
+    }
+
+    /// Sends new connections to `server`.
+    pub(super) fn redirect(&self, server: &EtcdServer) {
+        self.rules.port.store(server.port(0), Ordering::Relaxed);
     }
 
     /// Closes all connections and refuses new ones, or ends that.
@@ -97,7 +110,8 @@ impl Proxy {
     }
 }
 
-async fn relay(mut client: TcpStream, port: u16, rules: Arc<Rules>) -> io::Result<()> {
+async fn relay(mut client: TcpStream, rules: Arc<Rules>) -> io::Result<()> {
+    let port = rules.port.load(Ordering::Relaxed);
     let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
@@ -117,13 +131,21 @@ async fn relay(mut client: TcpStream, port: u16, rules: Arc<Rules>) -> io::Resul
                 to_server.write_all(&frame).await?;
                 continue;
             };
-            is_deaf.fetch_or(!matches!(fault, Fault::None), Ordering::Relaxed);
+            is_deaf.fetch_or(
+                !matches!(fault, Fault::None | Fault::Slow(_)),
+                Ordering::Relaxed,
+            );
             if matches!(fault, Fault::Cut | Fault::LoseResponseAndCut) {
                 rules.is_cut.send_replace(true);
             }
             let _ = has_come.send(());
             match fault {
                 Fault::None => to_server.write_all(&frame).await?,
+                Fault::Slow(time) => {
+                    // The latency is the fault itself: no condition ends it.
+                    let _ = tokio::time::timeout(time, std::future::pending::<()>()).await;
+                    to_server.write_all(&frame).await?;
+                }
                 Fault::Cut => return io::Result::Ok(()),
                 Fault::LoseResponse | Fault::LoseResponseAndCut | Fault::Delay(_) => {
                     let done = match fault {
