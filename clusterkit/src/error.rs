@@ -152,7 +152,7 @@ pub enum JoinError {
         /// The last response of each seed.
         attempts: Vec<String>,
     },
-    /// A live node has the same id. A retry cannot help.
+    /// A live node has the same id, or runs on a copy of this data directory. A retry cannot help.
     #[error("{reason}")]
     NodeIdInUse {
         /// The node that has the id, and its address.
@@ -171,8 +171,11 @@ pub enum JoinError {
         reason: String,
     },
     /// The node was removed from the cluster, but its data directory still says that it is a
-    /// member. Move the directory aside to join as a new node.
-    #[error("{reason}: move the data directory aside to join as a new node")]
+    /// member. The directory is intact. To join as a new node, start with an empty one.
+    #[error(
+        "{reason}. Keep this data directory: it may have data that the cluster lacks. To join as a new node, start with \
+         an empty one"
+    )]
     Removed {
         /// The response of the cluster.
         reason: String,

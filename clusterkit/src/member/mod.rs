@@ -10,3 +10,4 @@ pub(crate) mod local;
 pub(crate) mod peer_addresses;
 pub(crate) mod peer_handler;
 pub(crate) mod raft;
+pub(crate) mod takeover;

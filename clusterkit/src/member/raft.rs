@@ -7,6 +7,8 @@ use clusterkit_core::control::{ProposeError, View};
 use tracing::Instrument as _;
 
 use crate::member::control::Control;
+use crate::member::takeover;
+use crate::ownership::store_label::is_volatile;
 use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
 
@@ -73,6 +75,21 @@ impl RaftHandle {
         command: Command,
     ) -> Result<Applied, ProposeError> {
         let control = self.control();
+        if let Command::Join {
+            replaces: Some(member),
+            ..
+        } = command
+            && control.external().is_some()
+        {
+            let state = &control.view().state;
+            // Members of earlier releases do not announce that their store is volatile.
+            let own = state.node(control.raft_id()).and_then(|it| it.store);
+            if !own.is_some_and(is_volatile)
+                && let Some(reason) = takeover::forbids_replacement(state, member)
+            {
+                return Err(ProposeError::NoLeader { reason });
+            }
+        }
         self.commit(control.propose_as_leader(term, command)).await
     }
 

@@ -12,6 +12,14 @@ use clusterkit_raft::storage::Identity;
 use crate::config::options::Settings;
 use crate::error::StartError;
 
+/// The [`StoreSpec::since`] of a store that keeps nothing when its process ends.
+const VOLATILE: u64 = u64::MAX;
+
+/// Returns whether a node on an external control plane has announced `store` as volatile.
+pub(crate) const fn is_volatile(store: StoreSpec) -> bool {
+    store.since == VOLATILE
+}
+
 /// Renews the label in the application's store for the process of `identity`. Returns the description
 /// of the store for the cluster, or `None` if the application has set no store.
 pub(crate) async fn renew(
@@ -22,6 +30,7 @@ pub(crate) async fn renew(
         return Ok(None);
     };
     let (disk, start) = (identity.disk, identity.incarnation.count);
+    let is_external = settings.engine.is_some();
     let renewed = settings.environment.execution.run(move || {
         let found = store.read_label().map_err(|error| ("read", error))?;
         // A text that no node has written counts as no label.
@@ -29,7 +38,16 @@ pub(crate) async fn renew(
         let label = Label::next(found, disk, start);
         let written = store.write_label(&label.to_string());
         written.map_err(|error| ("written", error))?;
-        Ok::<_, (&'static str, io::Error)>(label.spec())
+        let mut spec = label.spec();
+        if is_external
+            && store
+                .read_label()
+                .map_err(|error| ("read", error))?
+                .is_none()
+        {
+            spec.since = VOLATILE;
+        }
+        Ok::<_, (&'static str, io::Error)>(spec)
     });
     let failed = |doing, source| StartError::Store { doing, source };
     match renewed.await {

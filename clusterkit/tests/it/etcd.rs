@@ -7,15 +7,17 @@ use std::time::Duration;
 use clusterkit::etcd::{Etcd, EtcdSource};
 use clusterkit::testing::TestCluster;
 use clusterkit::{
-    ClusterKit, Grant, JoinError, Options, PartitionId, Permission, Profile, StartError, describe,
+    ClusterKit, Grant, Hooks, JoinError, Options, PartitionId, Permission, Profile, StartError,
+    Volatile, describe,
 };
-use clusterkit_http::api::v1::StatusDocument;
+use clusterkit_http::api::v1::{RecoveryRequest, StatusDocument};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
 use tempfile::tempdir;
 
 use crate::etcd_server::EtcdServer;
 use crate::rotation::metric;
+use crate::stores::Labelled;
 use crate::support::{LIMIT, Nodes, is_settled, options, wait_until};
 
 fn etcd() -> (EtcdServer, Etcd) {
@@ -85,11 +87,13 @@ async fn one_of_two_nodes_takes_over_from_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_survives_the_loss_of_every_data_directory() {
+async fn a_cluster_without_durable_data_survives_the_loss_of_every_directory() {
     let (_server, etcd) = etcd();
     let (lost, new) = (tempdir().unwrap(), tempdir().unwrap());
-    let first = ClusterKit::start(on(&etcd, "node-1", lost.path()));
+    let first = ClusterKit::start(on(&etcd, "node-1", lost.path()).store(Volatile));
+
     let first = first.await.unwrap();
+    first.wait_settled(LIMIT).await.unwrap();
     first.set_data("kept", &b"in etcd"[..]).await.unwrap();
     first.shutdown().await;
 
@@ -98,7 +102,7 @@ async fn a_cluster_survives_the_loss_of_every_data_directory() {
     let is_mismatch = matches!(refused, StartError::Join(JoinError::Mismatch { .. }));
     assert!(is_mismatch, "{refused:?}");
 
-    let second = ClusterKit::start(on(&etcd, "node-1", new.path()));
+    let second = ClusterKit::start(on(&etcd, "node-1", new.path()).store(Volatile));
     let second = second.await.unwrap();
     second.wait_ready(LIMIT).await.unwrap();
     assert_eq!(second.cluster().id, first.cluster().id);
@@ -108,6 +112,126 @@ async fn a_cluster_survives_the_loss_of_every_data_directory() {
     })
     .await;
     second.shutdown().await;
+}
+
+/// The directory and the store of a node.
+struct Volume(tempfile::TempDir, Labelled);
+
+impl Volume {
+    fn new() -> Self {
+        Self(tempdir().unwrap(), Labelled::default())
+    }
+
+    fn of(&self, etcd: &Etcd, id: &str) -> Options {
+        on(etcd, id, self.0.path()).store(self.1.clone())
+    }
+}
+
+/// Returns why a node gives up after one attempt to join.
+async fn refusal(options: Options) -> String {
+    let started = ClusterKit::start(options.join_timeout(Duration::from_secs(1))).await;
+    describe(&started.unwrap_err())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_nodes_do_not_take_over_a_cluster_with_data() {
+    let (_server, etcd) = etcd();
+    let (intact, unmounted, foreign) = (Volume::new(), Volume::new(), tempdir().unwrap());
+    let first = ClusterKit::start(intact.of(&etcd, "node-1")).await.unwrap();
+    first.wait_settled(LIMIT).await.unwrap();
+    first.shutdown().await;
+
+    // The second is of another deployment, which stores nothing.
+    let (wrong_volume, same_name) = tokio::join!(
+        refusal(unmounted.of(&etcd, "node-1")),
+        refusal(on(&etcd, "web-1", foreign.path()))
+    );
+    for text in [wrong_volume, same_name] {
+        assert!(
+            text.contains("data on other directories (node-1)"),
+            "{text}"
+        );
+    }
+    let again = ClusterKit::start(intact.of(&etcd, "node-1")).await.unwrap();
+    wait_until("it has its partitions", || is_settled(&again, 1)).await;
+    let member = |it: &ClusterKit| it.topology().nodes()[0].raft_id;
+    assert_eq!(member(&again), member(&first));
+    again.shutdown().await;
+}
+
+/// Starts two nodes with `copies` replicas, and stops the second one.
+async fn survivor_of_two(etcd: &Etcd, volumes: [&Volume; 2], copies: u32) -> ClusterKit {
+    let start = |volume: &Volume, id| {
+        ClusterKit::start(volume.of(etcd, id).replication_factor(copies).expect(2))
+    };
+    let started = tokio::try_join!(start(volumes[0], "node-1"), start(volumes[1], "node-2"));
+    let (survivor, stopped) = started.unwrap();
+    wait_until("the placement", || is_settled(&survivor, 2)).await;
+    stopped.shutdown().await;
+    survivor
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_replaces_the_last_holder_of_data_only_after_its_removal() {
+    let (_server, etcd) = etcd();
+    let [own, lost, empty] = [(); 3].map(|()| Volume::new());
+    let leader = survivor_of_two(&etcd, [&own, &lost], 1).await;
+    let text = refusal(empty.of(&etcd, "node-2")).await;
+    assert!(
+        text.contains("`clusterkit remove node-2 --force`"),
+        "{text}"
+    );
+
+    let id = "node-2".parse().unwrap();
+    leader.admin().remove(&id, true).await.unwrap();
+    let new = ClusterKit::start(empty.of(&etcd, "node-2")).await.unwrap();
+    wait_until("every partition has a primary", || is_settled(&new, 2)).await;
+    new.shutdown().await;
+    let text = refusal(lost.of(&etcd, "node-2")).await;
+    assert!(text.contains("Keep this data directory"), "{text}");
+    leader.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_replaced_without_a_loss_returns_on_its_old_directory() {
+    let (_server, etcd) = etcd();
+    let [own, intact, empty] = [(); 3].map(|()| Volume::new());
+    let leader = survivor_of_two(&etcd, [&own, &intact], 2).await;
+    for volume in [empty, intact] {
+        let node = ClusterKit::start(volume.of(&etcd, "node-2")).await.unwrap();
+        wait_until("it has every partition", || is_settled(&node, 2)).await;
+        node.shutdown().await;
+    }
+    leader.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_continues_from_intact_directories_after_a_takeover() {
+    let (server, etcd) = etcd();
+    let [intact, empty] = [(); 2].map(|()| tempdir().unwrap());
+    // The application has not declared a store, so nothing protects it.
+    let options = |dir: &tempfile::TempDir| {
+        let hooks = Hooks::new().on_partition_change(async |_| Ok(()));
+        on(&etcd, "node-1", dir.path()).hooks(hooks)
+    };
+    for (dir, key) in [(&intact, "before"), (&empty, "after")] {
+        let node = ClusterKit::start(options(dir)).await.unwrap();
+        wait_until("it has every partition", || is_settled(&node, 1)).await;
+        node.set_data(key, &b"yes"[..]).await.unwrap();
+        node.shutdown().await;
+    }
+    let text = refusal(options(&intact)).await;
+    assert!(text.contains("run `clusterkit recover`"), "{text}");
+
+    let deleted = server.etcdctl(&["del", "--prefix", "/clusterkit/"]);
+    deleted.unwrap();
+    let node = ClusterKit::start(options(&intact)).await.unwrap();
+    let request = HttpRequest::post("/v1/recovery").json_body(&RecoveryRequest::new(Vec::new()));
+    let response = HttpClient::default().send(node.address(), request).await;
+    assert!(response.unwrap().is_success());
+    node.wait_ready(LIMIT).await.unwrap();
+    assert!(node.get_data("before").is_some() && node.get_data("after").is_none());
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

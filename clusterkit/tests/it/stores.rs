@@ -13,7 +13,7 @@ use crate::support::{Nodes, is_settled, wait_until};
 
 /// A store of which only the label matters.
 #[derive(Clone, Default)]
-struct Labelled(Arc<Mutex<Option<String>>>);
+pub(crate) struct Labelled(Arc<Mutex<Option<String>>>);
 
 impl ProgramStore for Labelled {
     fn read_label(&self) -> io::Result<Option<String>> {

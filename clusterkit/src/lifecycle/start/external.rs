@@ -8,9 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::Command;
+use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::RETURN_LIMIT;
 use clusterkit_core::member::joining::{KNOWN_MAX, Next};
+use clusterkit_core::node::Node;
+use clusterkit_core::state::ClusterState;
 use clusterkit_core::text::describe;
 use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
@@ -22,10 +25,12 @@ use super::retries::Retries;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member, save};
-use crate::lifecycle::join::{check_key_hasher, is_transient, request_admission, wanted};
+use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
 use crate::member::inner::Inner;
+use crate::member::takeover;
+use crate::ownership::store_label::is_volatile;
 use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
@@ -94,6 +99,9 @@ impl<'a> Entering<'a> {
         } = &**self.inner;
         let view = self.state.view();
         let logged = view.state.node(me);
+        if logged.is_none() && view.applied.0 >= me.0 && !self.log.is_halted() {
+            return Err(self.dismissed(&view.state, me));
+        }
         let last_address = logged.map(|node| Arc::from(node.peer_address()));
         discovery.search().look_at(Vec::from_iter(last_address));
         loop {
@@ -122,6 +130,30 @@ impl<'a> Entering<'a> {
         Ok(start_driver(self.inner, cluster, me, false)?)
     }
 
+    /// Ends the start of the former member `me`. It joins again only if that discards no data which the cluster lacks.
+    fn dismissed(&self, state: &ClusterState, me: RaftId) -> Aborted {
+        let (settings, spec) = (&self.inner.settings, &self.inner.local.spec);
+        let stores_nothing = match state.node_record(me).and_then(|it| it.store) {
+            Some(store) => is_volatile(store),
+            None => !settings.hooks.handles(HookKind::PartitionChange),
+        };
+        let mut reason = format!("{} is no longer a member", spec.id);
+        let is_replaced = state.was_replaced(me);
+        if state.failed_while_joining(me)
+            || (is_replaced && (stores_nothing || takeover::has_lost_nothing_since(state, me)))
+        {
+            return StartError::Join(JoinError::Dismissed { reason }).into();
+        }
+        if is_replaced {
+            reason.push_str(
+                ": a node with another data directory has replaced it. To continue from the old directories, stop all \
+                 nodes, delete the cluster's keys in the control plane, start the nodes on the old directories, and \
+                 run `clusterkit recover`",
+            );
+        }
+        StartError::Join(JoinError::Removed { reason }).into()
+    }
+
     async fn bootstrap_or_join(&self) -> Result<Task<()>, Aborted> {
         let inner = self.inner;
         let may_bootstrap = inner.settings.bootstrap != Some(false);
@@ -135,13 +167,15 @@ impl<'a> Entering<'a> {
                 None => vec![String::from(
                     "the control plane has no cluster, and this node may not bootstrap one",
                 )],
+                // A copy of the log would never show the admission.
+                Some(_) if self.log.is_halted() => Vec::new(),
                 Some(cluster) => match self.join(cluster).await {
                     Ok(me) => {
                         self.become_member(cluster, me)?;
                         return Ok(start_driver(inner, cluster, me, false)?);
                     }
                     Err(JoinError::Timeout { attempts, .. }) => attempts,
-                    Err(JoinError::Unverified { reason }) if is_transient(&reason) => vec![reason],
+                    Err(JoinError::Unverified { reason }) => vec![reason],
                     Err(error) => return Err(StartError::Join(error).into()),
                 },
             };
@@ -174,7 +208,7 @@ impl<'a> Entering<'a> {
         Ok(start_driver(inner, cluster, me, true)?)
     }
 
-    /// Requests admission from the members. If none responds, tries to take the cluster over.
+    /// Requests admission from the members. If none responds and none has data, tries to take the cluster over.
     async fn join(&self, cluster: ClusterId) -> Result<RaftId, JoinError> {
         let (inner, view) = (self.inner, self.state.view());
         if let Some(mismatch) = wanted(inner).mismatch(cluster, view.state.config()) {
@@ -195,6 +229,9 @@ impl<'a> Entering<'a> {
                 Ok(()) => return Ok(me),
                 Err(reason) => vec![reason],
             },
+            Err(JoinError::Timeout { attempts, .. }) if let Some(reason) = self.obstacle() => {
+                [vec![reason], attempts].concat()
+            }
             // Only members have the key of the CA.
             Err(JoinError::Timeout { attempts, .. }) if is_secured => attempts,
             Err(JoinError::Timeout { attempts, .. }) => {
@@ -208,6 +245,23 @@ impl<'a> Entering<'a> {
         };
         let after = ADMISSION_TIMEOUT;
         Err(JoinError::Timeout { after, attempts })
+    }
+
+    /// Returns whose data keeps this node from taking the cluster over, or from joining it.
+    fn obstacle(&self) -> Option<String> {
+        let (state, spec) = (&self.state.view().state, &self.inner.local.spec);
+        let adoption = takeover::forbids_adoption(state)?;
+        let predecessor = state
+            .node_by_id(spec.id.as_str())
+            .filter(|it| it.disk != spec.disk);
+        // `clusterkit remove` needs a member that runs.
+        let is_down = |it: &&Arc<Node>| !it.status.is_live();
+        let predecessor = predecessor
+            .filter(is_down)
+            .filter(|_| self.state.view().leadership.leader.is_some());
+        let replacement =
+            predecessor.and_then(|it| takeover::forbids_replacement(state, it.raft_id));
+        Some(replacement.unwrap_or(adoption))
     }
 
     fn become_member(&self, cluster: ClusterId, me: RaftId) -> Result<(), StartError> {

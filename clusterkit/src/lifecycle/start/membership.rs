@@ -24,7 +24,7 @@ use crate::config::address::HostPort;
 use crate::config::environment::WallOf;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member};
-use crate::lifecycle::join::{check_key_hasher, is_transient, request_admission, wanted};
+use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
 use crate::member::driver;
@@ -193,9 +193,7 @@ pub(super) async fn bootstrap_or_join(
                         admission = Some(attempts);
                         why
                     }
-                    Err(JoinError::Unverified { reason }) if is_transient(&reason) => {
-                        unverified.insert(reason).clone()
-                    }
+                    Err(JoinError::Unverified { reason }) => unverified.insert(reason).clone(),
                     Err(error) => return Err(StartError::Join(error).into()),
                 }
             }

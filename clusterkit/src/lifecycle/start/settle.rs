@@ -11,7 +11,7 @@ use super::outcome::{Aborted, abandon};
 use super::retries::Retries;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::save;
-use crate::lifecycle::join::{check_key_hasher, is_transient, refused};
+use crate::lifecycle::join::{check_key_hasher, refused};
 use crate::lifecycle::timing::Steps;
 use crate::member::inner::Inner;
 
@@ -61,8 +61,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
                     }
                 };
                 match refusal {
-                    None | Some(JoinError::Refused { .. }) => {}
-                    Some(JoinError::Unverified { reason }) if is_transient(&reason) => {}
+                    None | Some(JoinError::Refused { .. } | JoinError::Unverified { .. }) => {}
                     Some(error) => return Err(StartError::Join(error)),
                 }
             }
