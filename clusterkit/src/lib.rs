@@ -63,6 +63,7 @@ pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
 pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
 pub use clusterkit_core::control::{ControlStats, ProposeError, View};
 pub use clusterkit_core::copying::CopyProgress;
+pub use clusterkit_core::event;
 pub use clusterkit_core::event::{
     ChangeReason, ChangeStage, ClusterHealth, CopyState, CopyVerdict, DrainCancelled, DrainStarted,
     Event, EventKind, HealthStatus, LeaderChanged, LeaveReason, NodeChanged, NodeJoined, NodeLeft,

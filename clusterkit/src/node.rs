@@ -6,6 +6,7 @@
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use clusterkit_core::control::{ControlStats, View};
 use clusterkit_core::event::ClusterHealth;
@@ -578,6 +579,13 @@ impl ClusterKit {
     #[must_use]
     pub fn log_view(&self) -> Arc<View> {
         self.view()
+    }
+
+    /// Returns the time to add to a timeout by which this node judges a peer, because it is scheduled late itself.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn grace(&self) -> Duration {
+        self.inner.member.local_health().grace(self.now())
     }
 
     /// Waits for a view after the one with the version `after`: see [`Self::log_view`].

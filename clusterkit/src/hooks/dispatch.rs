@@ -47,7 +47,8 @@ impl Dispatcher {
             queue: context.settings.queue,
         };
         Self {
-            order: HookOrder::new(context.me, cursor, handles.collect(), limits),
+            order: HookOrder::new(context.me, cursor, handles.collect(), limits)
+                .with_observer(context.subscriber.observes_partitions()),
             views: context.views.clone(),
             context,
             view: None,

@@ -31,6 +31,12 @@ pub trait Subscriber: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether [`Self::on_partition_change`] needs more than the changes that this node has to acknowledge.
+    #[doc(hidden)]
+    fn observes_partitions(&self) -> bool {
+        true
+    }
+
     /// A partition entered another stage or changed its primary.
     ///
     /// The result is an acknowledgement when [`PartitionChange::local`] is set and the stage requires one:

@@ -96,10 +96,3 @@ pub(crate) fn refused(refusal: Refusal, reason: String) -> JoinError {
         Refusal::Other => JoinError::Refused { reason },
     }
 }
-
-/// Returns whether the leader may verify the announced address at a later attempt: a name may resolve late, or still
-/// lead to another node. Leaders of all releases refuse a copied data directory with the same code, so only the text
-/// differs.
-pub(super) fn is_transient(unverified: &str) -> bool {
-    !unverified.contains("a copy of the data directory")
-}

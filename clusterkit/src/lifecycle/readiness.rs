@@ -22,7 +22,7 @@ const READY_ALONE_TIMEOUT: Duration = Duration::from_secs(10);
 impl ClusterKit {
     /// Returns whether this node can serve the partitions that it holds. It is then an active member, the cluster knows
     /// this process, the application has not reported it as unhealthy, partitions have been placed, and its lease is
-    /// live, which needs a quorum. `GET /ready` returns the same result.
+    /// live, which needs a quorum. `GET /ready` returns the same result, and also fails while a restore is unfinished.
     ///
     /// With [`strict_lease(false)`](crate::Options::strict_lease), a node also serves without a quorum, and stays
     /// ready; `GET /health/detailed` then reports that it is not healthy.

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
 use clusterkit_core::coordinator::PlanRequest;
+use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, Ownership};
 use clusterkit_core::member::message::{JoinReply, Refusal, ReportReply};
@@ -47,8 +48,15 @@ const MESSAGES_PER_TURN: usize = 64;
 /// Timeout of one attempt to give up leadership because of a disk fault.
 const ABDICATE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The shortest time between two warnings that this node is starved.
+const STARVED_WARN_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Drives `member` until the node stops or Raft fails.
 pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver<Message>) {
+    if let Some(raft) = inner.raft.control().raft() {
+        let (member, clock) = (Arc::clone(&inner.member), Arc::clone(&inner.clock));
+        raft.set_grace(move || member.local_health().grace(clock.now()));
+    }
     tokio::select! {
         () = Driver::new(&inner, member, inbox).run() => {}
         reason = inner.raft.control().failed() => {
@@ -63,6 +71,8 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
     }
+    // A driver that has ended is not late.
+    *inner.member.local_health() = LocalHealth::default();
 }
 
 struct Driver<'a> {
@@ -85,6 +95,10 @@ struct Driver<'a> {
     suspects_until: Instant,
     /// The last proposal that may change primaries without a handover.
     failover: Option<Ticket>,
+    /// When the lease was last renewed. `None` after a hint that the leader is dead.
+    renewed_at: Option<Instant>,
+    /// The earliest time for another warning that this node is starved.
+    warns_from: Instant,
 }
 
 impl<'a> Driver<'a> {
@@ -103,6 +117,8 @@ impl<'a> Driver<'a> {
             last_grant: None,
             suspects_until: Instant::ZERO,
             failover: None,
+            renewed_at: None,
+            warns_from: Instant::ZERO,
         }
     }
 
@@ -154,6 +170,7 @@ impl<'a> Driver<'a> {
                 }
             }
             self.poll_outputs(time);
+            self.publish_local_health(time.now);
             if self.inner.recovery_ordered.load(Ordering::Relaxed)
                 && self.inner.ownership.has_lease()
             {
@@ -164,6 +181,27 @@ impl<'a> Driver<'a> {
                     None
                 });
             }
+        }
+    }
+
+    /// Tells the other tasks, an external log and the operator how late this task is scheduled.
+    fn publish_local_health(&mut self, now: Instant) {
+        let health = self.member.local_health();
+        *self.inner.member.local_health() = health;
+        let grace = health.grace(now);
+        if let Some(log) = self.inner.raft.control().external()
+            && self.renewed_at.is_some_and(|at| now < at + grace)
+        {
+            // The election timeout of the engine begins when the grace has passed.
+            log.leader_responded(true);
+        }
+        if now >= self.warns_from && health.is_starved(now) {
+            self.warns_from = now + STARVED_WARN_INTERVAL;
+            tracing::warn!(
+                ?grace,
+                "this node is starved of CPU: its threads are scheduled late, so its lease may lapse, \
+                 and it extends its timeouts for other nodes"
+            );
         }
     }
 
@@ -197,7 +235,9 @@ impl<'a> Driver<'a> {
         if let Some(log) = control.external() {
             log.leader_responded(grant > self.last_grant);
         }
-        self.last_grant = self.last_grant.max(grant);
+        if grant > self.last_grant {
+            (self.last_grant, self.renewed_at) = (grant, Some(now));
+        }
     }
 
     fn take_view(&mut self, view: &Arc<View>, time: Time) {
@@ -250,6 +290,7 @@ impl<'a> Driver<'a> {
         if now < self.suspects_until || self.inner.view().leadership.leader != Some(node) {
             return;
         }
+        self.renewed_at = None;
         self.suspects_until = now + self.inner.settings.timing.election.0;
         if let Some(raft) = self.inner.raft.control().raft().cloned() {
             self.work.spawn(async move {
@@ -452,6 +493,11 @@ impl Inner {
     pub(crate) fn time(&self) -> Time {
         let (now, wall) = (self.clock.now(), self.clock.wall());
         Time { now, wall }
+    }
+
+    /// Returns whether this node has recently been scheduled much too late.
+    pub(crate) fn is_starved(&self) -> bool {
+        self.member.local_health().is_starved(self.clock.now())
     }
 
     /// Publishes what other threads may use of the member.

@@ -1,8 +1,9 @@
 //! [`MemberHandle`]: how other tasks reach core's `Member`, which the task in `driver.rs` owns.
 
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::ArcSwapOption;
+use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::id::{Incarnation, RaftId};
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
 use clusterkit_core::member::{Input, MemberView, PeerReply, PeerRequest};
@@ -20,6 +21,7 @@ pub(crate) struct MemberHandle {
     pub(crate) changes: watch::Sender<()>,
     /// Set when the driver starts.
     pub(crate) inbox: OnceLock<mpsc::Sender<Message>>,
+    local_health: Mutex<LocalHealth>,
 }
 
 /// A message to the task that drives the member.
@@ -36,6 +38,13 @@ pub(crate) enum Message {
 }
 
 impl MemberHandle {
+    /// Returns how late the driver is scheduled.
+    pub(crate) fn local_health(&self) -> MutexGuard<'_, LocalHealth> {
+        self.local_health
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Passes an input to the member, and waits until it has taken effect. Returns false if the driver is not running.
     pub(crate) async fn tell(&self, input: Input) -> bool {
         let Some(inbox) = self.inbox.get() else {

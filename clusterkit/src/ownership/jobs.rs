@@ -4,10 +4,12 @@
 
 use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use clusterkit_core::id::PartitionId;
+use clusterkit_core::lease::NoToken;
+use clusterkit_core::time::Instant;
 use futures_util::FutureExt;
 
 use crate::error::GuardError;
@@ -21,6 +23,9 @@ const RESTART_BACKOFF: Duration = Duration::from_millis(50);
 /// The backoff after a panic, which is likely to repeat.
 const PANIC_BACKOFF: Duration = Duration::from_secs(5);
 
+/// The shortest time between two warnings about an expired lease, which ends the jobs of all partitions together.
+const WARN_INTERVAL: Duration = Duration::from_secs(1);
+
 impl ClusterKit {
     /// Runs `job` on one node of the cluster at a time: the owner of the key `name`. Call it on every node. It returns
     /// when this node has stopped.
@@ -28,6 +33,9 @@ impl ClusterKit {
     /// The job runs under [`run_while_owned`](Self::run_while_owned), and starts anew on each new owner. If it returns
     /// or fails while this node is still the owner, it is restarted after 50 ms, and after a panic after 5 s. It must
     /// return soon after [`Owned::releasing`]: until it does, the partition of `name` accepts no new work.
+    ///
+    /// When the lease of this node expires, the job is dropped, and a warning is logged. If the node is still the owner
+    /// at the next renewal, the job starts again with the same [`Owned::epoch`].
     ///
     /// # Cancel safety
     /// Dropping the future drops the job at the point that it has reached.
@@ -60,7 +68,7 @@ impl ClusterKit {
     {
         let partition = self.partition(name.as_bytes());
         let running = async {
-            self.supervise(partition, &job).await;
+            self.supervise(partition, &job, &Mutex::default()).await;
             std::future::pending().await
         };
         tokio::select! {
@@ -81,29 +89,51 @@ impl ClusterKit {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + 'static,
     {
-        let job = Arc::new(job);
+        let (job, warned_at) = (Arc::new(job), Arc::<Mutex<_>>::default());
         let mut jobs = TaskSet::new();
         for partition in self.topology().partitions() {
-            let (node, job) = (self.clone(), Arc::clone(&job));
-            jobs.spawn(async move { node.supervise(partition, &*job).await });
+            let (node, job, warned_at) = (self.clone(), Arc::clone(&job), Arc::clone(&warned_at));
+            jobs.spawn(async move { node.supervise(partition, &*job, &warned_at).await });
         }
         self.left().await;
         jobs.abort_all().await;
     }
 
     /// Runs `job` whenever this node owns `partition`, until the node begins to stop.
-    async fn supervise<F, E>(&self, partition: PartitionId, job: &impl Fn(Owned) -> F)
-    where
+    async fn supervise<F, E>(
+        &self,
+        partition: PartitionId,
+        job: &impl Fn(Owned) -> F,
+        warned_at: &Mutex<Option<Instant>>,
+    ) where
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
         while !self.inner().local.stopping.is_cancelled() {
             let run = self.run_while_owned(partition, |owned| run_logged(job, owned));
             let backoff = run.await;
-            if let Err(GuardError::NotOwner(_)) = backoff {
-                self.wait_until_primary(partition).await;
+            match backoff {
+                Err(GuardError::NotOwner(_)) => self.wait_until_primary(partition).await,
+                Err(GuardError::Lost(NoToken::LeaseOver)) => {
+                    self.warn_of_expiry(partition, warned_at)
+                }
+                _ => {}
             }
             tokio::time::sleep(backoff.unwrap_or(RESTART_BACKOFF)).await;
+        }
+    }
+
+    fn warn_of_expiry(&self, partition: PartitionId, warned_at: &Mutex<Option<Instant>>) {
+        let mut warned_at = warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = warned_at.is_none_or(|at| self.now() >= at + WARN_INTERVAL);
+        // A node that stops ends its lease itself.
+        if is_due && !self.inner().local.stopping.is_cancelled() {
+            *warned_at = Some(self.now());
+            tracing::warn!(
+                %partition,
+                "job was cancelled because the lease of this node expired; it restarts with the same \
+                 fencing token if this node is still the owner"
+            );
         }
     }
 

@@ -29,15 +29,20 @@ pub(crate) fn for_node() -> Dispatch {
     Dispatch::new(WithoutRaft(log))
 }
 
-/// The part of the Raft library that sends heartbeats. It logs an error when the node stops at the same moment.
-const HEARTBEATS: &str = "openraft::core::heartbeat";
+/// The parts of the Raft library whose errors are harmless: a heartbeat while the node stops, and a membership change
+/// that the end of a leadership interrupts. `clusterkit-raft` reports the other failed changes itself.
+const HARMLESS: [&str; 2] = [
+    "openraft::core::heartbeat",
+    "openraft::raft::api::management",
+];
 
 /// Forwards all lines except the noise of the Raft library.
 struct WithoutRaft(Dispatch);
 
 fn is_noise(line: &Metadata<'_>) -> bool {
     let target = line.target();
-    target.starts_with(HEARTBEATS) || *line.level() > Level::ERROR && target.starts_with(RAFT)
+    HARMLESS.iter().any(|part| target.starts_with(part))
+        || *line.level() > Level::ERROR && target.starts_with(RAFT)
 }
 
 impl Subscriber for WithoutRaft {
@@ -159,6 +164,12 @@ fn tell_one(event: &ClusterEvent, state: &ClusterState, now: UnixMillis) {
             ago,
             "the last in-sync replica of a partition is lost"
         ),
+        EventKind::NodeUnhealthy(unhealthy) => tracing::warn!(
+            node = name(unhealthy.node),
+            reason = &*unhealthy.reason,
+            ago,
+            "a node is unhealthy"
+        ),
         EventKind::NodeChanged(changed) => tracing::info!(
             node = name(changed.node),
             weight = changed.weight,
@@ -227,6 +238,23 @@ mod tests {
                 recovered_from: None,
             }),
         })
+    }
+
+    #[test]
+    fn only_errors_of_the_raft_library_that_matter_are_logged() {
+        let lines = Lines::default();
+        let writer = lines.clone();
+        let log = tracing_subscriber::fmt().with_writer(move || writer.clone());
+        let log = tracing::subscriber::with_default(log.finish(), for_node);
+        dispatcher::with_default(&log, || {
+            tracing::error!(target: "openraft::raft::api::management", "has to forward request to: None");
+            tracing::error!(target: "openraft::core::raft_core", "storage error");
+        });
+        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        assert!(
+            text.contains("storage error") && !text.contains("forward"),
+            "{text}"
+        );
     }
 
     #[test]

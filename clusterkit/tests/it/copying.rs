@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clusterkit::{
-    Blocker, ChangeStage, ClusterKit, CopyError, CopyProgress, Copying, Hooks, OperationKind,
+    Blocker, ChangeStage, ClusterEvent, ClusterKit, CopyError, CopyProgress, Copying, Hooks,
 };
 use clusterkit_http::api::v1::OperationsDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -93,32 +93,24 @@ async fn every_node_shows_progress_and_a_copy_that_advances_is_not_overdue() {
 async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     let (hooks, mut copies) = handing_out();
     let mut cluster = Nodes::none();
-    for id in ["node-1", "node-2"] {
-        let hooks = if id == "node-2" {
-            hooks.clone()
-        } else {
-            Hooks::new()
-        };
-        let change = |it: clusterkit::Options| {
-            let short = it.copy_deadline(Duration::from_secs(1));
-            short.partitions(1).hooks(hooks)
-        };
-        cluster.add(id, change).await.unwrap();
-    }
+    let short = |it: clusterkit::Options| it.copy_deadline(Duration::from_secs(1)).partitions(1);
+    cluster.add("node-1", short).await.unwrap();
+    cluster.settled().await;
+    let mut events = cluster.nodes[0].events();
+    let copying = |it| short(it).hooks(hooks);
+    cluster.add("node-2", copying).await.unwrap();
     let late = copies.recv().await.unwrap();
-    late.progress(1, None, "").unwrap();
-    let moves = || {
-        let operations = cluster.nodes[1].admin().operations();
-        let moves = operations.into_iter();
-        let moves = moves.filter(|it| it.kind == OperationKind::Migration);
-        moves.map(|it| it.id).collect::<Vec<_>>()
-    };
-    let before = moves();
-    assert_eq!(before.len(), 1);
     late.ended().await;
-    // The next attempt may have begun.
-    assert!(!moves().contains(&before[0]), "{before:?}");
     let (partition, stage) = (late.partition(), late.stage());
+    let mut stages = Vec::new();
+    while stages.len() < 2 {
+        if let ClusterEvent::PartitionChanged(change) = events.next().await.unwrap()
+            && change.target.id == *"node-2"
+        {
+            stages.push(change.stage);
+        }
+    }
+    assert_eq!(stages, [ChangeStage::Syncing, ChangeStage::Reverted]);
     let refused = late.synced().await.unwrap_err();
     let expected = CopyError::Ended {
         partition,
@@ -127,9 +119,15 @@ async fn a_copy_without_progress_is_cancelled_and_its_late_answer_is_refused() {
     };
     assert_eq!(refused, expected);
     // The move is tried again, under another stage.
-    let copying = copies.recv().await.unwrap();
-    assert_ne!(copying.stage(), stage);
-    copying.synced().await.unwrap();
+    loop {
+        let copying = copies.recv().await.unwrap();
+        assert_ne!(copying.stage(), stage);
+        match copying.synced().await {
+            // This attempt has the same short deadline.
+            Err(CopyError::Ended { .. }) => {}
+            synced => break synced.unwrap(),
+        }
+    }
     cluster.settled().await;
     cluster.stop().await;
 }

@@ -66,6 +66,27 @@ async fn requests_are_read_as_typed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn may_stop_names_a_node_whose_id_has_a_comma() {
+    let mut cluster = Nodes::none();
+    for id in ["rack,1", "b"] {
+        cluster.add(id, |it| it.partitions(4)).await.unwrap();
+    }
+    for (nodes, expected) in [
+        ("rack%2C1", r#""nodes":["rack,1"]"#),
+        ("b,rack,1", r#""nodes":["b","rack,1"]"#),
+        ("rack", "unknown_node"),
+    ] {
+        let request = HttpRequest::get(format!("/v1/may-stop?nodes={nodes}"));
+        let client = HttpClient::default();
+        let response = client.send(cluster.nodes[1].address(), request.within(LIMIT));
+        let response = response.await.unwrap();
+        let body = String::from_utf8_lossy(response.body());
+        assert!(body.contains(expected), "{nodes}: {body}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_listen_on_their_peer_addresses() {
     let mut cluster = Nodes::none();
     for id in ["a", "b"] {

@@ -1,12 +1,16 @@
-//! Tests of the log lines of a healthy cluster.
+//! Tests of the log lines of a node.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use clusterkit::{ClusterKit, Options};
-use tracing::subscriber;
+use clusterkit_http::client::{HttpClient, HttpRequest};
+use tempfile::TempDir;
+use tracing::subscriber::{self, DefaultGuard};
 
-use crate::support::{Nodes, wait_until};
+use crate::stepped_clock::SteppedClock;
+use crate::support::{LIMIT, Nodes, wait_until};
 
 /// Stores the log lines.
 #[derive(Clone, Default)]
@@ -23,6 +27,15 @@ impl Write for Log {
 }
 
 impl Log {
+    /// Collects the lines of this thread, and of the nodes that it starts.
+    fn start() -> (Self, DefaultGuard) {
+        let log = Self::default();
+        let writer = log.clone();
+        let lines = tracing_subscriber::fmt().with_ansi(false);
+        let lines = lines.with_writer(move || writer.clone());
+        (log, subscriber::set_default(lines.finish()))
+    }
+
     fn lines(&self, with: &str) -> Vec<String> {
         let text = String::from_utf8(self.0.lock().unwrap().clone()).unwrap();
         let found = text.lines().filter(|line| line.contains(with));
@@ -32,15 +45,7 @@ impl Log {
 
 #[tokio::test]
 async fn a_healthy_cluster_logs_no_warnings_but_each_node_that_joins_or_returns() {
-    let log = Log::default();
-    let writer = {
-        let log = log.clone();
-        move || log.clone()
-    };
-    let lines = tracing_subscriber::fmt()
-        .with_ansi(false)
-        .with_writer(writer);
-    let _scope = subscriber::set_default(lines.finish());
+    let (log, _scope) = Log::start();
     let mut cluster = Nodes::form(3, 16).await;
     let stopped = cluster.nodes.remove(2);
     stopped.shutdown().await;
@@ -62,5 +67,66 @@ async fn a_healthy_cluster_logs_no_warnings_but_each_node_that_joins_or_returns(
     // One line, and nothing at the end of the move.
     assert!(!log.lines("moving partitions").is_empty());
     assert_eq!(log.lines("moved partitions"), [""; 0]);
-    assert_eq!([log.lines("WARN"), log.lines("ERROR")].concat(), [""; 0]);
+    let mut warnings = [log.lines("WARN"), log.lines("ERROR")].concat();
+    // That depends on what else runs on this machine.
+    warnings.retain(|line| !line.contains("starved of CPU"));
+    assert_eq!(warnings, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_node_that_is_scheduled_late_says_so_in_its_log_status_and_metrics() {
+    let (log, _scope) = Log::start();
+    let (node, clock, _directory) = start_on_stepped_clock().await;
+    let client = HttpClient::default();
+    for (path, expected) in [
+        ("/v1/status", "node-1 is starved of CPU"),
+        ("/metrics", "clusterkit_starved 1"),
+    ] {
+        let names_it = async {
+            loop {
+                clock.stall(Duration::from_secs(1));
+                let response = client.send(node.address(), HttpRequest::get(path)).await;
+                if String::from_utf8_lossy(response.unwrap().body()).contains(expected) {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(LIMIT, names_it).await.unwrap();
+    }
+    wait_until("a warning", || !log.lines("starved of CPU").is_empty()).await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_job_that_an_expired_lease_restarts_is_logged_and_keeps_its_fencing_token() {
+    let (log, _scope) = Log::start();
+    let (node, clock, _directory) = start_on_stepped_clock().await;
+    let epochs = Mutex::new(Vec::new());
+    let running = node.run_singleton("report", |owned| {
+        let mut epochs = epochs.lock().unwrap();
+        epochs.push(owned.epoch());
+        if epochs.len() == 1 {
+            clock.step(3_600_000);
+        }
+        async move {
+            tokio::task::yield_now().await;
+            owned.releasing().await;
+            io::Result::Ok(())
+        }
+    });
+    let stopping = async {
+        wait_until("a second run", || epochs.lock().unwrap().len() >= 2).await;
+        node.shutdown().await;
+    };
+    tokio::join!(running, stopping);
+    let epochs = epochs.into_inner().unwrap();
+    assert_eq!(epochs[0], epochs[1]);
+    assert_ne!(log.lines("the lease of this node expired"), [""; 0]);
+}
+
+async fn start_on_stepped_clock() -> (ClusterKit, Arc<SteppedClock>, TempDir) {
+    let (clock, directory) = (SteppedClock::new(), tempfile::tempdir().unwrap());
+    let options = Options::new("node-1", "127.0.0.1:0").data_dir(directory.path());
+    let node = ClusterKit::start(options.environment(clock.environment()));
+    (node.await.unwrap(), clock, directory)
 }

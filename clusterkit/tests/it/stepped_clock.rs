@@ -1,7 +1,8 @@
-//! [`SteppedClock`]: the clocks of the system, with a wall clock that a test can step.
+//! [`SteppedClock`]: the clocks of the system, which a test can step.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::time::Duration;
 
 use clusterkit::{Clock, Environment, Instant, SystemClock, UnixMillis};
 
@@ -9,6 +10,7 @@ use clusterkit::{Clock, Environment, Instant, SystemClock, UnixMillis};
 pub(crate) struct SteppedClock {
     system: SystemClock,
     offset_ms: AtomicI64,
+    stalled_ms: AtomicU64,
 }
 
 impl SteppedClock {
@@ -20,6 +22,12 @@ impl SteppedClock {
         self.offset_ms.fetch_add(ms, Ordering::SeqCst);
     }
 
+    /// Advances the monotonic clock. To a node, its threads have not run for that time.
+    pub(crate) fn stall(&self, time: Duration) {
+        self.stalled_ms
+            .fetch_add(time.as_millis().try_into().unwrap(), Ordering::SeqCst);
+    }
+
     pub(crate) fn environment(self: &Arc<Self>) -> Environment {
         let mut environment = Environment::default();
         environment.clock = Arc::<Self>::clone(self);
@@ -29,7 +37,7 @@ impl SteppedClock {
 
 impl Clock for SteppedClock {
     fn now(&self) -> Instant {
-        self.system.now()
+        self.system.now() + Duration::from_millis(self.stalled_ms.load(Ordering::SeqCst))
     }
 
     fn wall(&self) -> UnixMillis {

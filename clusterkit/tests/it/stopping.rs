@@ -208,9 +208,9 @@ async fn rule_16_a_program_that_stops_its_own_server_first_does_not_hang() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_16_a_guarded_write_ends_before_the_node_and_none_begins() {
     let dir = tempfile::tempdir().unwrap();
-    let node = ClusterKit::start(options("node-1", dir.path()).partitions(1))
-        .await
-        .unwrap();
+    // The shutdown lasts until the test ends the write.
+    let options = options("node-1", dir.path()).stop_limit(LIMIT);
+    let node = ClusterKit::start(options.partitions(1)).await.unwrap();
     let partition = node.partition(b"key");
     wait_until("it has a token", || node.ownership(partition).is_ok()).await;
     let (begun, begins) = tokio::sync::oneshot::channel();
