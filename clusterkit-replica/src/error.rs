@@ -94,6 +94,13 @@ pub enum Error {
     /// The cluster is being restored from a backup. Nothing was written; a job was not run, or was cancelled.
     #[error("the cluster is being restored from a backup")]
     RestoreInProgress,
+    /// The replica on this node is damaged. Nothing was written; a retry can help, because another replica takes over.
+    #[error("the replica of partition {partition} on this node is damaged")]
+    #[doc(alias = "Corrupted")]
+    Damaged {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// The operation could not be encoded. Nothing was written.
     #[error("the operation cannot be encoded")]
     Encode(#[source] StoreError),
@@ -117,6 +124,7 @@ impl Error {
             | Self::Busy { .. }
             | Self::TooOld { .. }
             | Self::RestoreInProgress
+            | Self::Damaged { .. }
             | Self::Stopped { .. } => 503,
             Self::Unknown { .. } => 504,
             Self::DiskFull { .. } => 507,
@@ -129,7 +137,9 @@ impl Error {
 #[cfg(feature = "axum")]
 impl axum_core::response::IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
-        let mut response = self.to_string().into_response();
+        // The header tells clients that the status is not a proxy's.
+        let mark = (self.status() == 503).then_some([(clusterkit_http::headers::NO_EFFECT, "1")]);
+        let mut response = (mark, self.to_string()).into_response();
         // All values of `status` are valid.
         *response.status_mut() = self.status().try_into().unwrap_or_default();
         response

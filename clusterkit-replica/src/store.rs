@@ -1,6 +1,6 @@
 //! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,6 +42,14 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     fn is_delete(_op: &Self::Op) -> bool {
         false
     }
+
+    /// Returns the data in a form that is serialized to the same bytes wherever the data is the same, so that
+    /// `clusterkit verify` can compare replicas. That is `Some(self)`, unless it has a `HashMap` or a `HashSet`: sort
+    /// those. The default is `None`.
+    #[doc(alias = "verify")]
+    fn canonical(&self) -> Option<impl Serialize> {
+        None::<()>
+    }
 }
 
 /// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`] makes a store
@@ -72,7 +80,8 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// The database has failed. The node stops, as it does after a panic of this function: other nodes take over, and
-    /// the next start applies the operations that the store has not kept.
+    /// the next start applies the operations that the store has not kept. If `partition` is
+    /// [damaged](Self::damaged), only that replica stops.
     fn apply_batch(
         &self,
         partition: PartitionId,
@@ -146,6 +155,40 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns a snapshot of `partition`, to be read while operations continue. Called between two operations.
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
+
+    /// Returns a snapshot whose pages, joined, are the same bytes on all replicas with the same data, so that
+    /// `clusterkit verify` can compare them. It is only hashed, never restored. Called between two operations. The default
+    /// is `None`.
+    #[doc(alias = "verify")]
+    fn canonical_snapshot(&self, _partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        None
+    }
+
+    /// Returns the partitions in which the store has found damage since it last [cleared](Self::clear) them. The node
+    /// fetches them again from other replicas; until then, the store must fail every call that would use damaged data.
+    /// Called often, and must not block. The default is none.
+    fn damaged(&self) -> BTreeSet<PartitionId> {
+        BTreeSet::new()
+    }
+
+    /// Returns the space of deleted data to the file system. Called repeatedly while the disk is full, so it should do
+    /// nothing unless data was deleted since the last call. The default does nothing.
+    ///
+    /// # Errors
+    /// Any error of the store. The call is repeated.
+    #[doc(alias("compact", "vacuum"))]
+    fn reclaim_space(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Returns true if [`Self::restore`] can read this page of a backup, and changes nothing. The default is false: the
+    /// store cannot tell, so a restore keeps a copy of each partition until the store has taken its replacement.
+    ///
+    /// # Errors
+    /// The store cannot read the page. The restore is refused.
+    fn check_page(&self, _page: Bytes) -> Result<bool, StoreError> {
+        Ok(false)
+    }
 
     /// Returns whether `partition` has no data. A restore from a backup does not replace other partitions unless the
     /// operator says so. The default is whether its snapshot has no page.
@@ -268,9 +311,19 @@ impl<T: State> Store for InMemory<T> {
     }
 
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
-        Box::new(SinglePage(Some(
-            self.with(partition, |state| state.clone()),
-        )))
+        let state = self.with(partition, |state| state.clone());
+        Box::new(SinglePage(Some(move || codec::encode("state", &state))))
+    }
+
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        T::default().canonical()?;
+        let state = self.with(partition, |state| state.clone());
+        let encode = move || codec::encode("state", &state.canonical());
+        Some(Box::new(SinglePage(Some(encode))))
+    }
+
+    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
+        Ok(codec::decode::<T>("state", &page).map(|_| true)?)
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
@@ -291,14 +344,12 @@ impl<T: State> Store for InMemory<T> {
     }
 }
 
-/// The snapshot of a state in memory: one page.
-struct SinglePage<T>(Option<T>);
+/// The snapshot of a state in memory: one page, which this function encodes.
+struct SinglePage<F>(Option<F>);
 
-impl<T: State> Snapshot for SinglePage<T> {
+impl<F: FnOnce() -> Result<Vec<u8>, E> + Send, E: Into<StoreError>> Snapshot for SinglePage<F> {
     fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
-        let Some(state) = self.0.take() else {
-            return Ok(None);
-        };
-        Ok(Some(codec::encode("state", &state)?.into()))
+        let encode = |encode: F| encode().map(Bytes::from).map_err(Into::into);
+        self.0.take().map(encode).transpose()
     }
 }

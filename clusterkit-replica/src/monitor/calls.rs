@@ -1,7 +1,7 @@
 //! [`Calls`]: the calls of the WAL and of the application's store that are in progress. `watchdog` finds those that
 //! hang.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -123,6 +123,28 @@ impl<S: Store> Store for Watched<S> {
             inner: self.inner.snapshot(partition),
             calls: Arc::clone(&self.calls),
         })
+    }
+
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        let _call = self.calls.begin("Store::canonical_snapshot");
+        Some(Box::new(Watched {
+            inner: self.inner.canonical_snapshot(partition)?,
+            calls: Arc::clone(&self.calls),
+        }))
+    }
+
+    fn damaged(&self) -> BTreeSet<PartitionId> {
+        self.inner.damaged()
+    }
+
+    fn reclaim_space(&self) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::reclaim_space");
+        self.inner.reclaim_space()
+    }
+
+    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
+        let _call = self.calls.begin("Store::check_page");
+        self.inner.check_page(page)
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {

@@ -36,6 +36,8 @@ pub(crate) struct Metrics {
     fsyncs: Durations,
     wal: Gauges,
     full: Gauges,
+    damaged: Gauges,
+    restoring: Gauges,
     lag: Gauges,
     warned_at: Mutex<Option<Instant>>,
 }
@@ -59,6 +61,14 @@ impl Metrics {
             .with(&[]),
             wal: Gauges::new("replica_wal_bytes", "Size of the WAL"),
             full: Gauges::new("replica_disk_full", "1 while the disk takes only deletes"),
+            damaged: Gauges::new(
+                "replica_damaged_partitions",
+                "Replicas on this node that are damaged",
+            ),
+            restoring: Gauges::new(
+                "replica_restore_unfinished",
+                "1 while a restore from a backup is unfinished",
+            ),
             lag: Gauges::new(
                 "replica_lag_entries",
                 "Entries of the primaries on this node that a peer has not acknowledged",
@@ -70,16 +80,20 @@ impl Metrics {
         }
         metrics.set_wal(0);
         metrics.set_full(false);
+        metrics.set_damaged(0);
+        metrics.set_restoring(false);
         metrics
     }
 
-    pub(crate) fn all(&self) -> [Metric; 6] {
+    pub(crate) fn all(&self) -> [Metric; 8] {
         [
             Metric::Durations(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
             Metric::Durations(self.fsyncs.clone()),
             Metric::Gauges(self.wal.clone()),
             Metric::Gauges(self.full.clone()),
+            Metric::Gauges(self.damaged.clone()),
+            Metric::Gauges(self.restoring.clone()),
             Metric::Gauges(self.lag.clone()),
         ]
     }
@@ -121,6 +135,14 @@ impl Metrics {
 
     pub(crate) fn set_full(&self, is_full: bool) {
         self.full.set(&[], is_full.into());
+    }
+
+    pub(crate) fn set_damaged(&self, count: usize) {
+        self.damaged.set(&[], count.try_into().unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn set_restoring(&self, is_unfinished: bool) {
+        self.restoring.set(&[], is_unfinished.into());
     }
 
     /// Replaces the lags of the peers: `before` has those of the last call.

@@ -1,5 +1,5 @@
-//! Reports to the cluster when the WAL or the application's store hangs (`calls`), and when the disk is full
-//! (`persist::space`).
+//! Reports to the cluster when the WAL or the application's store hangs (`calls`), when the store is damaged
+//! (`engine::repair`), and when the disk is full (`persist::space`).
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 
@@ -25,22 +25,32 @@ impl<S: Store> Engine<S> {
         let watchdog = repeat(self.execution, "clusterkit-watchdog", TICK, move || {
             let oldest = engine.store.calls.tick();
             let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
-            let hung = hung.map(|(what, _)| what);
-            if hung != reported {
-                reported = hung;
-                let reason =
-                    hung.map(|it| format!("{it} has hung for more than {STALL_TIMEOUT:?}"));
+            let damaged = engine.store.damaged();
+            let reason = match hung {
+                Some((what, _)) => Some(format!("{what} has hung for more than {STALL_TIMEOUT:?}")),
+                None => damaged.first().map(|first| match damaged.len() {
+                    1 => format!("the replica of partition {first} is damaged"),
+                    count => format!("{count} replicas are damaged, among them partition {first}"),
+                }),
+            };
+            if reason != reported {
                 match &reason {
                     Some(reason) => tracing::error!("{reason}: this node gives up its primaries"),
-                    None => tracing::info!("the WAL and the store respond again"),
+                    None => tracing::info!("the WAL and the store work again"),
                 }
                 engine.running().set_storage_fault(reason.as_deref());
+                reported = reason;
             }
+            engine.metrics.set_damaged(damaged.len());
+            engine.damaged.add(damaged);
             let Some(disk) = &engine.disk else { return };
             disk.space().tick();
             // Other processes may have changed the available space.
             disk.wake();
             let is_full = disk.space().is_full();
+            if is_full {
+                disk.space_needed.notify_one();
+            }
             if is_full != was_full {
                 was_full = is_full;
                 match is_full {

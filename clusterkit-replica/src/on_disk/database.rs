@@ -1,23 +1,26 @@
-//! [`Database`]: the redb file of an [`OnDisk`](crate::OnDisk) store, with a table for each partition and one for their
-//! positions.
+//! [`Database`]: the redb file of an [`OnDisk`](crate::OnDisk) store, with the tables of `records` for each partition,
+//! and their positions.
 //!
 //! The WAL makes operations durable, so most transactions need no fsync. A crash rolls the file back to the last one that
 //! had it.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
+use clusterkit::PartitionId;
 use clusterkit::disk::{Directory, DirectoryLock, DiskFile};
-use clusterkit::{Epoch, PartitionId};
 use clusterkit_raft::storage::lock;
 use redb::{
-    Durability, ReadableDatabase as _, ReadableTable as _, StorageBackend, TableDefinition,
-    TableError, WriteTransaction,
+    Durability, Key, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, ReadableTable as _,
+    ReadableTableMetadata as _, StorageBackend, TableDefinition, TableError, TableHandle as _,
+    Value, WriteTransaction,
 };
 
-use crate::on_disk::view::{DiskView, Raw, Transaction};
-use crate::persist::wal::refuse_older_format;
+use crate::on_disk::migrate::add_checksums;
+use crate::on_disk::records::{Fault, Records, Tables, guarded};
+use crate::on_disk::view::{Damage, DiskView, Transaction};
+use crate::persist::wal::{self, refuse_older_format};
 use crate::position::Position;
 use crate::store::StoreError;
 
@@ -37,21 +40,41 @@ const UNSYNCED_MAX_BYTES: usize = 32 << 20;
 /// What a transaction counts for besides its keys and values, in bytes.
 const TRANSACTION_BYTES: usize = 1 << 10;
 
-/// The epoch and the sequence number of the last operation of each partition.
-const POSITIONS: TableDefinition<'_, u32, (u64, u64)> = TableDefinition::new("positions");
+/// The file is compacted only after this many bytes were deleted or overwritten.
+const RECLAIM_MIN_BYTES: usize = 64 << 10;
+
+/// The name of a table whose structure is damaged begins with this.
+const ABANDONED: &str = "damaged-";
+
+/// An epoch and a sequence number for each partition.
+pub(super) type Positions = TableDefinition<'static, u32, (u64, u64)>;
+
+/// The last operation of each partition.
+pub(super) const POSITIONS: Positions = TableDefinition::new("positions");
+
+/// The last operation for which the checksums were updated: see `migrate`.
+pub(super) const CHECKSUMMED: Positions = TableDefinition::new("checksummed");
 
 pub(super) struct Database {
-    database: redb::Database,
-    /// The bytes that were written since the last fsync. Locked for the whole of each write transaction.
-    unsynced_bytes: Mutex<usize>,
+    /// Exclusive while the file is compacted.
+    database: RwLock<redb::Database>,
+    /// Locked for the whole of each write transaction, and before `database`.
+    writer: Mutex<Writer>,
     /// Never locked during IO.
-    positions: Mutex<Positions>,
+    kept: Mutex<Kept>,
+    pub(super) damage: Damage,
     /// Dropping it releases the lock, after `database` was closed.
     _lock: Box<dyn DirectoryLock>,
 }
 
-#[derive(Default)]
-struct Positions {
+struct Writer {
+    /// The bytes that were written since the last fsync.
+    unsynced_bytes: usize,
+    /// The bytes that were deleted or overwritten since the file was last compacted.
+    freed_bytes: usize,
+}
+
+struct Kept {
     durable: BTreeMap<PartitionId, Position>,
     unsynced: BTreeMap<PartitionId, Position>,
 }
@@ -67,81 +90,78 @@ pub(super) enum Commit {
     Restored(Position),
 }
 
-fn table_name(partition: PartitionId) -> String {
-    format!("partition-{}", partition.value())
-}
-
-const fn table(name: &str) -> TableDefinition<'_, Raw, Raw> {
-    TableDefinition::new(name)
-}
-
 impl Database {
     pub(super) fn open(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
         refuse_older_format(directory, FILE)?;
         let lock = lock(&**directory, LOCK)?;
-        let opened = Self::open_locked(&**directory, lock);
-        opened.map_err(|error| format!("cannot open {FILE}: {error}").into())
+        let opened = guarded(|| Self::open_locked(&**directory, lock));
+        opened.map_err(|fault| match fault {
+            Fault::Failed(error) => format!("cannot open {FILE}: {error}").into(),
+            damaged @ Fault::Damaged(_) => with_advice(damaged),
+        })
     }
 
-    fn open_locked(
-        directory: &dyn Directory,
-        lock: Box<dyn DirectoryLock>,
-    ) -> Result<Self, StoreError> {
+    fn open_locked(directory: &dyn Directory, lock: Box<dyn DirectoryLock>) -> Result<Self, Fault> {
         let found = directory.open(FILE)?;
         let is_new = found.is_none();
         let file = found.map_or_else(|| directory.create(NEW_FILE), Ok)?;
         // A process that was killed may have left writes that it did not sync. Later ones depend on them.
         file.sync()?;
-        let database = redb::Database::builder()
+        let mut database = redb::Database::builder()
             .set_cache_size(CACHE_BYTES)
             .create_with_backend(Backend(file))?;
-        let (transaction, mut positions) = (database.begin_write()?, Positions::default());
-        for row in transaction.open_table(POSITIONS)?.iter()? {
-            let (partition, position) = row?;
-            let (epoch, seq) = position.value();
-            let position = Position {
-                epoch: Epoch(epoch),
-                seq,
-            };
-            positions
-                .durable
-                .insert(PartitionId(partition.value()), position);
-        }
-        commit_durably(transaction)?;
+        let durable = add_checksums(&mut database)?;
+        commit_durably(database.begin_write()?)?;
         if is_new {
             directory.rename(NEW_FILE, FILE)?;
         }
         directory.sync()?;
         Ok(Self {
-            database,
-            unsynced_bytes: Mutex::new(0),
-            positions: Mutex::new(positions),
+            database: RwLock::new(database),
+            writer: Mutex::new(Writer {
+                unsynced_bytes: 0,
+                // Nothing tells what earlier processes have deleted.
+                freed_bytes: RECLAIM_MIN_BYTES,
+            }),
+            kept: Mutex::new(Kept {
+                durable,
+                unsynced: BTreeMap::new(),
+            }),
+            damage: Damage::default(),
             _lock: lock,
         })
     }
 
-    fn positions(&self) -> MutexGuard<'_, Positions> {
-        self.positions
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn database(&self) -> RwLockReadGuard<'_, redb::Database> {
+        self.database.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn writer(&self) -> MutexGuard<'_, Writer> {
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn positions(&self) -> MutexGuard<'_, Kept> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn kept(&self, partition: PartitionId) -> Option<Position> {
         self.positions().durable.get(&partition).copied()
     }
 
-    pub(super) fn view(&self, partition: PartitionId) -> DiskView {
-        let open = || match self
-            .database
-            .begin_read()?
-            .open_table(table(&table_name(partition)))
-        {
-            Err(TableError::TableDoesNotExist(_)) => Ok::<_, StoreError>(None),
-            opened => Ok(Some(opened?)),
-        };
-        DiskView {
-            table: open().map_err(|error| error.to_string()),
-        }
+    /// Calls `read` with the current data of `partition`. A compaction waits for that call, and fails while the view
+    /// lives longer.
+    pub(super) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(DiskView) -> T) -> T {
+        let database = self.database();
+        let records = guarded(|| {
+            let (transaction, tables) = (database.begin_read()?, Tables::of(partition));
+            let data = open_existing(&transaction, tables.data())?;
+            match (data, open_existing(&transaction, tables.checksums())?) {
+                (Some(data), Some(checksums)) => Ok(Some(Records { data, checksums })),
+                (None, None) => Ok(None),
+                _ => Err(Fault::Damaged("a table is missing".into())),
+            }
+        });
+        read(DiskView::new(partition, records, self.damage.clone()))
     }
 
     /// Runs `work` on `partition` in one transaction.
@@ -151,80 +171,182 @@ impl Database {
         commit: Commit,
         work: impl FnOnce(&mut Transaction<'_>) -> T,
     ) -> Result<T, StoreError> {
-        let (mut unsynced_bytes, mut transaction) = self.begin_write()?;
-        let mut data = Transaction::new(transaction.open_table(table(&table_name(partition)))?);
-        let done = work(&mut data);
-        *unsynced_bytes += data.finish()? + TRANSACTION_BYTES;
+        let mut writer = self.writer();
+        let mut transaction = self.begin_write()?;
+        let worked = guarded(|| {
+            let mut data = Transaction::new(Tables::of(partition).open(&transaction)?);
+            Ok((work(&mut data), data.finish()?))
+        });
+        let (done, (written_bytes, freed_bytes)) = match worked {
+            Ok(worked) => worked,
+            Err(fault) => {
+                guarded(|| Ok(transaction.abort()?)).map_err(with_advice)?;
+                self.damage.note(partition, &fault);
+                return Err(fault.into());
+            }
+        };
+        writer.unsynced_bytes += written_bytes + TRANSACTION_BYTES;
+        writer.freed_bytes += freed_bytes;
         let position = match commit {
             Commit::Applied(position) | Commit::Restored(position) => Some(position),
             Commit::Page => None,
         };
-        if let Some(Position { epoch, seq }) = position {
-            let mut positions = transaction.open_table(POSITIONS)?;
-            positions.insert(partition.value(), (epoch.value(), seq))?;
-        }
         let is_durable =
-            matches!(commit, Commit::Restored(_)) || *unsynced_bytes > UNSYNCED_MAX_BYTES;
-        if is_durable {
-            commit_durably(transaction)?;
-        } else {
+            matches!(commit, Commit::Restored(_)) || writer.unsynced_bytes > UNSYNCED_MAX_BYTES;
+        let committed = guarded(|| {
+            if let Some(Position { epoch, seq }) = position {
+                for table in [POSITIONS, CHECKSUMMED] {
+                    let mut positions = transaction.open_table(table)?;
+                    positions.insert(partition.value(), (epoch.value(), seq))?;
+                }
+            }
+            if is_durable {
+                return commit_durably(transaction);
+            }
             transaction.set_durability(Durability::None)?;
-            transaction.commit()?;
-        }
+            Ok(transaction.commit()?)
+        });
+        committed.map_err(with_advice)?;
         self.positions()
             .unsynced
             .extend(position.map(|it| (partition, it)));
         if is_durable {
-            self.record_fsync(&mut unsynced_bytes);
+            self.record_fsync(&mut writer);
         }
         Ok(done)
     }
 
     pub(super) fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
         if self.positions().unsynced.contains_key(&partition) {
-            let (mut unsynced_bytes, transaction) = self.begin_write()?;
-            commit_durably(transaction)?;
-            self.record_fsync(&mut unsynced_bytes);
+            let mut writer = self.writer();
+            let transaction = self.begin_write()?;
+            guarded(|| commit_durably(transaction)).map_err(with_advice)?;
+            self.record_fsync(&mut writer);
         }
         Ok(())
     }
 
     /// Deletes `partition`, durably: a compaction may drop the record of the deletion from the WAL.
     pub(super) fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
-        // Each start clears all partitions that are elsewhere. A partition with a position has a table.
-        if matches!(self.view(partition).table, Ok(None)) {
-            return Ok(());
+        // Each start clears all partitions that are elsewhere. A partition with a position has tables.
+        if !self.view(partition, |it| it.has_no_tables()) {
+            let mut writer = self.writer();
+            let transaction = self.begin_write()?;
+            let cleared = guarded(|| {
+                let (before, tables) = (self.database().begin_read()?, Tables::of(partition));
+                discard(&before, &transaction, tables.data())?;
+                discard(&before, &transaction, tables.checksums())?;
+                drop(before);
+                for table in [POSITIONS, CHECKSUMMED] {
+                    transaction.open_table(table)?.remove(partition.value())?;
+                }
+                commit_durably(transaction)
+            });
+            cleared.map_err(with_advice)?;
+            self.record_fsync(&mut writer);
+            writer.freed_bytes += RECLAIM_MIN_BYTES;
+            self.positions().durable.remove(&partition);
         }
-        let (mut unsynced_bytes, transaction) = self.begin_write()?;
-        transaction.delete_table(table(&table_name(partition)))?;
-        transaction
-            .open_table(POSITIONS)?
-            .remove(partition.value())?;
-        commit_durably(transaction)?;
-        self.record_fsync(&mut unsynced_bytes);
-        self.positions().durable.remove(&partition);
+        self.damage.forget(partition);
         Ok(())
     }
 
-    fn begin_write(&self) -> Result<(MutexGuard<'_, usize>, WriteTransaction), StoreError> {
-        let unsynced_bytes = self
-            .unsynced_bytes
-            .lock()
+    /// Moves the records to the start of the file, and truncates it. All other calls wait meanwhile.
+    pub(super) fn reclaim_space(&self) -> Result<(), StoreError> {
+        let mut writer = self.writer();
+        if writer.freed_bytes < RECLAIM_MIN_BYTES {
+            return Ok(());
+        }
+        let mut database = self
+            .database
+            .write()
             .unwrap_or_else(PoisonError::into_inner);
-        Ok((unsynced_bytes, self.database.begin_write()?))
+        guarded(|| {
+            let is_abandoned = |name: &str| name.starts_with(ABANDONED);
+            let has_abandoned = database
+                .begin_read()?
+                .list_tables()?
+                .any(|it| is_abandoned(it.name()));
+            // A compaction follows the pointers of every table.
+            if has_abandoned || !self.damage.partitions().is_empty() {
+                return Err(Fault::Failed(format!("{FILE} has damaged pages")));
+            }
+            database.compact()?;
+            commit_durably(database.begin_write()?)
+        })?;
+        writer.freed_bytes = 0;
+        self.record_fsync(&mut writer);
+        Ok(())
+    }
+
+    /// The caller holds the lock of the [`Writer`].
+    fn begin_write(&self) -> Result<WriteTransaction, StoreError> {
+        guarded(|| Ok(self.database().begin_write()?)).map_err(with_advice)
     }
 
     /// Records that all transactions so far are durable.
-    fn record_fsync(&self, unsynced_bytes: &mut usize) {
-        *unsynced_bytes = 0;
+    fn record_fsync(&self, writer: &mut Writer) {
+        writer.unsynced_bytes = 0;
         let mut positions = self.positions();
         let synced = std::mem::take(&mut positions.unsynced);
         positions.durable.extend(synced);
     }
 }
 
+/// Describes a fault of the whole file, which the node cannot repair.
+fn with_advice(fault: Fault) -> StoreError {
+    match fault {
+        Fault::Failed(_) => fault.into(),
+        Fault::Damaged(_) => format!(
+            "{fault}; if other nodes have all partitions, move {FILE} and {} aside, and this node fetches them again",
+            wal::FILE
+        )
+        .into(),
+    }
+}
+
+fn open_existing<K: Key + 'static, V: Value + 'static>(
+    transaction: &ReadTransaction,
+    table: TableDefinition<'_, K, V>,
+) -> Result<Option<ReadOnlyTable<K, V>>, Fault> {
+    match transaction.open_table(table) {
+        Err(TableError::TableDoesNotExist(_)) => Ok(None),
+        opened => Ok(Some(opened?)),
+    }
+}
+
+/// Deletes `table`, which `before` has. If its structure is damaged, it is only renamed: the deletion could free pages
+/// of other tables.
+fn discard<K: Key + 'static, V: Value + 'static>(
+    before: &ReadTransaction,
+    transaction: &WriteTransaction,
+    table: TableDefinition<'_, K, V>,
+) -> Result<(), Fault> {
+    let is_sound = guarded(|| {
+        let Some(table) = open_existing(before, table)? else {
+            return Ok(true);
+        };
+        let count = table
+            .iter()?
+            .try_fold(0, |count, it| it.map(|_| count + 1))?;
+        Ok(table.len()? == count)
+    });
+    match is_sound {
+        Ok(true) => drop(transaction.delete_table(table)?),
+        Ok(false) | Err(Fault::Damaged(_)) => {
+            let taken = transaction
+                .list_tables()?
+                .filter(|it| it.name().starts_with(ABANDONED));
+            let name = format!("{ABANDONED}{}", taken.count());
+            transaction.rename_table(table, TableDefinition::<K, V>::new(&name))?;
+        }
+        Err(failed) => return Err(failed),
+    }
+    Ok(())
+}
+
 /// Commits `transaction` with an fsync, which makes all earlier ones durable too.
-fn commit_durably(mut transaction: WriteTransaction) -> Result<(), StoreError> {
+pub(super) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fault> {
     // Otherwise a start after a crash would read the whole file.
     transaction.set_quick_repair(true);
     Ok(transaction.commit()?)
@@ -232,7 +354,7 @@ fn commit_durably(mut transaction: WriteTransaction) -> Result<(), StoreError> {
 
 /// Gives redb a file of the node's directory.
 #[derive(Debug)]
-struct Backend(Box<dyn DiskFile>);
+pub(super) struct Backend(pub(super) Box<dyn DiskFile>);
 
 impl StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
@@ -240,7 +362,12 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+        match self.0.read(offset, out) {
+            // Only a damaged pointer leads there. After an error, redb would refuse all partitions.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => out.fill(0),
+            read => read?,
+        }
+        Ok(())
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {

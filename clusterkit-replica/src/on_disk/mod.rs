@@ -1,9 +1,14 @@
-//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, and `view` what the application
-//! sees of it.
+//! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, `records` the checksums,
+//! and `view` what the application sees of it.
 
 mod database;
+mod migrate;
+mod records;
+#[cfg(test)]
+mod tests;
 mod view;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -44,7 +49,8 @@ pub trait DiskState: 'static {
 /// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file, `replica.store`.
 ///
 /// Its memory does not grow with the data. Read it with [`Replica::read_blocking`](crate::Replica::read_blocking). All
-/// nodes of a cluster must use the same kind of store.
+/// nodes of a cluster must use the same kind of store. Every record has a checksum: a damaged replica is never used, and
+/// is fetched again from another node.
 ///
 /// # Examples
 /// ```
@@ -149,7 +155,10 @@ impl<T: DiskState> Store for OnDisk<T> {
         self.database
             .write(partition, Commit::Applied(last), |data| {
                 let apply = |write: Write<_>| {
-                    catch_apply(partition, write.position, || T::apply(data, write))
+                    let position = write.position;
+                    catch_apply(partition, position, || {
+                        data.run(|data| T::apply(data, write))
+                    })?
                 };
                 writes.into_iter().map(apply).collect()
             })
@@ -160,7 +169,7 @@ impl<T: DiskState> Store for OnDisk<T> {
     }
 
     fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&DiskView) -> R) -> R {
-        read(&self.database.view(partition))
+        self.database.view(partition, |view| read(&view))
     }
 
     fn kept(&self, partition: PartitionId) -> Option<Position> {
@@ -182,22 +191,29 @@ impl<T: DiskState> Store for OnDisk<T> {
 
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
         Box::new(Pages {
-            view: self.database.view(partition),
+            view: self.database.view(partition, |view| view),
             next_key: Vec::new(),
         })
     }
 
-    fn restore(&self, partition: PartitionId, mut page: Bytes) -> Result<(), StoreError> {
-        if page.try_get_u8() != Ok(PAGE_FORMAT) {
-            return Err(
-                "the snapshot is not from an OnDisk store: all nodes must use the same store"
-                    .into(),
-            );
-        }
-        let mut records = Vec::new();
-        while !page.is_empty() {
-            records.push((take_field(&mut page)?, take_field(&mut page)?));
-        }
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        Some(self.snapshot(partition))
+    }
+
+    fn damaged(&self) -> BTreeSet<PartitionId> {
+        self.database.damage.partitions().clone()
+    }
+
+    fn reclaim_space(&self) -> Result<(), StoreError> {
+        self.database.reclaim_space()
+    }
+
+    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
+        decode_page(page).map(|_| true)
+    }
+
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        let records = decode_page(page)?;
         self.database.write(partition, Commit::Page, |data| {
             for (key, value) in records {
                 data.put(key, value);
@@ -236,6 +252,17 @@ impl Snapshot for Pages {
             page.into()
         }))
     }
+}
+
+fn decode_page(mut page: Bytes) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    if page.try_get_u8() != Ok(PAGE_FORMAT) {
+        return Err("the snapshot is not from an OnDisk store".into());
+    }
+    let mut records = Vec::new();
+    while !page.is_empty() {
+        records.push((take_field(&mut page)?, take_field(&mut page)?));
+    }
+    Ok(records)
 }
 
 fn take_field(page: &mut Bytes) -> Result<Bytes, StoreError> {

@@ -2,25 +2,28 @@
 //! [`DiskView`] in a read.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use redb::{ReadOnlyTable, ReadableTable, StorageError, Table};
+use clusterkit::PartitionId;
+use clusterkit_core::planted;
+use redb::ReadOnlyTable;
 
 use crate::error::Error;
-
-/// The type of keys and values in the database.
-pub(super) type Raw = &'static [u8];
-
-type Records<'a, E> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), E>> + 'a>;
+use crate::on_disk::records::{Fault, Inverted, Raw, Records, Writable};
 
 /// The data of one partition while an operation is applied: a map of byte strings, ordered by key.
 ///
 /// Its methods return no errors, because the result of an operation must be the same on every replica. If the disk
-/// fails, reads find nothing from then on, the transaction is rolled back, its result is discarded, and the node stops.
+/// fails or the data is damaged, reads find nothing from then on, the transaction is rolled back, and its result is
+/// discarded.
 pub struct Transaction<'a> {
-    table: Table<'a, Raw, Raw>,
-    failure: OnceCell<StorageError>,
+    records: Writable<'a>,
+    failure: OnceCell<Fault>,
     written_bytes: usize,
+    freed_bytes: usize,
 }
 
 impl fmt::Debug for Transaction<'_> {
@@ -30,42 +33,67 @@ impl fmt::Debug for Transaction<'_> {
 }
 
 impl<'a> Transaction<'a> {
-    pub(super) const fn new(table: Table<'a, Raw, Raw>) -> Self {
+    pub(super) const fn new(records: Writable<'a>) -> Self {
         Self {
-            table,
+            records,
             failure: OnceCell::new(),
             written_bytes: 0,
+            freed_bytes: 0,
         }
     }
 
-    /// Returns the number of written bytes, or the first error.
-    pub(super) fn finish(self) -> Result<usize, StorageError> {
-        self.failure
-            .into_inner()
-            .map_or(Ok(self.written_bytes), Err)
+    /// Returns the number of written bytes and of those that they have replaced, or the first failure.
+    pub(super) fn finish(self) -> Result<(usize, usize), Fault> {
+        let bytes = (self.written_bytes, self.freed_bytes);
+        self.failure.into_inner().map_or(Ok(bytes), Err)
     }
 
-    fn checked<T>(&self, result: Result<T, StorageError>) -> Option<T> {
-        result.map_err(|error| self.failure.set(error)).ok()
+    /// Calls the application's `apply`. Returns `None` if the store has failed, whatever `apply` has made of that.
+    pub(super) fn run<T>(&mut self, apply: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        if self.has_failed() {
+            return None;
+        }
+        let answer = catch_unwind(AssertUnwindSafe(|| apply(self)));
+        planted!(StorePanicIsSkipped if self.failure.take().is_some() => resume_unwind(Box::new(())));
+        (!self.has_failed()).then(|| answer.unwrap_or_else(|panic| resume_unwind(panic)))
+    }
+
+    fn has_failed(&self) -> bool {
+        self.failure.get().is_some()
+    }
+
+    fn checked<T>(&self, result: Result<T, Fault>) -> Option<T> {
+        result.map_err(|fault| self.failure.set(fault)).ok()
+    }
+
+    /// Returns whether `key` existed.
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> bool {
+        if self.has_failed() {
+            return false;
+        }
+        let replaced = self.records.set(key, value);
+        let replaced = self.checked(replaced).flatten();
+        self.written_bytes += value.map_or(0, |it| key.len() + it.len());
+        self.freed_bytes += replaced.unwrap_or(0);
+        replaced.is_some()
     }
 
     /// Returns the value of `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Option<Vec<u8>> {
-        self.checked(get(&self.table, key.as_ref()))?
+        if self.has_failed() {
+            return None;
+        }
+        self.checked(self.records.get(key.as_ref()))?
     }
 
     /// Sets the value of `key`.
     pub fn put(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        let (key, value) = (key.as_ref(), value.as_ref());
-        self.written_bytes += key.len() + value.len();
-        let inserted = self.table.insert(key, value).map(drop);
-        self.checked(inserted);
+        self.set(key.as_ref(), Some(value.as_ref()));
     }
 
     /// Deletes `key`. Returns whether it existed.
     pub fn delete(&mut self, key: impl AsRef<[u8]>) -> bool {
-        let removed = self.table.remove(key.as_ref()).map(|it| it.is_some());
-        self.checked(removed) == Some(true)
+        self.set(key.as_ref(), None)
     }
 
     /// Returns the keys that start with `prefix`, in ascending order, with their values.
@@ -77,18 +105,24 @@ impl<'a> Transaction<'a> {
 
     /// Returns the keys from `start` on, in ascending order, with their values.
     pub fn scan_from(&self, start: impl AsRef<[u8]>) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        scan_from(&self.table, start.as_ref()).map_while(|record| self.checked(record))
+        let records = self.records.scan_from(start.as_ref());
+        records.map_while(|record| self.checked(record).filter(|_| !self.has_failed()))
     }
 }
 
 /// The data of one partition at one moment: a map of byte strings, ordered by key. Its methods block.
 ///
 /// # Errors
-/// Every method returns [`Error::Store`] if the disk fails.
+/// Every method returns [`Error::Damaged`] if a record does not match its checksum, and [`Error::Store`] if the disk
+/// fails.
 pub struct DiskView {
+    partition: PartitionId,
     /// `None`: the partition is empty.
-    pub(super) table: Result<Option<ReadOnlyTable<Raw, Raw>>, String>,
+    records: Result<Option<Readable>, Fault>,
+    damage: Damage,
 }
+
+type Readable = Records<ReadOnlyTable<Raw, Raw>, ReadOnlyTable<Inverted, u64>>;
 
 impl fmt::Debug for DiskView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,15 +131,40 @@ impl fmt::Debug for DiskView {
 }
 
 impl DiskView {
-    fn table(&self) -> Result<Option<&ReadOnlyTable<Raw, Raw>>, Error> {
-        let table = self.table.as_ref().map(Option::as_ref);
-        table.map_err(|error| Error::Store(error.as_str().into()))
+    pub(super) const fn new(
+        partition: PartitionId,
+        records: Result<Option<Readable>, Fault>,
+        damage: Damage,
+    ) -> Self {
+        Self {
+            partition,
+            records,
+            damage,
+        }
+    }
+
+    pub(super) const fn has_no_tables(&self) -> bool {
+        matches!(self.records, Ok(None))
+    }
+
+    fn records(&self) -> Result<Option<&Readable>, Error> {
+        let records = self.records.as_ref().map(Option::as_ref);
+        records.map_err(|fault| self.error(fault.clone()))
+    }
+
+    fn error(&self, fault: Fault) -> Error {
+        let partition = self.partition;
+        self.damage.note(partition, &fault);
+        match fault {
+            Fault::Damaged(_) => Error::Damaged { partition },
+            Fault::Failed(error) => Error::Store(error.into()),
+        }
     }
 
     /// Returns the value of `key`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let found = self.table()?.map_or(Ok(None), |it| get(it, key.as_ref()));
-        found.map_err(|error| Error::Store(error.into()))
+        let found = self.records()?.map_or(Ok(None), |it| it.get(key.as_ref()));
+        found.map_err(|fault| self.error(fault))
     }
 
     /// Returns the keys that start with `prefix`, in ascending order, with their values.
@@ -125,10 +184,10 @@ impl DiskView {
         &self,
         start: impl AsRef<[u8]>,
     ) -> impl Iterator<Item = Result<(Vec<u8>, Vec<u8>), Error>> {
-        let records: Records<'_, Error> = match self.table() {
-            Ok(Some(table)) => {
-                let records = scan_from(table, start.as_ref());
-                Box::new(records.map(|it| it.map_err(|error| Error::Store(error.into()))))
+        let records: Box<dyn Iterator<Item = _>> = match self.records() {
+            Ok(Some(records)) => {
+                let records = records.scan_from(start.as_ref());
+                Box::new(records.map(|it| it.map_err(|fault| self.error(fault))))
             }
             empty => Box::new(empty.err().map(Err).into_iter()),
         };
@@ -136,18 +195,23 @@ impl DiskView {
     }
 }
 
-fn get(table: &impl ReadableTable<Raw, Raw>, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-    Ok(table.get(key)?.map(|it| it.value().to_vec()))
-}
+/// The partitions in which damage was found. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Damage(Arc<Mutex<BTreeSet<PartitionId>>>);
 
-fn scan_from<'a>(
-    table: &'a impl ReadableTable<Raw, Raw>,
-    start: &[u8],
-) -> Records<'a, StorageError> {
-    match table.range(start..) {
-        Ok(range) => Box::new(range.map(|record| {
-            record.map(|(key, value)| (key.value().to_vec(), value.value().to_vec()))
-        })),
-        Err(error) => Box::new(std::iter::once(Err(error))),
+impl Damage {
+    pub(super) fn partitions(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn note(&self, partition: PartitionId, fault: &Fault) {
+        planted!(StorePanicIsSkipped => return);
+        if matches!(fault, Fault::Damaged(_)) && self.partitions().insert(partition) {
+            tracing::error!(%partition, "{fault}");
+        }
+    }
+
+    pub(super) fn forget(&self, partition: PartitionId) {
+        self.partitions().remove(&partition);
     }
 }

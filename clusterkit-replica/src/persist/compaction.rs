@@ -6,6 +6,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clusterkit::{PartitionId, describe};
 
@@ -19,6 +20,9 @@ use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
 
 /// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;
+
+/// The shortest pause between two calls of [`Store::reclaim_space`].
+const RECLAIM_PAUSE: Duration = Duration::from_secs(1);
 
 const CANCELLED: &str = "the compaction was cancelled";
 
@@ -41,6 +45,21 @@ impl<S: Store> Engine<S> {
         };
         let ended = run_on_thread::<()>(execution, "clusterkit-compaction", compacting).await;
         disk.end_compaction(ended.map(|()| false).map_err(StoreError::from));
+    }
+
+    /// Lets the store compact its own files while the disk is full, for at most half of the time.
+    pub(crate) async fn reclaim_when_full(self: Arc<Self>, disk: Arc<Disk>) {
+        let mut has_warned = false;
+        loop {
+            disk.space_needed.notified().await;
+            let begun = self.now();
+            let reclaimed = self.call_store(|it| it.store.reclaim_space()).await;
+            if let (Err(error), false) = (&reclaimed, has_warned) {
+                tracing::warn!(%error, "the store could not reclaim the space of deleted data; retrying");
+            }
+            has_warned = reclaimed.is_err();
+            tokio::time::sleep(self.now().saturating_since(begun).max(RECLAIM_PAUSE)).await;
+        }
     }
 
     /// Runs one compaction. Returns whether it is complete.

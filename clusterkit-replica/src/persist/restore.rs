@@ -163,10 +163,15 @@ impl Replay {
             }
             self.log.push(entry);
         }
-        if !writes.is_empty() {
-            store.apply_batch(partition, writes)?;
+        // The node starts without a damaged replica, and fetches it again.
+        let is_damaged = || store.damaged().contains(&partition);
+        if writes.is_empty() || is_damaged() {
+            return Ok(());
         }
-        Ok(())
+        match store.apply_batch(partition, writes) {
+            Err(error) if !is_damaged() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn finish(self, partition: PartitionId) -> Result<ReplicaState, StoreError> {

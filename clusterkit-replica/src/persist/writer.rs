@@ -37,6 +37,8 @@ pub(crate) struct Disk {
     pub(crate) measured: Notify,
     /// Notifies that a compaction is to start.
     pub(super) compaction_due: Notify,
+    /// Notifies that the store is to reclaim space.
+    pub(crate) space_needed: Notify,
     pub(crate) spools: Arc<Spools>,
 }
 
@@ -135,6 +137,7 @@ impl Disk {
             space: Mutex::new(space),
             measured: Notify::new(),
             compaction_due: Notify::new(),
+            space_needed: Notify::new(),
             spools: Spools::new(Arc::clone(directory)),
             file: Arc::new(file),
             execution,

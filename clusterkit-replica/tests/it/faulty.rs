@@ -38,6 +38,10 @@ impl State for Values {
     fn is_delete(op: &Self::Op) -> bool {
         op.1.is_none()
     }
+
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
 }
 
 /// Blocks threads while it is closed, for at most [`LIMIT`] so that a failed test ends.
@@ -70,6 +74,7 @@ pub(crate) struct Machine {
     pub(crate) wal_written: AtomicU64,
     /// Whether the file of an `OnDisk` store rejects changes.
     pub(crate) is_store_broken: AtomicBool,
+    pub(crate) rejects_pages: AtomicBool,
     pub(crate) data: InMemory<Values>,
 }
 
@@ -85,6 +90,7 @@ impl Machine {
             apply: Gate::default(),
             wal_written: AtomicU64::new(0),
             is_store_broken: AtomicBool::new(false),
+            rejects_pages: AtomicBool::new(false),
             data: InMemory::default(),
         })
     }
@@ -114,7 +120,11 @@ impl Machine {
 
     /// Takes all available space, as another process might.
     pub(crate) fn fill_disk(&self) {
-        self.capacity.store(self.used(), Ordering::SeqCst);
+        self.fill_disk_except(0);
+    }
+
+    pub(crate) fn fill_disk_except(&self, bytes: u64) {
+        self.capacity.store(self.used() + bytes, Ordering::SeqCst);
     }
 
     pub(crate) async fn start(self: Arc<Self>, options: Options) -> Node {
@@ -267,7 +277,14 @@ impl Store for Faulty {
         self.0.data.snapshot(partition)
     }
 
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        self.0.data.canonical_snapshot(partition)
+    }
+
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        if self.0.rejects_pages.load(Ordering::SeqCst) {
+            return Err("the test rejects the page".into());
+        }
         self.0.data.restore(partition, page)
     }
 
@@ -366,7 +383,7 @@ pub(crate) fn unhealthy(viewer: &Node, node: &Node) -> Option<String> {
 }
 
 /// Returns the body of the response to `GET path`, or the error.
-pub(crate) async fn get(node: &Node, path: &str) -> String {
+pub(crate) async fn get(node: &Replica<impl Store>, path: &str) -> String {
     let (client, request) = (HttpClient::default(), HttpRequest::get(path));
     match client.send(node.cluster().address(), request).await {
         Ok(response) => String::from_utf8(response.into_body().to_vec()).unwrap(),

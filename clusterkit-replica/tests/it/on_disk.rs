@@ -3,6 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit::disk::{Directory, OsDirectory};
@@ -12,7 +13,7 @@ use clusterkit_replica::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::faulty::{LIMIT, Machine, options, until};
+use crate::faulty::{LIMIT, Machine, get, options, until};
 
 const P: PartitionId = PartitionId(0);
 
@@ -51,6 +52,10 @@ impl DiskState for Blobs {
             }
             Op::NameThread => std::thread::current().name().unwrap().to_owned(),
         }
+    }
+
+    fn is_delete(op: &Op) -> bool {
+        matches!(op, Op::DeleteAll(_))
     }
 }
 
@@ -210,4 +215,138 @@ async fn a_backup_is_restored_on_all_replicas_without_passing_through_the_wal() 
         assert_eq!(read(node, Fresh::Within(LIMIT), "").await, expected);
     }
     tokio::join!(one.shutdown(), two.shutdown());
+}
+
+/// Flips a bit in each value of [`put`] on `machine`, whose node has stopped.
+fn damage_values(machine: &Machine) {
+    let path = machine.directory.path().join("replica.store");
+    let mut file = fs::read(&path).unwrap();
+    for part in file.chunks_mut(16).filter(|it| **it == [200; 16]) {
+        part[0] ^= 1;
+    }
+    fs::write(path, file).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_replica_is_never_read_and_is_fetched_again() {
+    let machines = [Machine::large(), Machine::large()];
+    let one = start(&machines[0], 1, None).await;
+    let mut two = start(&machines[1], 2, Some(&one)).await;
+    two.cluster().wait_settled(LIMIT).await.unwrap();
+    let write = async |two: &Node, op: fn() -> Op| {
+        until("a write is acknowledged", async || {
+            one.write(P, op()).await.is_ok() || two.write(P, op()).await.is_ok()
+        })
+        .await;
+    };
+    for finder in ["read", "apply"] {
+        write(&two, || put("a", 100)).await;
+        assert_eq!(read(&two, Fresh::Within(Duration::ZERO), "").await.len(), 1);
+        two.shutdown().await;
+        drop(two);
+        damage_values(&machines[1]);
+        two = start(&machines[1], 2, Some(&one)).await;
+        two.cluster().wait_settled(LIMIT).await.unwrap();
+        let events = async || {
+            get(&one, "/v1/events?limit=1000")
+                .await
+                .matches("is unhealthy: the replica of partition 0 is damaged")
+                .count()
+        };
+        let before = events().await;
+        if finder == "read" {
+            let found = two
+                .read_blocking(P, Fresh::Within(LIMIT), |data| data.get("a"))
+                .await
+                .unwrap();
+            assert!(
+                matches!(found, Err(Error::Damaged { partition: P })),
+                "{found:?}"
+            );
+        } else {
+            write(&two, || put("a", 100)).await;
+        }
+        until("an event reports the damage", async || {
+            events().await > before
+        })
+        .await;
+        until("both replicas are in sync and equal", async || {
+            let all = one.cluster().admin().verify().await.unwrap();
+            all[0].replicas.len() == 2 && all[0].differing().is_empty()
+        })
+        .await;
+    }
+    tokio::join!(one.shutdown(), two.shutdown());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_replica_keeps_its_intact_records_and_is_not_backed_up_with_damage() {
+    let (machine, backup) = (Machine::large(), tempfile::tempdir().unwrap());
+    let node = start(&machine, 1, None).await;
+    node.write(P, put("damaged", 100)).await.unwrap();
+    node.write(P, put("intact", 1)).await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    damage_values(&machine);
+    let node = start(&machine, 1, None).await;
+    let client = node
+        .cluster()
+        .admin()
+        .backups()
+        .retry_timeout(Duration::ZERO);
+    let error = client.backup(&backup).await.unwrap_err().to_string();
+    assert!(
+        error.contains("partition 0 on this node is damaged"),
+        "{error}"
+    );
+    let all = node.cluster().admin().verify().await.unwrap();
+    assert_eq!(all[0].differing()[0].digest, None);
+    until("the node is unhealthy", async || !node.cluster().is_ready()).await;
+    let intact = node.read_blocking(P, Fresh::Latest, |data| data.get("intact"));
+    assert_eq!(intact.await.unwrap().unwrap(), Some(vec![200]));
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_frees_space_on_a_full_disk() {
+    let machine = Machine::large();
+    let node = start(&machine, 1, None).await;
+    let size = || {
+        fs::metadata(machine.directory.path().join("replica.store"))
+            .unwrap()
+            .len()
+    };
+    for key in 0..24 {
+        node.write(P, put(&format!("old-{key}"), 500_000))
+            .await
+            .unwrap();
+    }
+    // This record is at the end of the file.
+    node.write(P, put("kept", 500_000)).await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    let node = start(&machine, 1, None).await;
+    let full = size();
+    machine.fill_disk_except(2 << 20);
+    // That takes the space of the WAL too.
+    until("the WAL is compacted", async || {
+        machine.wal_bytes() < 1 << 20
+    })
+    .await;
+    machine.fill_disk_except(2 << 20);
+    let is_refused = async || {
+        matches!(
+            node.write(P, put("new", 1)).await,
+            Err(Error::DiskFull { .. })
+        )
+    };
+    until("the disk is full", is_refused).await;
+    node.write(P, Op::DeleteAll("old".into())).await.unwrap();
+    until("writes resume", async || {
+        node.write(P, put("new", 500_000)).await.is_ok()
+    })
+    .await;
+    assert!(size() < full / 2, "{} of {full}", size());
+    assert_eq!(read(&node, Fresh::Latest, "").await.len(), 2);
+    node.shutdown().await;
 }

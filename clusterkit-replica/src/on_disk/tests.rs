@@ -1,0 +1,277 @@
+//! Damage to the file of an [`OnDisk`] store, and files without checksums.
+
+use std::collections::BTreeMap;
+
+use clusterkit::{Epoch, UnixMillis};
+use clusterkit_sim::disk::SimDisk;
+use clusterkit_sim::{Rng, Unsynced};
+use redb::{ReadableTable as _, WriteTransaction};
+
+use super::database::{Backend, POSITIONS, commit_durably};
+use super::records::Tables;
+use super::*;
+
+const FILE: &str = "replica.store";
+const PAGE: usize = 4_096;
+const PARTITIONS: [PartitionId; 2] = [PartitionId(0), PartitionId(1)];
+
+/// Appends text to a value that must exist, or creates one.
+struct Texts;
+
+impl DiskState for Texts {
+    type Op = (String, String, bool);
+    type Answer = ();
+
+    fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) {
+        let (key, text, exists) = write.op;
+        let old = if exists {
+            data.get(&key).unwrap()
+        } else {
+            Vec::new()
+        };
+        data.put(key, [&old, text.as_bytes()].concat());
+    }
+}
+
+type Data = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn data(count: usize, suffix: &str) -> Data {
+    let record = |it| {
+        (
+            format!("key-{it:04}").into(),
+            format!("{it:v<60}{suffix}").into(),
+        )
+    };
+    (0..count).map(record).collect()
+}
+
+fn write_all(
+    store: &OnDisk<Texts>,
+    partition: PartitionId,
+    seq: u64,
+    ops: impl Iterator<Item = (String, String, bool)>,
+) -> Result<Vec<Option<()>>, StoreError> {
+    let position = Position {
+        epoch: Epoch(1),
+        seq,
+    };
+    let writes = ops.map(|op| Write::new(position, UnixMillis(0), op));
+    store.apply_batch(partition, writes.collect())
+}
+
+fn fill(store: &OnDisk<Texts>, partition: PartitionId, seq: u64, data: &Data) {
+    let text = |it: &Vec<u8>| String::from_utf8(it.clone()).unwrap();
+    let ops = data
+        .iter()
+        .map(|(key, value)| (text(key), text(value), false));
+    write_all(store, partition, seq, ops).unwrap();
+    store.sync(partition).unwrap();
+}
+
+fn scan(store: &OnDisk<Texts>, partition: PartitionId) -> Result<Data, Error> {
+    store.view(partition, |view| view.scan("").collect())
+}
+
+fn new_disk(content: Option<&[u8]>) -> SimDisk {
+    let disk = SimDisk::new("disk", Rng::new(1));
+    content.inspect(|it| disk.directory().publish(FILE, it).unwrap());
+    disk
+}
+
+fn open(disk: &SimDisk) -> Result<OnDisk<Texts>, StoreError> {
+    OnDisk::open_in(&disk.directory())
+}
+
+fn content(disk: &SimDisk) -> Vec<u8> {
+    disk.directory().read(FILE).unwrap().unwrap()
+}
+
+/// Returns the file before and after both partitions were changed to `data(100, "!")`.
+fn two_versions() -> [Vec<u8>; 2] {
+    let disk = new_disk(None);
+    [(1, ""), (2, "!")].map(|(seq, suffix)| {
+        let store = open(&disk).unwrap();
+        for partition in PARTITIONS {
+            fill(&store, partition, seq, &data(100, suffix));
+        }
+        drop(store);
+        content(&disk)
+    })
+}
+
+/// Reads and changes everything in `file`, and replaces the damaged partitions. Returns how many there were, or `None`
+/// if the whole file is refused.
+fn use_and_repair(file: &[u8]) -> Option<usize> {
+    let expected = data(100, "!");
+    let refused = |error: StoreError| assert!(error.to_string().contains("is damaged"), "{error}");
+    let store = open(&new_disk(Some(file))).map_err(refused).ok()?;
+    for partition in PARTITIONS {
+        for (key, value) in expected.iter().step_by(7) {
+            match store.view(partition, |view| view.get(key)) {
+                Ok(found) => assert_eq!(found.as_ref(), Some(value)),
+                Err(error) => assert!(matches!(error, Error::Damaged { .. }), "{error:?}"),
+            }
+        }
+        let is_whole = scan(&store, partition).map(|found| assert_eq!(found, expected));
+        assert!(is_whole.is_ok() || store.damaged().contains(&partition));
+        let keys = expected
+            .keys()
+            .step_by(7)
+            .map(|it| String::from_utf8(it.clone()).unwrap());
+        match write_all(
+            &store,
+            partition,
+            3,
+            keys.map(|key| (key, String::new(), true)),
+        ) {
+            Ok(answers) => assert!(
+                !answers.contains(&None),
+                "damage counts as a panic of apply"
+            ),
+            Err(_) if store.damaged().contains(&partition) => {}
+            Err(error) => {
+                refused(error);
+                return None;
+            }
+        }
+    }
+    let damaged = store.damaged();
+    for &partition in &damaged {
+        store.clear(partition).map_err(refused).ok()?;
+        fill(&store, partition, 4, &expected);
+    }
+    for partition in PARTITIONS {
+        assert_eq!(scan(&store, partition).unwrap(), expected);
+    }
+    assert_eq!(store.damaged(), BTreeSet::new());
+    Some(damaged.len())
+}
+
+#[test]
+fn no_flipped_bit_and_no_lost_or_outdated_page_changes_what_is_read() {
+    let ([old, file], mut rng) = (two_versions(), Rng::new(1));
+    let mut outcomes = BTreeMap::new();
+    for (start, page) in (0..).step_by(PAGE).zip(file.chunks(PAGE)) {
+        let used: Vec<usize> = (0..page.len()).filter(|at| page[*at] != 0).collect();
+        let Some(&anywhere) = rng.pick(&used) else {
+            continue;
+        };
+        let flipped = [anywhere, rng.index(64)].map(|at| {
+            let mut page = page.to_vec();
+            page[at] ^= 1 << rng.below(8);
+            page
+        });
+        // An outdated header is an older file, which the WAL reveals.
+        let outdated = old
+            .get(start..start + PAGE)
+            .filter(|_| start > 0)
+            .map(<[u8]>::to_vec);
+        // A leaf ends with a value, and then with the filler of a debug build.
+        let mut last_flipped = page.to_vec();
+        last_flipped[*used.iter().rfind(|at| page[**at] != 0xff).unwrap_or(&0)] ^= 1;
+        for other in flipped
+            .into_iter()
+            .chain([last_flipped, vec![0; PAGE]])
+            .chain(outdated)
+        {
+            let mut file = file.clone();
+            file[start..start + PAGE].copy_from_slice(&other);
+            *outcomes.entry(use_and_repair(&file)).or_insert(0) += 1;
+        }
+    }
+    assert!(
+        outcomes[&Some(1)] >= 20 && outcomes[&None] > 0,
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn a_key_that_is_changed_wherever_it_occurs_is_not_taken_for_a_missing_one() {
+    let [_, mut file] = two_versions();
+    replace_all(&mut file, b"key-0042", b"key-004:");
+    let store = open(&new_disk(Some(&file))).unwrap();
+    let found = store.view(PARTITIONS[0], |view| view.get("key-0042"));
+    assert!(matches!(found, Err(Error::Damaged { .. })), "{found:?}");
+}
+
+fn replace_all(file: &mut [u8], old: &[u8], new: &[u8]) {
+    while let Some(at) = file.windows(old.len()).position(|it| it == old) {
+        file[at..at + old.len()].copy_from_slice(new);
+    }
+}
+
+/// Changes the file as a build without checksums does.
+fn without_checksums<T>(disk: &SimDisk, work: impl FnOnce(&WriteTransaction) -> T) -> T {
+    let directory = disk.directory();
+    let file = directory.open(FILE).unwrap();
+    let file = file.unwrap_or_else(|| directory.create(FILE).unwrap());
+    directory.sync().unwrap();
+    let database = redb::Database::builder()
+        .create_with_backend(Backend(file))
+        .unwrap();
+    let transaction = database.begin_write().unwrap();
+    let done = work(&transaction);
+    commit_durably(transaction).unwrap();
+    done
+}
+
+fn fill_without_checksums(disk: &SimDisk, partition: PartitionId, seq: u64, data: &Data) {
+    without_checksums(disk, |transaction| {
+        let tables = Tables::of(partition);
+        transaction.delete_table(tables.data()).unwrap();
+        let mut table = transaction.open_table(tables.data()).unwrap();
+        for (key, value) in data {
+            table.insert(&key[..], &value[..]).unwrap();
+        }
+        let mut positions = transaction.open_table(POSITIONS).unwrap();
+        positions.insert(partition.value(), (1, seq)).unwrap();
+    });
+}
+
+#[test]
+fn a_file_without_checksums_gets_them_whenever_its_migration_is_interrupted() {
+    let (old, expected) = (new_disk(None), data(30, ""));
+    for partition in PARTITIONS {
+        fill_without_checksums(&old, partition, 1, &expected);
+    }
+    for operations in 0.. {
+        let disk = old.duplicate("disk", Rng::new(operations));
+        disk.crash_after(operations);
+        let was_interrupted = open(&disk).is_err();
+        disk.crash(Unsynced::Torn);
+        let store = open(&disk).unwrap();
+        for partition in PARTITIONS {
+            assert_eq!(scan(&store, partition).unwrap(), expected);
+            assert_eq!(store.kept(partition).unwrap().seq, 1);
+        }
+        if !was_interrupted {
+            return assert!(operations > 10, "{operations}");
+        }
+    }
+}
+
+#[test]
+fn what_an_older_build_writes_after_a_rollback_gets_checksums_too() {
+    let [_, file] = two_versions();
+    let (disk, large) = (new_disk(Some(&file)), data(4_100, "?"));
+    fill_without_checksums(&disk, PARTITIONS[1], 3, &large);
+    let store = open(&disk).unwrap();
+    assert_eq!(scan(&store, PARTITIONS[0]).unwrap(), data(100, "!"));
+    assert_eq!(scan(&store, PARTITIONS[1]).unwrap(), large);
+}
+
+#[test]
+fn damage_in_a_file_without_checksums_is_refused_and_the_older_build_still_opens_it() {
+    let disk = new_disk(None);
+    fill_without_checksums(&disk, PARTITIONS[0], 1, &data(30, ""));
+    let mut file = content(&disk);
+    replace_all(&mut file, b"17vvv", b"17vwv");
+    let disk = new_disk(Some(&file));
+    let error = open(&disk).unwrap_err().to_string();
+    assert!(error.starts_with("replica.store is damaged"), "{error}");
+    let count = without_checksums(&disk, |transaction| {
+        let table = transaction.open_table(Tables::of(PARTITIONS[0]).data());
+        table.unwrap().iter().unwrap().count()
+    });
+    assert_eq!(count, 30);
+}
