@@ -190,6 +190,8 @@ impl<S: Store> Replica<S> {
             engine.tasks.spawn(writing);
             let compacting = Arc::clone(&engine).compact_when_due(Arc::clone(disk));
             engine.tasks.spawn(compacting);
+            let reclaiming = Arc::clone(&engine).reclaim_when_full(Arc::clone(disk));
+            engine.tasks.spawn(reclaiming);
         }
         if engine.is_blocking {
             engine.tasks.spawn(Arc::clone(&engine).apply_batches());
@@ -201,6 +203,9 @@ impl<S: Store> Replica<S> {
         engine.tasks.spawn(Arc::clone(&engine).maintain_routes());
         engine.tasks.spawn(Arc::clone(&engine).delete_orphans());
         engine.tasks.spawn(Arc::clone(&engine).watch_peers());
+        engine
+            .tasks
+            .spawn(Arc::clone(&engine).report_lost_replicas());
         Ok(Self(engine))
     }
 

@@ -42,9 +42,16 @@ struct Due<A> {
 }
 
 impl<A> LocalPartition<A> {
+    fn can_apply(&self) -> bool {
+        let is_held = self
+            .hold
+            .is_some_and(|it| it.seq <= self.replica.applied().seq);
+        !self.is_restoring && (!is_held || self.replica.is_primary()) && self.replica.can_apply()
+    }
+
     /// Returns the next operation to apply, and counts it as applied.
     fn next_due(&mut self) -> Option<Due<A>> {
-        while !self.is_restoring {
+        while self.can_apply() {
             let (position, Entry(_, time, op)) = self.replica.next_to_apply()?;
             let Some(op) = op else { continue };
             // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
@@ -100,17 +107,16 @@ impl<S: Store> Engine<S> {
             first.remove();
         }
         // Nothing is applied any more, so a read could miss an acknowledged write.
-        let has_store_failed = self.store_failure.get().is_some();
-        local.is_restoring |= has_store_failed;
+        local.is_restoring |= self.store_failure.get().is_some();
         let has_failed =
-            || has_store_failed || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
+            || local.is_restoring || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
             local.in_flight.clear();
         }
     }
 
     fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition<S::Answer>) {
-        if !local.awaits_apply && !local.is_restoring && local.replica.can_apply() {
+        if !local.awaits_apply && local.can_apply() {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
         }
@@ -208,9 +214,10 @@ impl<S: Store> Engine<S> {
         }));
         let applied = applied.unwrap_or_else(|_| Err("apply_batch panicked".into()));
         if applied.is_err() {
-            self.peek(partition, |local| local.is_restoring = true);
+            self.update(partition, |local| local.is_restoring = true);
         }
-        applied
+        // `repair` replaces a damaged replica, and the others continue.
+        applied.or_else(|error| self.is_damaged(partition).then_some(()).ok_or(error))
     }
 
     /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied in between. The

@@ -82,8 +82,9 @@ impl<S: Store> Engine<S> {
         // Without space for the next entries, only a smaller snapshot can help.
         let next_bytes = self.peek(partition, |local| local.refused_bytes);
         let has_space = self.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
+        let can_continue = has_space && !self.is_damaged(partition);
         let positions = self.update(partition, |local| {
-            (has_space && !local.is_restoring).then(|| local.replica.applied_and_last())
+            (can_continue && !local.is_restoring).then(|| local.replica.applied_and_last())
         });
         let mut positions = match positions.flatten() {
             Some(positions) => positions,
@@ -92,14 +93,9 @@ impl<S: Store> Engine<S> {
         let epoch = loop {
             // The primary counts this log as durable.
             self.flushed().await?;
-            let (applied, last) = positions;
-            let request = Request::Follow {
-                partition,
-                stage,
-                applied,
-                last,
-            };
-            match self.request(primary, &request, REQUEST_TIMEOUT).await? {
+            let follow = (partition, stage, positions);
+            let response = self.request_follow(primary, follow, REQUEST_TIMEOUT);
+            match response.await? {
                 Response::Following(epoch) => break epoch,
                 Response::NotFollowed(NotFollowed::NeedsData) => {
                     positions = self.transfer_snapshot(primary, partition, stage).await?;
@@ -115,6 +111,9 @@ impl<S: Store> Engine<S> {
             });
             if admitted.await.is_some() {
                 return Ok(epoch);
+            }
+            if self.is_damaged(partition) {
+                return Err("the replica is damaged".into());
             }
             let current = self.update(partition, |local| {
                 (local.replica.epoch() == epoch).then(|| local.replica.applied_and_last())

@@ -9,7 +9,7 @@ use clusterkit::{Answerer, RaftId};
 use clusterkit_raft::codec;
 
 use crate::engine::Engine;
-use crate::net::envelope::{PROTOCOL, Request, Response};
+use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
 use crate::net::relay;
 use crate::position::Position;
 use crate::protocol::{Append, NotFollowed, Reply};
@@ -22,6 +22,12 @@ pub(super) const STOPPED: &str = "the replica has stopped";
 
 impl<S: Store> Engine<S> {
     fn handle_request(self: &Arc<Self>, from: RaftId, request: Request) -> Response {
+        let follow = |(partition, stage, positions): Follow| {
+            let followed = self.update(partition, |local| {
+                local.replica.handle_follow(from, stage, positions)
+            });
+            followed.unwrap_or(Err(NotFollowed::NotPrimary))
+        };
         match request {
             Request::Append(appends) => {
                 let handle = |append: Append| {
@@ -46,23 +52,21 @@ impl<S: Store> Engine<S> {
                 stage,
                 applied,
                 last,
-            } => {
-                let positions = (applied, last);
-                let followed = self.update(partition, |local| {
-                    local.replica.handle_follow(from, stage, positions)
-                });
-                match followed.unwrap_or(Err(NotFollowed::NotPrimary)) {
-                    Ok(epoch) => Response::Following(epoch),
-                    Err(reason) => Response::NotFollowed(reason),
-                }
+            } => follow((partition, stage, (applied, last)))
+                .map_or_else(Response::NotFollowed, Response::Following),
+            Request::FollowAll(follows) => {
+                Response::FollowingAll(follows.into_iter().map(follow).collect())
             }
             Request::Compare(partitions) => {
                 let compare = |(partition, epoch)| {
-                    let compared = self.update(partition, |local| match local.is_restoring {
-                        // It cannot provide a log before the store has the snapshot, so the primary asks again.
-                        true => Some(local.replica.last()).filter(|it| *it == Position::START),
-                        false => local.replica.handle_compare(epoch),
-                    });
+                    // The log of a damaged replica is intact, and it gets no snapshot without a primary.
+                    let has_log = self.is_damaged(partition);
+                    let compared =
+                        self.update(partition, |local| match local.is_restoring && !has_log {
+                            // It cannot provide a log before the store has the snapshot, so the primary asks again.
+                            true => Some(local.replica.last()).filter(|it| *it == Position::START),
+                            false => local.replica.handle_compare(epoch),
+                        });
                     compared.flatten()
                 };
                 Response::Compared(partitions.into_iter().map(compare).collect())
@@ -75,6 +79,10 @@ impl<S: Store> Engine<S> {
                     is_intact == Some(true)
                 });
                 Response::Intact(partitions)
+            }
+            Request::Stranded(replicas) => {
+                let given_up = replicas.into_iter().filter(|it| self.handle_stranded(*it));
+                Response::GivenUp(given_up.map(|it| it.0).collect())
             }
             // The caller has handled these. A request is relayed only once.
             Request::Copy { .. } | Request::Relay { .. } | Request::Relayed { .. } => {

@@ -76,6 +76,10 @@ impl<S: Store> Subscriber for ReplicationHooks<S> {
         hook == HookKind::PartitionChange || self.application.handles(hook)
     }
 
+    fn observes_partitions(&self) -> bool {
+        self.application.handles(HookKind::PartitionChange)
+    }
+
     async fn on_partition_change(&self, change: PartitionChange) -> HookResult {
         if change.local {
             self.handle_change(&change).await?;

@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::detector::LocalHealth;
+use clusterkit_core::time::Instant;
+
 use crate::engine::Engine;
 use crate::store::Store;
 
@@ -13,14 +16,28 @@ use crate::store::Store;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl<S: Store> Engine<S> {
+    /// Sleeps for `period`, and returns the time up to which the silence of a peer counts: the current time, less the
+    /// grace for the scheduling delay of the node, or of the calling task, which `health` tracks.
+    pub(crate) async fn sleep_with_grace(
+        &self,
+        period: Duration,
+        health: &mut LocalHealth,
+    ) -> Instant {
+        health.sleep_until(self.now() + period);
+        tokio::time::sleep(period).await;
+        let now = self.now();
+        health.wake(now);
+        now - health.grace(now).max(self.running().grace())
+    }
+
     /// Moves partitions between the write budgets, and measures the lag of each peer.
     pub(crate) async fn watch_peers(self: Arc<Self>) {
-        let mut published = BTreeMap::new();
+        let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
         loop {
-            tokio::time::sleep(INTERVAL).await;
-            let (now, view) = (self.now(), self.running().log_view());
+            let counts_until = self.sleep_with_grace(INTERVAL, &mut health).await;
+            let view = self.running().log_view();
             let mut unresponsive = self.unresponsive_since();
-            unresponsive.retain(|_, since| now.saturating_since(*since) >= INTERVAL);
+            unresponsive.retain(|_, since| counts_until.saturating_since(*since) >= INTERVAL);
             // Dropped at the end: writes that they wake must not take the second budget before all operations have
             // moved.
             let mut released = Vec::new();

@@ -4,7 +4,7 @@
 //! applies committed entries and schedules the IO. `persist` writes the WAL, and `net` sends entries to followers.
 //!
 //! `requests` serves the application, `handlers` other nodes, and `hooks` the control plane. `apply` has the rules
-//! for calling the store. `snapshots` sends snapshots, and `install` takes them in.
+//! for calling the store. `snapshots` sends snapshots, `install` takes them in, and `repair` asks for one.
 
 mod apply;
 pub(crate) mod budget;
@@ -16,6 +16,7 @@ mod install;
 pub(crate) mod lag;
 pub(crate) mod orphans;
 pub(crate) mod reconcile;
+mod repair;
 mod requests;
 mod snapshots;
 pub(crate) mod tasks;
@@ -30,7 +31,7 @@ use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::backup::RESTORE_KEY;
 use tokio::sync::{
-    Mutex as AsyncMutex, Notify, OwnedSemaphorePermit, RwLock, Semaphore, oneshot, watch,
+    Mutex as AsyncMutex, Notify, OwnedSemaphorePermit, RwLock, Semaphore, mpsc, oneshot, watch,
 };
 
 use crate::ack::Ack;
@@ -40,7 +41,7 @@ use crate::engine::tasks::Tasks;
 use crate::monitor::calls::Watched;
 use crate::monitor::metrics::Metrics;
 use crate::net::envelope::{Request, Response};
-use crate::net::outgoing::{Outbox, SnapshotTransfer};
+use crate::net::outgoing::{Outbox, QueuedFollow, SnapshotTransfer};
 use crate::net::relay::Routes;
 use crate::persist::record::Change;
 use crate::persist::writer::Disk;
@@ -93,6 +94,7 @@ pub(crate) struct Engine<S: Store> {
     /// The number of replicas on this node.
     replica_count: AtomicUsize,
     pub(crate) outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
+    pub(crate) follow_queues: Mutex<BTreeMap<RaftId, mpsc::Sender<QueuedFollow>>>,
     pub(crate) transfers: Mutex<BTreeMap<(PartitionId, RaftId), SnapshotTransfer>>,
     pub(crate) backups: Backups,
     /// Limits the snapshots that this node fetches at the same time.
@@ -105,6 +107,9 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) unreconciled: Outbox,
     /// The partitions whose commit index is ahead of their last checkpoint.
     pub(crate) uncheckpointed: Outbox,
+    /// The partitions whose replica on this node is damaged, and those whose primary cannot continue it: see `repair`.
+    pub(crate) damaged: Outbox,
+    stranded: Outbox,
     routes: Routes,
     /// When the last warning about lagging replicas was logged.
     pub(crate) lag_warned_at: Mutex<Option<Instant>>,
@@ -151,6 +156,13 @@ struct InFlight<A> {
     permit: OwnedSemaphorePermit,
 }
 
+/// Keeps a follower from applying the entries after `seq`, for the comparison `transfer`: see `backup::compare`.
+#[derive(Clone, Copy)]
+pub(crate) struct Hold {
+    pub(crate) transfer: u64,
+    pub(crate) seq: u64,
+}
+
 /// The replica of one partition on this node, with the engine's bookkeeping for it.
 pub(crate) struct LocalPartition<A> {
     pub(crate) replica: ReplicaState,
@@ -163,8 +175,9 @@ pub(crate) struct LocalPartition<A> {
     in_flight: BTreeMap<u64, InFlight<A>>,
     /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
-    /// Whether the data is incomplete, because a snapshot is being restored or the store has failed.
+    /// Whether the data is incomplete, because a snapshot is being restored or the store could not apply an operation.
     pub(crate) is_restoring: bool,
+    pub(crate) hold: Option<Hold>,
     /// Whether a restore of the cluster from a backup is unfinished, so that writes are refused.
     pub(crate) awaits_restore: bool,
     /// Whether the partition is in [`Engine::unapplied`], or about to be applied.
@@ -203,6 +216,7 @@ impl<S: Store> Engine<S> {
             stalled: WriteBudget::default(),
             replica_count: AtomicUsize::new(0),
             outboxes: Mutex::default(),
+            follow_queues: Mutex::default(),
             transfers: Mutex::default(),
             backups: Backups::default(),
             fetch_slots: Semaphore::new(FETCHES_MAX),
@@ -210,6 +224,8 @@ impl<S: Store> Engine<S> {
             active: Outbox::default(),
             unreconciled: Outbox::default(),
             uncheckpointed: Outbox::default(),
+            damaged: Outbox::default(),
+            stranded: Outbox::default(),
             routes: Routes::default(),
             lag_warned_at: Mutex::default(),
             metrics: Metrics::new(),
@@ -234,6 +250,7 @@ impl<S: Store> Engine<S> {
                 .unwrap_or_else(|| ReplicaState::from_wal(Position::START, Vec::new())),
             None => ReplicaState::default(),
         };
+        let damaged = self.store.damaged();
         let slot = |number| Slot {
             local: Mutex::new(LocalPartition {
                 replica: recover(number),
@@ -242,7 +259,9 @@ impl<S: Store> Engine<S> {
                 members: 1,
                 in_flight: BTreeMap::new(),
                 cached_read_index: None,
-                is_restoring: false,
+                // The replay of the WAL has stopped at the damage.
+                is_restoring: damaged.contains(&PartitionId(number)),
+                hold: None,
                 awaits_restore: false,
                 awaits_apply: false,
                 backlog: 0,
@@ -405,9 +424,11 @@ impl<S: Store> Engine<S> {
         for partition in self.partitions() {
             self.update(partition, |_| ());
         }
+        self.report_restore(false, awaits_restore(&view));
         loop {
             let next = node.log_changed(view.version).await;
             self.cancel_jobs_for_restore();
+            self.report_restore(awaits_restore(&view), awaits_restore(&next));
             let (known, current) = (view.state.partitions(), next.state.partitions());
             for (partition, is, was) in current.unshared(known) {
                 if is != was {

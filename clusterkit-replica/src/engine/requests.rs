@@ -152,6 +152,9 @@ impl<S: Store> Engine<S> {
                 let reason = NoToken::NotPrimary { partition };
                 return Err(Error::NotPrimary { partition, reason });
             }
+            if local.is_restoring && self.is_damaged(partition) {
+                return Err(Error::Damaged { partition });
+            }
             let waits_as = match ack {
                 Ack::Primary if local.replica.is_held_back() => Ack::All,
                 ack => ack,

@@ -87,6 +87,7 @@ impl<S: Store> Engine<S> {
         };
         sending.await.unwrap_or_else(|error| match error.downcast_ref() {
             Some(reason) => Response::NotFollowed(*reason),
+            None if self.is_damaged(key.0) => Response::Busy,
             None => {
                 tracing::warn!(partition = %key.0, %error, "could not read a snapshot from the store");
                 Response::Busy

@@ -11,6 +11,9 @@ use crate::protocol::{Append, NotFollowed, Reply};
 /// The name under which members exchange these messages.
 pub(crate) const PROTOCOL: &str = "replica-1";
 
+/// The fields of a [`Request::Follow`], with the applied and the last position as a pair.
+pub(crate) type Follow = (PartitionId, StageId, (Position, Position));
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Entries for the followers of several partitions.
@@ -42,6 +45,10 @@ pub(crate) enum Request {
     Relay { to: RaftId, request: Bytes },
     /// An encoded request that the sender relays.
     Relayed { from: RaftId, request: Bytes },
+    /// The primary's log cannot continue these replicas. Each comes with the primary's epoch and applied position.
+    Stranded(Vec<(PartitionId, Epoch, Position)>),
+    /// Several replicas ask to follow this primary.
+    FollowAll(Vec<Follow>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,4 +77,8 @@ pub(crate) enum Response {
     /// The node cannot serve the request now; the sender retries.
     Busy,
     Intact(Vec<PartitionId>),
+    /// The stranded replicas that the node takes out of the ISR itself.
+    GivenUp(Vec<PartitionId>),
+    /// For each replica, the epoch of the primary that it follows.
+    FollowingAll(Vec<Result<Epoch, NotFollowed>>),
 }

@@ -5,12 +5,17 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, StageId, UnixMillis};
+use clusterkit::{Epoch, PartitionId, StageId, UnixMillis};
 use clusterkit_core::time::Instant;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
+use crate::net::envelope::Follow;
 use crate::position::Position;
+use crate::protocol::NotFollowed;
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
+
+/// A request to follow a primary that waits for the next batch, and the channel for its result: see `follows`.
+pub(crate) type QueuedFollow = (Follow, oneshot::Sender<Result<Epoch, NotFollowed>>);
 
 /// A round-robin queue of partitions without duplicates: those with a request for one peer, or with work for one of the
 /// engine's background tasks.

@@ -7,6 +7,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use clusterkit::{PartitionId, RaftId};
+use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::time::Instant;
 
 use crate::engine::Engine;
@@ -92,14 +93,15 @@ impl<S: Store> Engine<S> {
                 let stranded = self.update(partition, |local| {
                     let epoch = local.replica.epoch();
                     let can_continue = local.replica.handle_reply(node, sent, reply, now);
-                    (!can_continue).then_some((partition, epoch, node))
+                    (!can_continue).then(|| (partition, epoch, local.replica.applied()))
                 });
                 need_snapshot.extend(stranded.flatten());
             }
-            for (partition, epoch, node) in &need_snapshot {
+            for (partition, epoch, _) in &need_snapshot {
                 tracing::debug!(%partition, %epoch, %node, "replica needs a snapshot");
             }
-            self.report_lagging(need_snapshot);
+            backs_off |= !need_snapshot.is_empty();
+            self.report_lagging(self.announce_stranded(node, need_snapshot).await);
             if backs_off {
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
@@ -108,9 +110,10 @@ impl<S: Store> Engine<S> {
 
     /// The timer of the primaries: sends the commit index to followers, and reports lagging ones to the control plane.
     pub(crate) async fn tick_primaries(self: Arc<Self>) {
+        let mut health = LocalHealth::default();
         loop {
             self.active.filled().await;
-            tokio::time::sleep(TICK).await;
+            let counts_until = self.sleep_with_grace(TICK, &mut health).await;
             let now = self.now();
             let unresponsive_since = self.unresponsive_since();
             let mut lagging = Vec::new();
@@ -119,7 +122,7 @@ impl<S: Store> Engine<S> {
                     local.replica.trim(now);
                     let replicas = local
                         .replica
-                        .take_lagging(&unresponsive_since, now)
+                        .take_lagging(&unresponsive_since, counts_until)
                         .into_iter();
                     lagging.extend(replicas.map(|(epoch, node)| (partition, epoch, node)));
                     local.is_active = !local.replica.is_idle();

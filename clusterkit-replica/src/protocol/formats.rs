@@ -82,6 +82,8 @@ fn requests_of_every_level_are_read() {
             from: RaftId(9),
             request: Bytes::from_static(b"request"),
         },
+        Request::Stranded(vec![(P, Epoch(11), AT)]),
+        Request::FollowAll(vec![(P, STAGE, (AT, AT))]),
     ];
     check("request", &requests);
 }
@@ -114,6 +116,8 @@ fn answers_of_every_level_are_read() {
         Response::Busy,
         Response::Appended(vec![Reply::Keeps(501)]),
         Response::Intact(vec![P]),
+        Response::GivenUp(vec![P]),
+        Response::FollowingAll(vec![Ok(Epoch(11)), Err(NotFollowed::NeedsData)]),
     ];
     check("response", &answers);
 }

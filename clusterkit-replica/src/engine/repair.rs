@@ -1,0 +1,107 @@
+//! Takes a replica out of the ISR that cannot continue with its data, so that `catch_up` replaces it by a snapshot:
+//!
+//! - The store has found it [damaged](Store::damaged). `monitor::watchdog` queues it, and reports the node as unhealthy.
+//! - It is *stranded*: the log of the primary cannot continue it, as after a restore that it has missed. The primary
+//!   itself may not remove a replica that `min_in_sync` needs.
+//!
+//! The last in-sync replica of a partition stays, and nothing is deleted before a snapshot has arrived.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit_core::planted;
+
+use crate::engine::Engine;
+use crate::net::envelope::{Request, Response};
+use crate::position::Position;
+use crate::store::Store;
+
+/// How long a repair waits until the cluster has recorded the node as unhealthy, which is an event.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl<S: Store> Engine<S> {
+    /// Reports damaged and stranded replicas as lost.
+    pub(crate) async fn report_lost_replicas(self: Arc<Self>) {
+        let node = self.running();
+        loop {
+            tokio::select! {
+                biased;
+                () = self.stranded.filled() => {}
+                () = self.damaged.filled() => drop(tokio::time::timeout(EVENT_TIMEOUT, self.known_as_unhealthy()).await),
+            }
+            let mut lost = self.damaged.take(usize::MAX);
+            let damaged = self.store.damaged();
+            lost.retain(|it| damaged.contains(it));
+            lost.extend(self.stranded.take(usize::MAX));
+            let view = node.log_view();
+            lost.retain(|it| self.is_dispensable(&view, *it));
+            let Some(first) = lost.first() else { continue };
+            tracing::warn!(partitions = lost.len(), %first, "replicas on this node are unusable; fetching them again");
+            if let Err(error) = node.report_lost(&lost).await {
+                tracing::debug!(%error, "could not report lost replicas yet");
+            }
+        }
+    }
+
+    async fn known_as_unhealthy(&self) {
+        let mut view = self.running().log_view();
+        while self
+            .member_in(&view)
+            .is_none_or(|me| view.state.unhealthy_report(me).is_none())
+        {
+            view = self.running().log_changed(view.version).await;
+        }
+    }
+
+    /// Returns whether this node is in the ISR of `partition`, and another member has every acknowledged write.
+    fn is_dispensable(&self, view: &View, partition: PartitionId) -> bool {
+        let found = view.state.partition(partition).zip(self.member_in(view));
+        found.is_some_and(|(record, me)| {
+            let eligible = view.state.eligible_replicas(partition).iter().copied();
+            record.is_in_sync(me) && record.in_sync().chain(eligible).any(|it| it != me)
+        })
+    }
+
+    pub(crate) fn is_damaged(&self, partition: PartitionId) -> bool {
+        self.store.damaged().contains(&partition)
+    }
+
+    /// Tells `node` that the logs of this primary cannot continue its `replicas`. Returns those that it does not give up.
+    pub(crate) async fn announce_stranded(
+        &self,
+        node: RaftId,
+        mut replicas: Vec<(PartitionId, Epoch, Position)>,
+    ) -> Vec<(PartitionId, Epoch, RaftId)> {
+        if !replicas.is_empty() {
+            let request = Request::Stranded(replicas.clone());
+            // A build without this request responds with an error.
+            let response = self.request(node, &request, REQUEST_TIMEOUT).await;
+            if let Ok(Response::GivenUp(given_up)) = response {
+                replicas.retain(|(partition, ..)| !given_up.contains(partition));
+            }
+        }
+        replicas.into_iter().map(|it| (it.0, it.1, node)).collect()
+    }
+
+    /// Handles the announcement of the primary of `epoch`, which has `applied`. Returns whether the replica is given up.
+    pub(super) fn handle_stranded(
+        self: &Arc<Self>,
+        (partition, epoch, applied): (PartitionId, Epoch, Position),
+    ) -> bool {
+        planted!(StrandedReplicaStays => return false);
+        // Outside a restore, a replica that is ahead of its primary may have the only copy of acknowledged writes.
+        let is_obsolete = self.update(partition, |local| {
+            local.replica.epoch() == epoch
+                && (local.awaits_restore || local.replica.last() < applied)
+        });
+        let is_given_up =
+            is_obsolete == Some(true) && self.is_dispensable(&self.running().log_view(), partition);
+        if is_given_up {
+            self.stranded.add([partition]);
+        }
+        is_given_up
+    }
+}
