@@ -93,6 +93,11 @@ impl State for Records {
     fn is_delete(op: &Op) -> bool {
         matches!(op, Op::Delete(_))
     }
+
+    // A `BTreeMap` is always serialized in the same order, so `clusterkit verify` can compare replicas.
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
 }
 
 // The same for data that is larger than memory.

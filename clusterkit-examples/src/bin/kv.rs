@@ -113,9 +113,11 @@ async fn main() -> anyhow::Result<()> {
     let listen = args
         .kv_addr
         .unwrap_or_else(|| format!("{}:{port}", options.host()));
-    let options = options
-        .hooks(Hooks::new().on_partition_change(log_partition_change))
-        .catch_signals();
+    // This hook is called for every change of every partition, which takes time in a large cluster.
+    if tracing::enabled!(tracing::Level::DEBUG) {
+        options = options.hooks(Hooks::new().on_partition_change(log_partition_change));
+    }
+    let options = options.catch_signals();
     let node =
         KvNode::start_with(options, &listen, args.kv_advertise_addr, args.store, limits).await?;
     tracing::info!(

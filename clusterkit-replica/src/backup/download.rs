@@ -18,18 +18,19 @@ use crate::store::{Store, StoreError};
 /// How many snapshots this node keeps open for backups.
 const DOWNLOADS_MAX: usize = 32;
 
-fn store_problem(partition: PartitionId, error: &StoreError) -> Problem {
-    if error.is::<NotFollowed>() {
-        return try_again(partition, error);
-    }
-    let error = describe(&**error);
-    let message = format_args!("the store cannot read partition {partition}: {error}");
-    Problem::new(ProblemCode::Internal, message)
-}
-
 impl<S: Store> Engine<S> {
+    pub(super) fn store_problem(&self, partition: PartitionId, error: &StoreError) -> Problem {
+        // Another replica takes over from a damaged one.
+        if error.is::<NotFollowed>() || self.is_damaged(partition) {
+            return try_again(partition, error);
+        }
+        let error = describe(&**error);
+        let message = format_args!("the store cannot read partition {partition}: {error}");
+        Problem::new(ProblemCode::Internal, message)
+    }
+
     /// Waits until this node, as the owner of `partition`, has applied every write that was acknowledged so far.
-    async fn catch_up_as_owner(
+    pub(super) async fn catch_up_as_owner(
         self: &Arc<Self>,
         partition: PartitionId,
     ) -> Result<(Epoch, Position), Problem> {
@@ -52,6 +53,7 @@ impl<S: Store> Engine<S> {
             .map_err(|error| try_again(partition, error))?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
         let known = self.update(partition, |local| match &local.replica {
+            _ if self.is_damaged(partition) => Some(false),
             replica if replica.was_never_written() => Some(true),
             replica if replica.has_operation_after(applied.seq) => Some(false),
             _ => None,
@@ -70,7 +72,7 @@ impl<S: Store> Engine<S> {
         });
         asking
             .await
-            .map_err(|error| store_problem(partition, &error))
+            .map_err(|error| self.store_problem(partition, &error))
     }
 
     pub(super) async fn download(
@@ -100,7 +102,7 @@ impl<S: Store> Engine<S> {
         });
         let (encoded, chunks) = reading
             .await
-            .map_err(|error| store_problem(partition, &error))?;
+            .map_err(|error| self.store_problem(partition, &error))?;
         let offset = offset + encoded.len() as u64;
         downloads.keep(partition, transfer, Download { offset, chunks }, self.now());
         Ok(encoded.freeze())
@@ -117,17 +119,14 @@ impl<S: Store> Engine<S> {
             return Err(Problem::new(ProblemCode::TooMany, message));
         }
         let (epoch, _) = self.catch_up_as_owner(partition).await?;
-        if self.awaits_restore() {
-            let message = "the cluster is in the middle of a restore";
-            return Err(Problem::new(ProblemCode::Rejected, message));
-        }
+        self.refuse_during_restore()?;
         let opening = self.open_snapshot(partition, (), move |replica| {
             let is_current = replica.is_primary_in(epoch) && replica.is_established();
             is_current.then_some(()).ok_or(NotFollowed::NotPrimary)
         });
         let snapshot = opening
             .await
-            .map_err(|error| store_problem(partition, &error))?;
+            .map_err(|error| self.store_problem(partition, &error))?;
         let header = encode_header(snapshot.position, snapshot.time);
         Ok((header, Some(snapshot.chunks)))
     }

@@ -2,19 +2,40 @@
 //! empty, and the restore would replace its writes.
 
 use clusterkit_http::api::backup::RestoreMarker;
+use clusterkit_http::api::{Problem, ProblemCode};
 
 use crate::engine::{Engine, WAIT_TIMEOUT, awaits_restore};
 use crate::error::Error;
 use crate::store::Store;
 
 impl<S: Store> Engine<S> {
-    pub(super) fn awaits_restore(&self) -> bool {
+    fn awaits_restore(&self) -> bool {
         awaits_restore(&self.running().log_view())
     }
 
     /// Returns whether `run` is the one that may replace partitions.
     pub(super) fn is_current_run(&self, run: u64) -> bool {
         RestoreMarker::of(&self.running().log_view().state).is_some_and(|it| it.run == run)
+    }
+
+    /// Logs the beginning and the end of a restore.
+    pub(crate) fn report_restore(&self, was_unfinished: bool, is_unfinished: bool) {
+        match (was_unfinished, is_unfinished) {
+            (false, true) => tracing::warn!(
+                "a restore from a backup is unfinished: reads and writes are refused until it ends"
+            ),
+            (true, false) => tracing::info!("the restore has ended"),
+            _ => return,
+        }
+        self.metrics.set_restoring(is_unfinished);
+    }
+
+    pub(super) fn refuse_during_restore(&self) -> Result<(), Problem> {
+        let message = "the cluster is in the middle of a restore";
+        match self.awaits_restore() {
+            true => Err(Problem::new(ProblemCode::Rejected, message)),
+            false => Ok(()),
+        }
     }
 
     /// Ends [`Self::restore_begins`], if a restore is unfinished.

@@ -2,8 +2,9 @@
 //!
 //! That node relays each request to the primary of the partition. There, `download` reads snapshots and `upload`
 //! receives them, both in the encoding of `format`. `replace` installs one on the ISR. `transfers` keeps the state
-//! between two requests, and `fence` stops the application's requests meanwhile.
+//! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas.
 
+mod compare;
 mod download;
 mod fence;
 mod format;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::{Answerer, PartitionId, RaftId};
+use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Snapshots;
 use clusterkit_raft::codec;
@@ -24,7 +26,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use self::replace::Replacement;
+use self::transfers::{Digest, Job, Transfers, stopped};
 use crate::engine::Engine;
+use crate::position::Position;
 use crate::store::Store;
 
 /// The name under which members exchange these messages. Builds without backups refuse it.
@@ -48,6 +52,24 @@ enum Request {
     },
     /// The primary asks a follower to fetch and install its snapshot, and repeats that until it is done.
     Replace(Replacement),
+    /// Never leaves its node.
+    Check {
+        transfer: u64,
+        offset: u64,
+        chunk: Bytes,
+    },
+    Compare {
+        transfer: u64,
+    },
+    /// The primary asks a follower to stop applying entries.
+    Hold {
+        transfer: u64,
+    },
+    /// The primary asks a follower for its digest at `position`, and repeats that until it is done.
+    Digest {
+        transfer: u64,
+        position: Position,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +77,9 @@ enum Response {
     Empty(bool),
     Chunk(Bytes),
     Done(bool),
+    Compared(Option<Comparison>),
+    Held(Position),
+    Digest(Digest),
 }
 
 /// Returns the problem after which a client starts the transfer of `partition` over, at the same node.
@@ -63,22 +88,46 @@ fn try_again(partition: PartitionId, reason: impl std::fmt::Display) -> Problem 
     Problem::new(ProblemCode::StaleRoute, message)
 }
 
-fn stopped() -> Problem {
-    Problem::new(ProblemCode::ShuttingDown, "the replica has stopped")
-}
-
 fn unexpected(response: &Response) -> Problem {
     let message = format_args!("unexpected response: {response:?}");
     Problem::new(ProblemCode::Internal, message)
 }
 
 impl<S: Store> Engine<S> {
+    fn spawn_job<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = Result<T, Problem>> + Send + 'static,
+    ) -> Job<T> {
+        let (done, result) = oneshot::channel();
+        self.tasks.spawn(async move { drop(done.send(work.await)) });
+        Job(result)
+    }
+
+    /// Waits a moment for the result of the job with this partition and id. Starts `work` if there is none.
+    async fn poll_job<Id: Copy + Ord, T: Send + 'static>(
+        &self,
+        jobs: &Transfers<Id, Job<T>>,
+        (partition, id): (PartitionId, Id),
+        work: impl Future<Output = Result<T, Problem>> + Send + 'static,
+    ) -> Result<Option<T>, Problem> {
+        let known = jobs.take(partition, id);
+        let mut job = known.unwrap_or_else(|| self.spawn_job(work));
+        let result = job.poll().await?;
+        if result.is_none() {
+            jobs.keep(partition, id, job, self.now());
+        }
+        Ok(result)
+    }
+
     /// Ends the transfers that were given up.
     pub(crate) async fn drop_idle_backups(self: &Arc<Self>) {
         let (backups, now) = (&self.backups, self.now());
         self.drop_blocking(backups.downloads.take_idle(now)).await;
         self.drop_blocking(backups.uploads.take_idle(now)).await;
         drop(backups.installations.take_idle(now));
+        drop(backups.checks.take_idle(now));
+        drop(backups.comparisons.take_idle(now));
+        drop(backups.digests.take_idle(now));
     }
 
     /// Sends `request` about `partition` to the member `to`.
@@ -94,7 +143,10 @@ impl<S: Store> Engine<S> {
         let response = node
             .ask(to, PROTOCOL, message.into(), REQUEST_TIMEOUT)
             .await;
-        let response = response.map_err(|error| try_again(partition, error))?;
+        let response = response.map_err(|error| {
+            let name = node.log_view().state.name_of(to);
+            try_again(partition, format_args!("{name}: {error}"))
+        })?;
         codec::decode(PROTOCOL, &response).map_err(internal)?
     }
 
@@ -105,7 +157,7 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         request: Request,
     ) -> Result<Response, Problem> {
-        let (engine, (done, response)) = (Arc::clone(self), oneshot::channel());
+        let engine = Arc::clone(self);
         let handling = async move {
             match request {
                 Request::IsEmpty => engine.is_empty(partition).await.map(Response::Empty),
@@ -126,12 +178,26 @@ impl<S: Store> Engine<S> {
                     let is_done = engine.follow_replacement(from, partition, replacement);
                     is_done.await.map(Response::Done)
                 }
+                Request::Check {
+                    transfer,
+                    offset,
+                    chunk,
+                } => {
+                    let is_done = engine.check_first_page(partition, transfer, offset, chunk);
+                    is_done.await.map(Response::Done)
+                }
+                Request::Compare { transfer } => engine
+                    .compare(partition, transfer)
+                    .await
+                    .map(Response::Compared),
+                Request::Hold { transfer } => engine.hold(partition, transfer).map(Response::Held),
+                Request::Digest { transfer, position } => {
+                    let digest = engine.digest(partition, transfer, position).await?;
+                    Ok(digest.map_or(Response::Done(false), Response::Digest))
+                }
             }
         };
-        let handling = Box::pin(handling);
-        self.tasks
-            .spawn(async move { drop(done.send(handling.await)) });
-        response.await.map_err(|_| stopped())?
+        self.spawn_job(Box::pin(handling)).result().await
     }
 }
 
@@ -198,6 +264,41 @@ impl<S: Store> Snapshots for BackupHandler<S> {
         };
         match self.on_primary(partition, request).await? {
             Response::Done(is_done) => Ok(is_done),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn check(
+        &self,
+        partition: PartitionId,
+        transfer: u64,
+        offset: u64,
+        chunk: Bytes,
+    ) -> Result<bool, Problem> {
+        let engine = self.0.upgrade().ok_or_else(stopped)?;
+        let me = engine.member_in(&engine.node().await.log_view());
+        let me = me.ok_or_else(|| try_again(partition, "this node is starting"))?;
+        let request = Request::Check {
+            transfer,
+            offset,
+            chunk,
+        };
+        match engine.handle_backup_request(me, partition, request).await? {
+            Response::Done(is_done) => Ok(is_done),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn compare(
+        &self,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Option<Comparison>, Problem> {
+        match self
+            .on_primary(partition, Request::Compare { transfer })
+            .await?
+        {
+            Response::Compared(comparison) => Ok(comparison),
             other => Err(unexpected(&other)),
         }
     }

@@ -5,32 +5,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use clusterkit::{PartitionId, RaftId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
 
-use super::transfers::Installation;
-use super::{Request, Response, stopped, try_again};
+use super::transfers::Receiving;
+use super::{Request, Response, try_again};
 use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::store::{Store, StoreError};
 
-/// How long a request waits for an installation, before it responds that this is not done.
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// How long an installation waits for another replica: to catch up, or to have a slot for a transfer.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// After so many failed requests, the primary leaves a follower to catch-up.
+/// After so many failed requests, the primary leaves a follower to `engine::repair` and catch-up.
 const FAILURES_MAX: u32 = 3;
-
-pub(super) const NOT_READY: &str = "it is changing its primary, or a replica is catching up";
 
 /// What the primary tells its followers about its snapshot.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -39,28 +34,32 @@ pub(super) struct Replacement {
     bytes: u64,
 }
 
-impl Installation {
-    /// Waits a moment for the end of the task. Call it again only if it has returned false.
-    pub(super) async fn is_done(&mut self) -> Result<bool, Problem> {
-        match tokio::time::timeout(POLL_TIMEOUT, &mut self.0).await {
-            Ok(ended) => ended.map_err(|_| stopped())?.map(|()| true),
-            Err(_) => Ok(false),
-        }
-    }
-}
-
 pub(super) fn no_space(partition: PartitionId) -> Problem {
     try_again(partition, "the disk of its primary has no space for it")
 }
 
 impl<S: Store> Engine<S> {
-    fn spawn_installation(
-        &self,
-        work: impl Future<Output = Result<(), Problem>> + Send + 'static,
-    ) -> Installation {
-        let (done, result) = oneshot::channel();
-        self.tasks.spawn(async move { drop(done.send(work.await)) });
-        Installation(result)
+    /// Returns the problem of a partition that cannot take a snapshot now, and what its members report.
+    pub(super) fn not_ready(&self, partition: PartitionId) -> Problem {
+        let state = &self.running().log_view().state;
+        let record = state.partition(partition).into_iter();
+        let mut causes = record
+            .flat_map(|it| it.members().map(move |node| (it, node)))
+            .filter_map(|(record, node)| {
+                let name = state.name_of(node);
+                match state.unhealthy_report(node) {
+                    _ if !state.is_live(node) => Some(format!("{name} is down")),
+                    Some(report) => Some(format!("{name} reports: {}", report.reason)),
+                    None => record
+                        .is_behind(node)
+                        .then(|| format!("{name} is catching up")),
+                }
+            })
+            .peekable();
+        match causes.peek() {
+            Some(_) => try_again(partition, Vec::from_iter(causes).join("; ")),
+            None => try_again(partition, "it is moving, or changing its primary"),
+        }
     }
 
     /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
@@ -75,34 +74,36 @@ impl<S: Store> Engine<S> {
         local.has_min_in_sync() && !behind.any(|it| view.state.is_live(it.node))
     }
 
-    /// Starts to replace `partition` by `data`, as its primary.
-    pub(super) fn lead_replacement(
+    /// Replaces `partition` by the complete `upload`, as its primary.
+    pub(super) async fn replace_on_isr(
         self: &Arc<Self>,
         partition: PartitionId,
         run: u64,
-        data: FetchedSnapshot,
-        bytes: u64,
-    ) -> Installation {
-        let engine = Arc::clone(self);
-        self.spawn_installation(
-            async move { engine.replace_on_isr(partition, run, data, bytes).await },
-        )
-    }
-
-    async fn replace_on_isr(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        run: u64,
-        data: FetchedSnapshot,
-        bytes: u64,
+        upload: Receiving,
     ) -> Result<(), Problem> {
-        let data = self.finish_pages(data).await;
+        let data = self.finish_pages(upload.data).await;
         let data = data.map_err(|error| try_again(partition, describe(&*error)))?;
-        let position = data.position;
+        let (position, bytes) = (data.position, upload.offset);
+        // The followers still have the old log, whose positions this primary must not use again.
+        let fallback = Position {
+            seq: position.seq + 1,
+            ..position
+        };
+        let (mut previous, mut copied_at) = (FetchedSnapshot::empty_at(fallback, data.time), None);
+        if !upload.is_checked && !self.is_damaged(partition) {
+            let copied = self.copy_replica(partition, fallback).await;
+            let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
+            (previous, copied_at) = (copy, Some(at));
+        }
         // The restore may have been given up or taken over during the upload, or a move may have begun.
         self.update(partition, |_| ());
         let suspended = self.wait_for(partition, REPLICA_TIMEOUT, |local| {
-            if !self.is_current_run(run) || !local.replica.accepts_replacement(position) {
+            let has_changed =
+                copied_at.is_some_and(|it: Position| local.replica.has_operation_after(it.seq));
+            if has_changed
+                || !self.is_current_run(run)
+                || !local.replica.accepts_replacement(position)
+            {
                 return Some(false);
             }
             local.replica.replacement_position(0)?;
@@ -110,14 +111,9 @@ impl<S: Store> Engine<S> {
             Some(true)
         });
         if suspended.await != Some(true) {
-            return Err(try_again(partition, NOT_READY));
+            return Err(self.not_ready(partition));
         }
-        // The followers still have the old log, whose positions this primary must not use again.
-        let fallback = Position {
-            seq: position.seq + 1,
-            ..position
-        };
-        let installed = self.install_replacement(partition, data, fallback).await;
+        let installed = self.install_replacement(partition, data, previous).await;
         let found = self.peek(partition, |local| {
             (local.replica.last(), local.replica.promotable().to_vec())
         });
@@ -139,7 +135,32 @@ impl<S: Store> Engine<S> {
         });
         match committed.await {
             Some(true) => Ok(()),
-            _ => Err(try_again(partition, NOT_READY)),
+            _ => Err(self.not_ready(partition)),
+        }
+    }
+
+    /// Returns the data of this replica as a snapshot that has `position`, and the position at which it was taken.
+    async fn copy_replica(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        position: Position,
+    ) -> Result<(FetchedSnapshot, Position), StoreError> {
+        let snapshot = self.open_snapshot(partition, (), |_| Ok(())).await?;
+        let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
+        let (mut chunks, mut page) = (snapshot.chunks, BytesMut::new());
+        loop {
+            let chunk;
+            (chunk, chunks) = self
+                .call_store(move |_| Ok((chunks.next_chunk()?, chunks)))
+                .await?;
+            page.extend_from_slice(&chunk.bytes);
+            if chunk.ends_page {
+                self.add_page(partition, &mut copy, page.split().freeze())
+                    .await?;
+            }
+            if chunk.is_last {
+                return Ok((self.finish_pages(copy).await?, snapshot.position));
+            }
         }
     }
 
@@ -176,34 +197,32 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         replacement: Replacement,
     ) -> Result<bool, Problem> {
-        let (installations, position) = (&self.backups.installations, replacement.position);
-        let mut installation = installations.take(partition, position).unwrap_or_else(|| {
-            let engine = Arc::clone(self);
-            self.spawn_installation(async move {
-                let data = engine.fetch_replacement(primary, partition, replacement);
-                let data = data
-                    .await
-                    .map_err(|it| try_again(partition, describe(&*it)))?;
-                let suspended = engine.update(partition, |local| {
-                    let replica = &mut local.replica;
-                    replica
-                        .accepts_replacement(position)
-                        .then(|| replica.suspend())
-                });
-                suspended
-                    .flatten()
-                    .ok_or_else(|| try_again(partition, NOT_READY))?;
-                let installed = engine.install_replacement(partition, data, Position::START);
-                let installed = installed.await;
-                engine.resume(partition);
-                installed
-            })
-        });
-        let is_done = installation.is_done().await?;
-        if !is_done {
-            installations.keep(partition, position, installation, self.now());
-        }
-        Ok(is_done)
+        let (engine, position) = (Arc::clone(self), replacement.position);
+        let installing = async move {
+            let data = engine
+                .fetch_replacement(primary, partition, replacement)
+                .await;
+            let data = data.map_err(|it| try_again(partition, describe(&*it)))?;
+            let suspended = engine.update(partition, |local| {
+                let replica = &mut local.replica;
+                replica
+                    .accepts_replacement(position)
+                    .then(|| replica.suspend())
+            });
+            suspended
+                .flatten()
+                .ok_or_else(|| engine.not_ready(partition))?;
+            let installed = engine.install_replacement(partition, data, FetchedSnapshot::default());
+            let installed = installed.await;
+            engine.resume(partition);
+            installed
+        };
+        let polling = self.poll_job(
+            &self.backups.installations,
+            (partition, position),
+            installing,
+        );
+        Ok(polling.await?.is_some())
     }
 
     async fn fetch_replacement(
@@ -229,15 +248,15 @@ impl<S: Store> Engine<S> {
         Err("the snapshot is no longer needed".into())
     }
 
-    /// Installs `data` on this suspended replica. If the store rejects it, leaves the replica empty, at `fallback`
-    /// unless the epoch has changed.
+    /// Installs `data` on this suspended replica. If the store rejects it, installs `previous`. If the epoch has changed,
+    /// the replica is left empty instead.
     async fn install_replacement(
         self: &Arc<Self>,
         partition: PartitionId,
         data: FetchedSnapshot,
-        fallback: Position,
+        previous: FetchedSnapshot,
     ) -> Result<(), Problem> {
-        let (position, time) = (data.position, data.time);
+        let (position, time, fallback) = (data.position, data.time, previous.position);
         let is_due = |replica: &ReplicaState| replica.accepts_replacement(position);
         let Err(error) = self.install_snapshot(partition, data, is_due).await else {
             return Ok(());
@@ -249,12 +268,14 @@ impl<S: Store> Engine<S> {
             (local.is_restoring && is_reset(&local.replica)).then_some(position)
         };
         if self.peek(partition, next_attempt).flatten().is_none() {
-            return Err(try_again(partition, NOT_READY));
+            return Err(self.not_ready(partition));
         }
+        let mut previous = Some(previous);
         while let Some(position) = self.peek(partition, next_attempt).flatten() {
-            let empty = FetchedSnapshot::empty_at(position, time);
+            let next = previous.take().filter(|it| it.position == position);
+            let next = next.unwrap_or_else(|| FetchedSnapshot::empty_at(position, time));
             if self
-                .install_snapshot(partition, empty, is_reset)
+                .install_snapshot(partition, next, is_reset)
                 .await
                 .is_ok()
             {

@@ -1,4 +1,4 @@
-//! [`Backups`]: the state of downloads, uploads and installations between two requests.
+//! [`Backups`]: the state of downloads, uploads and jobs between two requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clusterkit::PartitionId;
 use clusterkit_core::time::Instant;
-use clusterkit_http::api::Problem;
+use clusterkit_http::api::verify::Comparison;
+use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::sync::{Notify, oneshot};
 
 use super::format::PageDecoder;
@@ -17,13 +18,24 @@ use crate::position::Position;
 /// How long the other side may take to send its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a request waits for a job, before it responds that this is not done.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The hash of a replica, or `None` if it is damaged.
+pub(super) type Digest = Option<String>;
+
 /// What backups and restores have in progress on this node.
 #[derive(Default)]
 pub(crate) struct Backups {
     pub(super) downloads: Transfers<u64, Download>,
     pub(super) uploads: Transfers<u64, Upload>,
     /// The snapshots that this node installs as a follower.
-    pub(super) installations: Transfers<Position, Installation>,
+    pub(super) installations: Transfers<Position, Job<()>>,
+    /// The snapshots whose first page is to be checked, each with the number of bytes that have arrived.
+    pub(super) checks: Transfers<u64, (u64, PageDecoder)>,
+    /// The comparisons that this node makes as a primary, and its parts in them as a follower.
+    pub(super) comparisons: Transfers<u64, Job<Comparison>>,
+    pub(super) digests: Transfers<u64, Job<Digest>>,
     /// Notifies running jobs of an unfinished restore.
     pub(super) restore_seen: Notify,
 }
@@ -37,7 +49,7 @@ pub(super) struct Download {
 
 pub(super) enum Upload {
     Receiving(Box<Receiving>),
-    Installing(Installation),
+    Installing(Job<()>),
 }
 
 pub(super) struct Receiving {
@@ -45,10 +57,28 @@ pub(super) struct Receiving {
     pub(super) offset: u64,
     pub(super) decoder: PageDecoder,
     pub(super) data: FetchedSnapshot,
+    /// Whether the store has confirmed that it can read each page so far.
+    pub(super) is_checked: bool,
 }
 
-/// The task that installs a snapshot. It runs to its end even if this is dropped.
-pub(super) struct Installation(pub(super) oneshot::Receiver<Result<(), Problem>>);
+/// A task that takes longer than one request. It runs to its end even if this is dropped.
+pub(super) struct Job<T>(pub(super) oneshot::Receiver<Result<T, Problem>>);
+
+impl<T> Job<T> {
+    /// Waits a moment for the result. Call it again only if it has returned `None`.
+    pub(super) async fn poll(&mut self) -> Result<Option<T>, Problem> {
+        let ended = tokio::time::timeout(POLL_TIMEOUT, self.result()).await;
+        ended.ok().transpose()
+    }
+
+    pub(super) async fn result(&mut self) -> Result<T, Problem> {
+        (&mut self.0).await.map_err(|_| stopped())?
+    }
+}
+
+pub(super) fn stopped() -> Problem {
+    Problem::new(ProblemCode::ShuttingDown, "the replica has stopped")
+}
 
 /// Transfers of one kind, each under its partition and an id. A request takes its transfer out while it works on it.
 pub(super) struct Transfers<Id, T>(Mutex<BTreeMap<(PartitionId, Id), (Instant, T)>>);

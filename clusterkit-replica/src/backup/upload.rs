@@ -1,4 +1,4 @@
-//! Receives a snapshot from a backup on the primary of its partition. `replace` installs it.
+//! Receives a snapshot from a backup on the primary of its partition, or checks one on any node. `replace` installs it.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use clusterkit::{PartitionId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::format::{PageDecoder, decode_header};
-use super::replace::{NOT_READY, no_space};
+use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
 use super::try_again;
 use crate::engine::Engine;
@@ -45,7 +45,8 @@ impl<S: Store> Engine<S> {
                 if !upload.decoder.is_complete() {
                     return Err(malformed(partition, "it is truncated"));
                 }
-                self.lead_replacement(partition, run, upload.data, offset)
+                let engine = Arc::clone(self);
+                self.spawn_job(async move { engine.replace_on_isr(partition, run, *upload).await })
             }
             Some(Upload::Installing(installation)) if length == 0 => installation,
             _ => {
@@ -55,7 +56,7 @@ impl<S: Store> Engine<S> {
                 ));
             }
         };
-        let is_done = installation.is_done().await?;
+        let is_done = installation.poll().await?.is_some();
         if !is_done {
             uploads.keep(
                 partition,
@@ -93,12 +94,59 @@ impl<S: Store> Engine<S> {
         });
         let position = position
             .flatten()
-            .ok_or_else(|| try_again(partition, NOT_READY))?;
+            .ok_or_else(|| self.not_ready(partition))?;
         Ok(Upload::Receiving(Box::new(Receiving {
             offset: 0,
             decoder: PageDecoder::default(),
             data: FetchedSnapshot::empty_at(position, time),
+            is_checked: true,
         })))
+    }
+
+    /// Takes the next chunk. Returns whether the store has found no fault with the first page, or there is none.
+    pub(super) async fn check_first_page(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+        offset: u64,
+        mut chunk: Bytes,
+    ) -> Result<bool, Problem> {
+        let (checks, end) = (&self.backups.checks, offset + chunk.len() as u64);
+        let mut decoder = match checks.take(partition, transfer) {
+            _ if offset == 0 => {
+                decode_header(&mut chunk).map_err(|it| malformed(partition, &it))?;
+                PageDecoder::default()
+            }
+            Some((expected, decoder)) if expected == offset => decoder,
+            _ => return Err(try_again(partition, "this node does not know the transfer")),
+        };
+        decoder.push(&chunk);
+        match decoder
+            .next_page()
+            .map_err(|it| malformed(partition, &it))?
+        {
+            Some(page) => self.check_page(partition, page).await.map(|_| true),
+            None if decoder.is_complete() => Ok(true),
+            None => {
+                checks.keep(partition, transfer, (end, decoder), self.now());
+                Ok(false)
+            }
+        }
+    }
+
+    async fn check_page(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        page: Bytes,
+    ) -> Result<bool, Problem> {
+        let checked = self.call_store(move |engine| engine.store.check_page(page));
+        checked.await.map_err(|error| {
+            let error = describe(&*error);
+            let message = format_args!(
+                "the backup is of another application or kind of store: this one cannot read partition {partition}: {error}"
+            );
+            Problem::new(ProblemCode::Rejected, message)
+        })
     }
 
     async fn receive(
@@ -117,6 +165,7 @@ impl<S: Store> Engine<S> {
             .next_page()
             .map_err(|it| malformed(partition, &it))?
         {
+            upload.is_checked &= self.check_page(partition, page.clone()).await?;
             let added = self.add_page(partition, &mut upload.data, page).await;
             added.map_err(|error| try_again(partition, describe(&*error)))?;
         }

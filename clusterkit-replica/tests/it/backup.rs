@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use clusterkit::client::http::{HttpClient, HttpRequest};
 use clusterkit::client::{BackupClient, BackupError, BackupPhase, BackupProgress, secured_http};
@@ -21,8 +22,8 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 
 use crate::faulty::{
-    LIMIT, Machine, Node, Values, cluster, options, partition_of, read, settled, shutdown, until,
-    value, write,
+    LIMIT, Machine, Node, Values, cluster, get, options, partition_of, read, settled, shutdown,
+    until, value, write,
 };
 
 const P: PartitionId = PartitionId(0);
@@ -241,6 +242,13 @@ async fn an_interrupted_restore_stops_the_application_until_it_is_run_again() {
     let status = http.send(address, HttpRequest::get("/v1/status")).await;
     let status = String::from_utf8_lossy(status.unwrap().body()).into_owned();
     assert!(status.contains("a restore is unfinished"), "{status}");
+    let ready = get(&nodes[0], "/v1/ready").await;
+    assert!(ready.contains("a restore is unfinished"), "{ready}");
+    let metrics = get(&nodes[0], "/metrics").await;
+    assert!(
+        metrics.contains("replica_restore_unfinished 1"),
+        "{metrics}"
+    );
     for refused in [another_restore, another_backup] {
         assert!(
             matches!(refused, Err(BackupError::OtherRestore)),
@@ -339,6 +347,36 @@ async fn other_partitions_or_another_hash_are_refused_with_the_options_to_set() 
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_ends_after_all_followers_have_missed_its_snapshot() {
+    let (backup, machines) = (small_backup(1).await, machines(3));
+    let nodes = cluster(&machines, |it| it.partitions(1).min_in_sync(2)).await;
+    assert_eq!(read(&nodes, 0).await, None);
+    let followers = || {
+        let all = machines.iter().zip(&nodes);
+        all.filter(|(_, node)| !node.cluster().topology().is_primary(P))
+    };
+    followers().for_each(|it| it.0.rejects_pages.store(true, Ordering::SeqCst));
+    let recovering = async {
+        // The primary has given up its offers, and could remove only one of them.
+        until("both followers have left the ISR", async || {
+            let view = nodes[0].cluster().log_view();
+            view.state.partition(P).unwrap().behind.len() == 2
+        })
+        .await;
+        assert_eq!(nodes[0].cluster().log_view().state.broken_links(), []);
+        machines
+            .iter()
+            .for_each(|it| it.rejects_pages.store(false, Ordering::SeqCst));
+    };
+    let client = backups(&nodes[0]).retry_timeout(LIMIT);
+    tokio::join!(client.restore(&backup), recovering).0.unwrap();
+    for machine in &machines {
+        assert_eq!(stored(machine, P).len(), 16);
+    }
+    shutdown(nodes).await;
+}
+
 /// An application that cannot read the snapshots of [`Values`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sum(u64);
@@ -353,47 +391,57 @@ impl State for Sum {
     }
 }
 
+/// Returns a node of [`Sum`] whose only partition has the sum 3.
+async fn sum_of_three(machine: &Arc<Machine>) -> Replica<InMemory<Sum>> {
+    let options = options(1, None).partitions(1).directory(machine.disk());
+    let node = Replica::start(options, InMemory::default()).await.unwrap();
+    node.write(P, 3).await.unwrap();
+    node
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_whose_store_rejects_the_backup_stays_usable() {
-    let (backup, machines) = (small_backup(1).await, machines(2));
-    let start = async |number: usize, seed: Option<&str>| {
-        let options = options(number, None)
-            .partitions(1)
-            .directory(machines[number].disk());
-        let options = seed.into_iter().fold(options, Options::join);
-        Replica::start(options, InMemory::<Sum>::default())
-            .await
-            .unwrap()
-    };
-    let one = start(0, None).await;
-    let two = start(1, Some(one.cluster().address())).await;
-    two.cluster().wait_settled(LIMIT).await.unwrap();
-    let client = one.cluster().admin().backups();
+async fn the_backup_of_another_application_is_refused_before_anything_changes() {
+    let (backup, machine) = (small_backup(1).await, Machine::large());
+    let node = sum_of_three(&machine).await;
+    let client = node.cluster().admin().backups().overwrite(true);
+    let error = client.restore(&backup).await.unwrap_err();
+    assert!(
+        matches!(error, BackupError::Incompatible { .. }),
+        "{error:?}"
+    );
+    assert!(describe(&error).contains("another application"), "{error}");
+    assert_eq!(node.cluster().list_data(""), []);
+    assert_eq!(node.read(P, Fresh::Latest, |sum| sum.0).await.unwrap(), 3);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_cannot_check_a_backup_keeps_its_data_when_it_rejects_it() {
+    let (backup, machine) = (tempfile::tempdir().unwrap(), Machine::large());
+    let other = sum_of_three(&machine).await;
+    other
+        .cluster()
+        .admin()
+        .backups()
+        .backup(&backup)
+        .await
+        .unwrap();
+    other.shutdown().await;
+
+    let machines = machines(2);
+    let nodes = cluster(&machines, |it| it.partitions(1)).await;
+    assert!(write(&nodes, 7, value(10)).await);
+    let client = backups(&nodes[0]).overwrite(true);
     let error = describe(&client.restore(&backup).await.unwrap_err());
     assert!(error.starts_with("the restore is unfinished"), "{error}");
     assert!(error.contains("store rejects partition 0"), "{error}");
-
-    one.cluster().delete_data(RESTORE_KEY).await.unwrap();
-    let nodes = [one, two];
-    let primary = nodes
-        .iter()
-        .find(|it| it.cluster().topology().is_primary(P))
-        .unwrap();
-    // The store says that it is empty, although its log is no longer new. So this gets as far as before.
-    let error = client.restore(&backup).await;
-    assert!(
-        matches!(error, Err(BackupError::Unfinished(_))),
-        "{error:?}"
-    );
-    primary.cluster().delete_data(RESTORE_KEY).await.unwrap();
-    let position = primary.write(P, 3).await.unwrap().position;
-    for node in &nodes {
-        let sum = node.read(P, Fresh::After(position), |sum| sum.0).await;
-        assert_eq!(sum.unwrap(), 3);
+    nodes[0].cluster().delete_data(RESTORE_KEY).await.unwrap();
+    assert_eq!(read(&nodes, 7).await, Some(10));
+    for machine in &machines {
+        assert_eq!(stored(machine, P), [7]);
     }
-    let refused = client.restore(&backup).await.unwrap_err().to_string();
-    assert!(refused.ends_with("partition 0 has data"), "{refused}");
-    join_all(nodes.iter().map(Replica::shutdown)).await;
+    assert!(write(&nodes, 8, value(10)).await);
+    shutdown(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,3 +18,4 @@ mod programs;
 mod restart;
 mod simulated;
 mod test_cluster;
+mod verify;

@@ -1,0 +1,216 @@
+//! Compares the replicas of a partition at one position, while writes continue.
+//!
+//! 1. The primary *holds* its followers: they keep appending entries, but apply none for now.
+//! 2. It takes a canonical snapshot at a position that none of them has passed.
+//! 3. Each follower applies entries up to that position, takes its snapshot, and is released. Then all hash theirs.
+//!
+//! No write waits for a follower's store, so only reads on the followers notice the hold.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId, describe};
+use clusterkit_http::api::verify::{Comparison, ReplicaDigest};
+use clusterkit_http::api::{Problem, ProblemCode};
+use futures_util::future::try_join_all;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::transfers::Digest;
+use super::{Request, Response, try_again, unexpected};
+use crate::engine::{Engine, Hold, LocalPartition};
+use crate::position::Position;
+use crate::store::{PAGE_BYTES, Snapshot, Store};
+
+/// A follower ends a hold by itself after this time: its primary may have failed.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl<S: Store> Engine<S> {
+    /// Starts the comparison `transfer` as the primary, or waits a moment for its result.
+    pub(super) async fn compare(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Option<Comparison>, Problem> {
+        let (comparisons, engine) = (&self.backups.comparisons, Arc::clone(self));
+        let comparing = async move { engine.compare_replicas(partition, transfer).await };
+        self.poll_job(comparisons, (partition, transfer), comparing)
+            .await
+    }
+
+    async fn compare_replicas(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Comparison, Problem> {
+        self.refuse_during_restore()?;
+        let (_, applied) = self.catch_up_as_owner(partition).await?;
+        let (me, view) = (self.running().node_id(), self.running().log_view());
+        let record = view.state.partition(partition);
+        let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
+        let others = record.members().filter_map(|it| view.state.node(it));
+        let (followers, skipped): (Vec<_>, Vec<_>) = others
+            .filter(|it| it.id != *me)
+            .partition(|it| it.status.is_live() && record.is_in_sync(it.raft_id));
+        let holding = followers
+            .iter()
+            .map(|it| self.request_hold(it.raft_id, partition, transfer));
+        let held = try_join_all(holding).await?;
+        let newest = held.into_iter().fold(applied, Position::max);
+        let (position, snapshot) = self.open_canonical(partition, newest).await?;
+        let theirs = followers.iter().map(async |follower| {
+            let digest = self.request_digest(follower.raft_id, partition, transfer, position);
+            Ok(ReplicaDigest::new(follower.id.clone(), digest.await?))
+        });
+        let (own, mut replicas) =
+            tokio::try_join!(self.hash(partition, snapshot), try_join_all(theirs))?;
+        replicas.insert(0, ReplicaDigest::new(me.clone(), own));
+        let skipped = skipped.iter().map(|it| it.id.clone()).collect();
+        Ok(Comparison::new(
+            partition,
+            position.to_string(),
+            replicas,
+            skipped,
+        ))
+    }
+
+    async fn request_hold(
+        &self,
+        follower: RaftId,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Position, Problem> {
+        match self
+            .send_backup_request(follower, partition, Request::Hold { transfer })
+            .await?
+        {
+            Response::Held(applied) => Ok(applied),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn request_digest(
+        &self,
+        follower: RaftId,
+        partition: PartitionId,
+        transfer: u64,
+        position: Position,
+    ) -> Result<Digest, Problem> {
+        loop {
+            let request = Request::Digest { transfer, position };
+            match self
+                .send_backup_request(follower, partition, request)
+                .await?
+            {
+                Response::Done(false) => {}
+                Response::Digest(digest) => return Ok(digest),
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+
+    /// Stops applying entries, as a follower. Returns the applied position.
+    pub(super) fn hold(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Position, Problem> {
+        let held = self.update(partition, |local| {
+            let applied = local.replica.applied();
+            let hold = local.hold.get_or_insert(Hold {
+                transfer,
+                seq: applied.seq,
+            });
+            (hold.transfer == transfer).then_some(applied)
+        });
+        let applied = held
+            .flatten()
+            .ok_or_else(|| try_again(partition, "another comparison is starting"))?;
+        let engine = Arc::clone(self);
+        self.tasks.spawn(async move {
+            tokio::time::sleep(HOLD_TIMEOUT).await;
+            engine.move_hold(partition, transfer, None);
+        });
+        Ok(applied)
+    }
+
+    /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
+    fn move_hold(self: &Arc<Self>, partition: PartitionId, transfer: u64, seq: Option<u64>) {
+        self.update(partition, |local| {
+            if local.hold.is_some_and(|it| it.transfer == transfer) {
+                local.hold = seq.map(|seq| Hold { transfer, seq });
+            }
+        });
+    }
+
+    /// Starts to hash this follower at `position`, or waits a moment for the result.
+    pub(super) async fn digest(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+        position: Position,
+    ) -> Result<Option<Digest>, Problem> {
+        let engine = Arc::clone(self);
+        let hashing = async move {
+            if engine.is_damaged(partition) {
+                engine.move_hold(partition, transfer, None);
+                return Ok(None);
+            }
+            engine.move_hold(partition, transfer, Some(position.seq));
+            let opened = engine.open_canonical(partition, position).await;
+            engine.move_hold(partition, transfer, None);
+            match opened? {
+                (found, snapshot) if found == position => engine.hash(partition, snapshot).await,
+                _ => Err(try_again(partition, "a replica has passed the position")),
+            }
+        };
+        self.poll_job(&self.backups.digests, (partition, transfer), hashing)
+            .await
+    }
+
+    /// Takes a canonical snapshot as soon as `oldest` is applied, and returns it with its position.
+    async fn open_canonical(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        oldest: Position,
+    ) -> Result<(Position, Box<dyn Snapshot>), Problem> {
+        let shared = self.share_data(partition, oldest).await;
+        let shared = shared.map_err(|error| try_again(partition, error))?;
+        let taking = self.call_store(move |engine| {
+            let _shared = shared;
+            let applied = |local: &mut LocalPartition<_>| local.replica.applied();
+            let take = |position| Some((position, engine.store.canonical_snapshot(partition)?));
+            Ok(engine
+                .between_operations(partition, applied, take)
+                .flatten())
+        });
+        let taken = taking
+            .await
+            .map_err(|it| try_again(partition, describe(&*it)))?;
+        taken.ok_or_else(|| {
+            let message = "the application's data cannot be compared: implement `State::canonical` or `Store::canonical_snapshot`";
+            Problem::new(ProblemCode::Rejected, message)
+        })
+    }
+
+    async fn hash(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        mut snapshot: Box<dyn Snapshot>,
+    ) -> Result<Digest, Problem> {
+        let mut hasher = Box::new(Xxh3::new());
+        // One call for each page, so that neither a shutdown nor the watchdog waits for all of them.
+        loop {
+            let reading = self.call_store(move |_| {
+                let page = snapshot.next_page(PAGE_BYTES)?;
+                page.iter().for_each(|it| hasher.update(it));
+                Ok((hasher, page.map(|_| snapshot)))
+            });
+            match reading.await {
+                Ok((hashed, Some(rest))) => (hasher, snapshot) = (hashed, rest),
+                Ok((hashed, None)) => return Ok(Some(format!("{:032x}", hashed.digest128()))),
+                Err(_) if self.is_damaged(partition) => return Ok(None),
+                Err(error) => return Err(self.store_problem(partition, &error)),
+            }
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Comparing the replicas of a cluster.
+
+use std::cell::Cell;
+
+use clusterkit::describe;
+use clusterkit_replica::{
+    InMemory, PartitionId, Position, Replica, State, Store as _, UnixMillis, Write,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::faulty::{Machine, cluster, options, shutdown, until, value, write};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_named() {
+    let machines = [(); 3].map(|()| Machine::large());
+    let nodes = cluster(&machines, |it| it.partitions(2)).await;
+    let written = Cell::new(0);
+    let writers = (0..4).map(async |_| {
+        loop {
+            written.set(written.get() + 1);
+            assert!(write(&nodes, written.get(), value(10)).await);
+        }
+    });
+    let verifying = async {
+        until("there is load", async || written.get() > 20).await;
+        let mut positions = Vec::new();
+        for node in nodes.iter().cycle().take(9) {
+            let all = node.cluster().admin().verify().await.unwrap();
+            assert!(all.iter().all(|it| it.differing().is_empty()), "{all:?}");
+            positions.extend(all.into_iter().map(|it| (it.position, it.replicas.len())));
+        }
+        assert!(positions.iter().any(|it| it.1 == 3), "{positions:?}");
+        assert_ne!(positions[0].0, positions[16].0, "writes have continued");
+    };
+    tokio::select! {
+        _ = futures_util::future::join_all(writers) => unreachable!(),
+        () = verifying => {}
+    }
+    crate::faulty::settled(&nodes).await;
+
+    let stray = Write::new(Position::START, UnixMillis(0), (u32::MAX, value(1)));
+    machines[2].data.apply(PartitionId(1), stray);
+    let all = nodes[0].cluster().admin().verify().await.unwrap();
+    let named = all.iter().flat_map(|it| {
+        it.differing()
+            .into_iter()
+            .map(|odd| (it.partition, odd.node.as_str()))
+    });
+    assert_eq!(Vec::from_iter(named), [(PartitionId(1), "node-3")]);
+    shutdown(nodes).await;
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Opaque;
+
+impl State for Opaque {
+    type Op = ();
+    type Answer = ();
+
+    fn apply(&mut self, _write: Write<()>) {}
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_state_without_a_canonical_form_is_not_called_equal() {
+    let machine = Machine::large();
+    let options = options(1, None).directory(machine.disk());
+    let node = Replica::start(options, InMemory::<Opaque>::default())
+        .await
+        .unwrap();
+    let error = describe(&node.cluster().admin().verify().await.unwrap_err());
+    assert!(error.contains("implement `State::canonical`"), "{error}");
+    node.shutdown().await;
+}
