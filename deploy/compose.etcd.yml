@@ -72,14 +72,15 @@ services:
     <<: *node
     hostname: node-1
     environment: { <<: *environment, NODE_ID: node-1, ADVERTISE_ADDR: "node-1:7300" }
-    volumes: ["node-1:/data"]
+    volumes: ["node-1-on-etcd:/data"]
     ports: ["127.0.0.1:7301:7301"]
   node-2:
     <<: *node
     hostname: node-2
     environment: { <<: *environment, NODE_ID: node-2, ADVERTISE_ADDR: "node-2:7300" }
-    volumes: ["node-2:/data"]
+    volumes: ["node-2-on-etcd:/data"]
     ports: ["127.0.0.1:7302:7301"]
 
 networks: { etcd: { internal: true } }
-volumes: { etcd-1: , etcd-2: , etcd-3: , node-1: , node-2: }
+# Not the names of compose.yml: both files are one Compose project, and a node refuses a directory of the other control plane.
+volumes: { etcd-1: , etcd-2: , etcd-3: , node-1-on-etcd: , node-2-on-etcd: }

@@ -35,6 +35,12 @@ pub(super) async fn report(directory: &Path) {
     join_all(record.peers.iter().map(String::as_str).map(send)).await;
 }
 
+/// Returns whether a node runs in `directory`.
+pub(super) fn is_locked(directory: &Path) -> bool {
+    let lock = File::open(directory.join(ProcessRecord::LOCK_FILE));
+    lock.is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 /// Acquires the lock, reads the record, and releases the lock for the next process. Returns the record and the
 /// identity of the lock.
 async fn read_under_lock(directory: &Path) -> Option<(ProcessRecord, LockId)> {

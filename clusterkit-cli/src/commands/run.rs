@@ -1,47 +1,43 @@
-//! `clusterkit run`: runs an application as its parent process, and reports its death to the cluster at once.
+//! `clusterkit run`: runs an application as its parent process, and reports the death of its node to the cluster at once.
 //!
-//! It is also a container's init process: it forwards signals, reaps orphans, and exits as the application did.
-//! `death` sends the report.
+//! It is also a container's init process, like tini: it forwards signals, reaps orphans, and exits as the application
+//! did. If the application is a script that exits before its node, the node takes its place.
+//!
+//! `signals` receives and forwards, `tree` finds processes and their data directories, and `death` sends the report.
+
+mod signals;
+mod tree;
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use clusterkit_core::lease::ProcessRecord;
 use clusterkit_http::input;
-use futures_util::stream::{self, StreamExt};
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::Pid;
-use tokio::signal::unix::{SignalKind, signal};
+use futures_util::StreamExt;
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait};
 use tokio::time::interval;
 
 use super::death;
 use crate::failure::{Answer, Failure};
-use crate::output::tell;
-
-/// The signals that are passed on to the application.
-const FORWARDED: [Signal; 8] = [
-    Signal::SIGHUP,
-    Signal::SIGINT,
-    Signal::SIGQUIT,
-    Signal::SIGTERM,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGALRM,
-    Signal::SIGWINCH,
-];
-
-/// The signals that a terminal sends to the application itself. A second Ctrl-C would abort its graceful shutdown.
-const FROM_TERMINAL: [Signal; 3] = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGWINCH];
+use crate::output::{tell, warn};
+use tree::OpenLock;
 
 /// The shortest and the longest backoff between searches of the application's open files, until it has opened a data
 /// directory.
 const SEARCH_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
-/// Shells report the end by signal N as this exit code plus N.
+/// How often a node is checked whose exit sends no SIGCHLD, because a script is its parent.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// For how many polls a process that a script has left behind may still turn out to be a node: 2 s.
+const STARTUP_POLLS: u32 = 80;
+
+/// The exit codes of shells: for a program that cannot be executed or does not exist, and, plus N, after signal N.
+const NOT_EXECUTABLE: u8 = 126;
+const NOT_FOUND: u8 = 127;
 const SIGNALLED: i32 = 128;
 
 pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
@@ -49,108 +45,204 @@ pub(crate) async fn run(program: &[OsString]) -> Result<Answer, Failure> {
         .split_first()
         .ok_or_else(|| Failure::Usage(String::from("give the program after `--`")))?;
     // Before the application starts: it may exit at once.
-    let mut listeners = Vec::new();
-    for kind in FORWARDED.into_iter().chain([Signal::SIGCHLD]) {
-        if kind == Signal::SIGHUP && ignores_hangup() {
-            // As under `nohup`. With a handler here, the application would get the default action.
-            continue;
-        }
-        let mut listener = signal(SignalKind::from_raw(kind as i32))
-            .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))?;
-        let received = stream::poll_fn(move |context| listener.poll_recv(context));
-        listeners.push(received.map(move |()| kind));
-    }
-    let mut signals = stream::select_all(listeners);
-    let child = Command::new(name).args(args).spawn().map(|it| it.id());
-    let child = child
-        .map_err(|error| Failure::Refused(format!("cannot start {}: {error}", name.display())))?;
-    let child = Pid::from_raw(child.cast_signed());
-    let mut directories = BTreeSet::new();
-    let mut backoff = SEARCH_BACKOFF.0;
-    let mut searches = interval(backoff);
-    let code = loop {
-        tokio::select! {
-            Some(signal) = signals.next() => {
-                if signal == Signal::SIGCHLD {
-                    if let Some(code) = reap(child) {
-                        break code;
-                    }
-                } else if !(FROM_TERMINAL.contains(&signal) && gets_terminal_signals(child)) {
-                    // The id is not reused before the child is reaped.
-                    let _ = kill(child, signal);
-                }
-            }
-            _ = searches.tick(), if directories.is_empty() => {
-                find_directories(&child.to_string(), &mut directories);
-                backoff = (backoff * 9 / 8).min(SEARCH_BACKOFF.1);
-                searches.reset_after(backoff);
-                for directory in &directories {
-                    let directory = input::escaped(&directory.to_string_lossy());
-                    tell(format_args!("clusterkit run: supervising the node in {directory}"));
-                }
-            }
-        }
+    let mut signals = signals::listen()
+        .map_err(|error| Failure::Refused(format!("cannot wait for signals: {error}")))?;
+    let mut supervisor = Supervisor {
+        inherited: tree::children(getpid()),
+        ..Supervisor::default()
     };
-    if directories.is_empty() {
-        directories.extend(directory_from_env());
+    tree::adopt_orphans();
+    match Command::new(name)
+        .args(args)
+        .spawn()
+        .map(|it| Pid::from_child(&it))
+    {
+        Ok(child) => supervisor.supervised.push(child),
+        Err(error) => {
+            warn(Failure::Refused(format!(
+                "cannot start {}: {error}",
+                name.display()
+            )));
+            return Ok(Answer::Exit(match error.kind() {
+                ErrorKind::NotFound | ErrorKind::NotADirectory => NOT_FOUND,
+                _ => NOT_EXECUTABLE,
+            }));
+        }
     }
-    for directory in &directories {
+    let mut polls = interval(POLL_INTERVAL);
+    let mut backoff = SEARCH_BACKOFF.0;
+    while !supervisor.supervised.is_empty() {
+        tokio::select! {
+            Some(signal) = signals.next() => match signal {
+                Signal::CHILD => {
+                    if supervisor.reap() {
+                        polls.reset_immediately();
+                    }
+                }
+                signal => supervisor.forward(signal),
+            },
+            _ = polls.tick(), if supervisor.needs_polls() => {
+                supervisor.poll().await;
+                let is_searching = supervisor.locks.is_empty() && supervisor.startup_polls.is_none();
+                polls.reset_after(if is_searching { backoff } else { POLL_INTERVAL });
+                backoff = match is_searching {
+                    true => (backoff * 9 / 8).min(SEARCH_BACKOFF.1),
+                    false => SEARCH_BACKOFF.0,
+                };
+            }
+        }
+    }
+    if supervisor.directories.is_empty() {
+        supervisor.directories.extend(directory_from_env());
+    }
+    for directory in &supervisor.directories {
         death::report(directory).await;
     }
-    Ok(Answer::Exit(u8::try_from(code).unwrap_or(u8::MAX)))
+    let code = supervisor.code.and_then(|it| u8::try_from(it).ok());
+    Ok(Answer::Exit(code.unwrap_or(u8::MAX)))
 }
 
-/// Reaps all children that have exited, among them the orphans that an init process inherits. Returns the exit code of
-/// `child` if it is one of them.
-fn reap(child: Pid) -> Option<i32> {
-    loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(pid, code)) if pid == child => return Some(code),
-            Ok(WaitStatus::Signaled(pid, signal, _)) if pid == child => {
-                return Some(SIGNALLED + signal as i32);
+#[derive(Default)]
+struct Supervisor {
+    /// The children that get the signals. When none is left, the supervisor exits.
+    supervised: Vec<Pid>,
+    /// The children from before an `exec`, which are not the application's.
+    inherited: Vec<Pid>,
+    /// The numbers of the signals that were forwarded.
+    forwarded: BTreeSet<i32>,
+    /// The lock files that the application has open.
+    locks: Vec<OpenLock>,
+    /// Every data directory that it has had open.
+    directories: BTreeSet<PathBuf>,
+    /// Set while the supervised processes were left behind by a script, and none is known to be a node: the polls left.
+    startup_polls: Option<u32>,
+    code: Option<i32>,
+}
+
+impl Supervisor {
+    fn forward(&mut self, signal: Signal) {
+        for &process in &self.supervised {
+            if signals::forward(signal, process) {
+                self.forwarded.insert(signal.as_raw());
             }
-            Ok(WaitStatus::StillAlive) => return None,
-            // The child is gone, by a real-time signal that `nix` cannot name.
-            Err(nix::Error::ECHILD) => return Some(SIGNALLED),
-            Err(_) if kill(child, None) == Err(nix::Error::ESRCH) => return Some(SIGNALLED),
-            Ok(_) | Err(_) => {}
         }
     }
-}
 
-/// Returns whether this process was started with SIGHUP ignored.
-fn ignores_hangup() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|it| u64::from_str_radix(it.trim(), 16).ok());
-    mask.is_some_and(|it| it & 1 != 0)
-}
-
-/// Returns whether the process group of `child` is in the foreground of a terminal.
-fn gets_terminal_signals(child: Pid) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{child}/stat")) else {
-        return std::io::IsTerminal::is_terminal(&std::io::stdin());
-    };
-    // After the name: state, parent, group, session, terminal, and the terminal's foreground group.
-    let after_name = stat.rsplit(')').next().unwrap_or_default();
-    let fields: Vec<&str> = after_name.split_whitespace().collect();
-    matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
-}
-
-/// Adds the data directories whose lock file the process `pid` or one of its descendants has open.
-fn find_directories(pid: &str, found: &mut BTreeSet<PathBuf>) {
-    let entries = |name: &str| {
-        let entries = std::fs::read_dir(format!("/proc/{pid}/{name}"));
-        entries.into_iter().flatten().flatten().map(|it| it.path())
-    };
-    let files = entries("fd").filter_map(|link| std::fs::read_link(link).ok());
-    let locks = files.filter(|file| file.file_name() == Some(OsStr::new(ProcessRecord::LOCK_FILE)));
-    found.extend(locks.filter_map(|lock| lock.parent().map(Path::to_path_buf)));
-    for thread in entries("task") {
-        let children = std::fs::read_to_string(thread.join("children")).unwrap_or_default();
-        for child in children.split_whitespace() {
-            find_directories(child, found);
+    /// Reaps all children that have exited, among them orphans. Returns whether one was supervised.
+    fn reap(&mut self) -> bool {
+        let mut has_changed = false;
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            self.inherited.retain(|it| *it != pid);
+            if self.supervised.contains(&pid) {
+                self.supervised.retain(|it| *it != pid);
+                self.handle_exit(pid, status);
+                has_changed = true;
+            }
         }
+        has_changed
+    }
+
+    /// Records the exit of a supervised process, and supervises the node that it has left behind.
+    fn handle_exit(&mut self, pid: Pid, status: WaitStatus) {
+        let signal = status.terminating_signal();
+        // Of the processes that a script leaves behind, only a node decides the exit code.
+        if self.code.is_none() || (self.startup_polls.is_none() && !self.directories.is_empty()) {
+            self.code = status.exit_status().or_else(|| Some(SIGNALLED + signal?));
+        }
+        let mut orphans = self.children();
+        orphans.retain(|it| !self.supervised.contains(it));
+        // A shell without a trap dies of the signal that was meant for its node. One with a trap has passed it on
+        // itself, and a second SIGTERM would abort the graceful shutdown.
+        let unhandled = signal
+            .filter(|it| self.forwarded.contains(it))
+            .and_then(signals::from_raw);
+        self.search();
+        let is_node = |process: Pid| !tree::open_locks(process).is_empty();
+        if orphans.iter().copied().any(is_node) {
+            // The others may serve the node until it has stopped, as `tee` does.
+            orphans.retain(|it| is_node(*it));
+        }
+        for orphan in orphans {
+            let is_node = is_node(orphan);
+            if let Some(signal) = unhandled {
+                let _ = kill_process(orphan, signal);
+            }
+            if is_node || self.directories.is_empty() {
+                self.supervised.push(orphan);
+                let (pid, orphan) = (pid.as_raw_nonzero(), orphan.as_raw_nonzero());
+                tell(format_args!(
+                    "clusterkit run: process {pid} has exited, and {orphan} still runs: waiting for it"
+                ));
+            }
+            if self.directories.is_empty() && unhandled.is_none() {
+                self.startup_polls.get_or_insert(STARTUP_POLLS);
+            }
+        }
+    }
+
+    /// Returns whether something can happen that no SIGCHLD announces.
+    fn needs_polls(&self) -> bool {
+        let is_supervised = |lock: &OpenLock| self.supervised.contains(&lock.process);
+        self.startup_polls.is_some()
+            || self.locks.is_empty()
+            || !self.locks.iter().all(is_supervised)
+    }
+
+    /// Reports a node that has died under its script, and looks for one that has started.
+    async fn poll(&mut self) {
+        for lock in std::mem::take(&mut self.locks) {
+            match lock.is_open() {
+                true => self.locks.push(lock),
+                false => death::report(&lock.directory).await,
+            }
+        }
+        if self.locks.is_empty() {
+            self.search();
+        }
+        let Some(left) = self.startup_polls.take() else {
+            return;
+        };
+        if !self.locks.is_empty() {
+            self.supervised
+                .retain(|it| !tree::open_locks(*it).is_empty());
+        } else if left > 0 {
+            self.startup_polls = Some(left - 1);
+            if left == STARTUP_POLLS
+                && let Some(directory) = directory_from_env()
+            {
+                // The process that has exited may have been a node of another user.
+                death::report(&directory).await;
+            }
+        } else if !directory_from_env().is_some_and(|it| death::is_locked(&it)) {
+            tell("clusterkit run: no remaining process is a node; leaving them running");
+            self.supervised.clear();
+        }
+    }
+
+    /// Finds the data directories that the application has open.
+    fn search(&mut self) {
+        self.locks = self
+            .children()
+            .into_iter()
+            .flat_map(tree::open_locks)
+            .collect();
+        for OpenLock { directory, .. } in &self.locks {
+            if self.directories.insert(directory.clone()) {
+                let directory = input::escaped(&directory.to_string_lossy());
+                tell(format_args!(
+                    "clusterkit run: supervising the node in {directory}"
+                ));
+            }
+        }
+    }
+
+    /// Returns the children that are the application's.
+    fn children(&self) -> Vec<Pid> {
+        let mut children = tree::children(getpid());
+        children.retain(|it| !self.inherited.contains(it) && !self.supervised.contains(it));
+        // The kernel may not list children.
+        children.extend(&self.supervised);
+        children
     }
 }
 

@@ -8,14 +8,15 @@ mod child_process;
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
 
-use std::io::{BufRead, BufReader, Read as _};
+use std::io::{BufRead, BufReader, Lines, Read as _};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use clusterkit::etcd::Etcd;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, Grant, Options, Profile, Token};
+use clusterkit::{ClusterEvent, ClusterKit, Grant, Options, Profile, Token};
 use clusterkit_client::http::{HttpClient, HttpRequest};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -42,6 +43,8 @@ struct Setup {
     victim: usize,
     token: Option<String>,
     etcd: Option<String>,
+    /// The shell script that starts a supervised victim, as `"$@"`.
+    script: Option<String>,
 }
 
 impl Setup {
@@ -72,7 +75,9 @@ impl Setup {
         let mut command = Command::new(&this);
         if is_supervised {
             command = Command::new(program());
-            command.args(["run", "--"]).arg(this);
+            command.args(["run", "--"]);
+            command.args(self.script.iter().flat_map(|it| ["sh", "-c", it, "sh"]));
+            command.arg(this);
         }
         command
             .args(["--exact", "run::a_supervised_follower_fails_over_at_once"])
@@ -83,6 +88,11 @@ impl Setup {
 
     fn read(&self, name: impl AsRef<Path>) -> String {
         std::fs::read_to_string(self.directory.join(name)).unwrap_or_default()
+    }
+
+    /// Returns the file that the victim's process creates when it first has a token.
+    fn token_file(&self, pid: u32) -> PathBuf {
+        self.directory.join(format!("token of {pid}"))
     }
 
     fn record(&self, node: usize) -> Value {
@@ -109,6 +119,7 @@ impl Cluster {
             victim: 2,
             token: None,
             etcd: None,
+            script: None,
         };
         change(&mut setup);
         let (mut survivors, mut victim) = (Vec::new(), None);
@@ -153,18 +164,33 @@ impl Cluster {
             .collect()
     }
 
-    /// Kills the victim, calls `then`, and waits until the survivors have had a token of a partition of the victim.
-    async fn fails_over(&mut self, then: impl FnOnce(&mut Self)) {
-        let partitions = self.partitions_of_victim();
+    /// Kills the victim, calls `then`, and waits for the event that promotes a survivor. Returns the victim's partitions.
+    async fn fails_over(&mut self, then: impl FnOnce(&mut Self)) -> Vec<clusterkit::PartitionId> {
+        let (partitions, mut events) = (self.partitions_of_victim(), self.survivors[0].events());
+        let victim = format!("node-{}", self.setup.victim);
         let pid = self.setup.read("pid").parse().unwrap();
         kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
         then(self);
-        let owns = |node: &ClusterKit| partitions.iter().any(|it| node.ownership(*it).is_ok());
-        wait_until("a survivor has a token", || self.survivors.iter().any(owns)).await;
+        let promoted = async {
+            loop {
+                if let ClusterEvent::PartitionChanged(change) = events.next().await.unwrap()
+                    && partitions.contains(&change.partition)
+                    && (change.new_primary.iter()).any(|it| it.id.as_str() != victim)
+                {
+                    break;
+                }
+            }
+        };
+        let promoted = tokio::time::timeout(LIMIT, promoted).await;
+        assert!(promoted.is_ok(), "no survivor was promoted in {LIMIT:?}");
+        partitions
     }
 
     async fn fails_over_by_its_supervisor(mut self) {
-        self.fails_over(|_| ()).await;
+        let partitions = self.fails_over(|_| ()).await;
+        // The victim stays down, so this state lasts.
+        let owns = |node: &ClusterKit| partitions.iter().any(|it| node.ownership(*it).is_ok());
+        wait_until("a survivor has a token", || self.survivors.iter().any(owns)).await;
         assert_eq!(self.victim.wait().unwrap().code(), Some(128 + 9));
     }
 }
@@ -185,7 +211,10 @@ async fn a_supervised_follower_fails_over_at_once() {
     if let Ok(setup) = std::env::var(VICTIM) {
         let setup: Setup = serde_json::from_str(&setup).unwrap();
         std::fs::write(setup.directory.join("pid"), std::process::id().to_string()).unwrap();
-        let _node = setup.start(setup.victim).await;
+        let node = setup.start(setup.victim).await;
+        let has_token = || (node.topology().partitions()).any(|it| node.ownership(it).is_ok());
+        wait_until("the victim has a token", has_token).await;
+        std::fs::write(setup.token_file(std::process::id()), "").unwrap();
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         return;
     }
@@ -200,6 +229,14 @@ async fn a_supervised_leader_fails_over_after_the_election() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_fails_over_at_once_although_its_script_goes_on() {
+    let script = Some(String::from(r#""$@"; read line"#));
+    let mut cluster = Cluster::start(true, |setup| setup.script = script).await;
+    cluster.fails_over(|_| ()).await;
+    assert_eq!(cluster.victim.try_wait().unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_node_ends_the_lease_of_its_predecessor() {
     let mut cluster = Cluster::start(false, |_| ()).await;
     let restart = |cluster: &mut Cluster| {
@@ -207,6 +244,9 @@ async fn a_restarted_node_ends_the_lease_of_its_predecessor() {
         cluster.victim = cluster.setup.spawn_victim(false);
     };
     cluster.fails_over(restart).await;
+    // The survivors keep the partitions only for a moment. No token is issued while the old lease may be valid.
+    let recorded = cluster.setup.token_file(cluster.victim.id());
+    wait_until("the new process has had a token", || recorded.exists()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -281,30 +321,123 @@ mod etcd {
     }
 }
 
-#[test]
-fn signals_and_the_exit_code_pass_through() {
-    let script =
-        "trap 'echo usr1' USR1; trap 'exit 7' TERM; echo ready; while :; do sleep 0.05; done";
-    let mut run = Command::new(program());
-    let run = run.args(["run", "--", "sh", "-c", script]);
-    let mut run = ChildProcess::spawn(run.stdout(Stdio::piped()));
-    let mut lines = BufReader::new(run.stdout.take().unwrap()).lines();
-    assert_eq!(lines.next().unwrap().unwrap(), "ready");
-    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGUSR1).unwrap();
-    assert_eq!(lines.next().unwrap().unwrap(), "usr1");
-    assert_eq!(run.terminate().code(), Some(7));
+/// `clusterkit run -- sh -c SCRIPT`, in a process group of its own, which no terminal signals.
+struct Script {
+    run: ChildProcess,
+    lines: Lines<BufReader<ChildStdout>>,
+    _directory: TempDir,
+}
+
+impl Script {
+    /// `$NODE` is a script that opens a lock file as a node does. It prints its signals, and exits with 7 after SIGTERM.
+    fn start(script: &str) -> Self {
+        let node = "exec 8>clusterkit.lock; trap 'echo usr1' USR1; trap 'exit 7' TERM; echo ready; \
+            while [ -e clusterkit.lock ]; do sleep 0.05; done";
+        let directory = tempfile::tempdir().unwrap();
+        let mut run = Command::new(program());
+        run.args(["run", "--", "sh", "-c", script])
+            .env("NODE", node);
+        run.current_dir(directory.path()).process_group(0);
+        let mut run = ChildProcess::spawn(run.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let lines = BufReader::new(run.stdout.take().unwrap()).lines();
+        Self {
+            run,
+            lines,
+            _directory: directory,
+        }
+    }
+
+    fn expect(&mut self, line: &str) {
+        assert_eq!(self.lines.next().unwrap().unwrap(), line);
+    }
+
+    fn signal(&self, number: i32) {
+        let kill = format!("kill -{number} {}", self.run.id());
+        assert!(
+            Command::new("sh")
+                .args(["-c", &kill])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
 }
 
 #[test]
-fn a_program_that_does_not_exist_is_named() {
-    let mut run = Command::new(program());
-    let output = run
-        .args(["run", "--", "/no/such/program"])
-        .output()
-        .unwrap();
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1));
-    assert!(errors.contains("cannot start /no/such/program"), "{errors}");
+fn all_signals_and_the_exit_code_pass_through() {
+    use Signal::{SIGABRT, SIGCONT, SIGPIPE, SIGPWR, SIGTSTP, SIGURG, SIGUSR1, SIGXCPU};
+    let named = [
+        SIGUSR1, SIGABRT, SIGPIPE, SIGTSTP, SIGCONT, SIGURG, SIGXCPU, SIGPWR,
+    ];
+    let real_time = [37, 64];
+    let numbers = [&named.map(|it| it as i32)[..], &real_time].concat();
+    let traps: Vec<_> = numbers
+        .iter()
+        .map(|it| format!("trap 'echo {it}' {it}"))
+        .collect();
+    let idle = "echo ready; while kill -0 $PPID; do sleep 0.02; done";
+    let mut script = Script::start(&format!("{}; {idle}", traps.join("; ")));
+    script.expect("ready");
+    for number in numbers {
+        script.signal(number);
+        script.expect(&number.to_string());
+    }
+    script.signal(40);
+    assert_eq!(script.run.wait().unwrap().code(), Some(128 + 40));
+}
+
+#[test]
+fn the_node_of_a_script_gets_the_signals_and_gives_the_exit_code() {
+    for script in [
+        r#"exec sh -c "$NODE""#,
+        r#"sh -c "$NODE"; exit 1"#,
+        r#"sh -c 'sh -c "$NODE"; exit 1'; exit 1"#,
+        r#"sh -c "$NODE" & wait"#,
+        r#"sh -c "$NODE" | cat"#,
+    ] {
+        let mut script = Script::start(script);
+        script.expect("ready");
+        script.signal(Signal::SIGUSR1 as i32);
+        script.expect("usr1");
+        assert_eq!(script.run.terminate().code(), Some(7));
+    }
+}
+
+#[test]
+fn a_node_that_its_script_leaves_behind_is_supervised() {
+    // The node prints `orphan` when the supervisor has reaped the script.
+    let node = r#"exec 8>clusterkit.lock; echo > started; while kill -0 $1 2>/dev/null; do sleep 0.02; done; echo orphan"#;
+    let mut script = Script::start(&format!(
+        r#"mkfifo started; sh -c '{node}; exec sh -c "$NODE"' sh $$ & read line < started; exit 1"#
+    ));
+    script.expect("orphan");
+    script.expect("ready");
+    assert_eq!(script.run.terminate().code(), Some(7));
+}
+
+#[test]
+fn a_process_that_is_no_node_does_not_hold_up_the_exit() {
+    // `cat` ends with the test's pipe.
+    let mut script = Script::start("exec 3<&0; cat <&3 & exit 3");
+    let _input = script.run.stdin.take();
+    assert_eq!(script.run.wait().unwrap().code(), Some(3));
+}
+
+#[test]
+fn a_program_that_cannot_start_is_named_and_has_the_exit_code_of_a_shell() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (name, code) in [
+        ("/no/such/program", 127),
+        (file.path().to_str().unwrap(), 126),
+    ] {
+        let output = Command::new(program())
+            .args(["run", "--", name])
+            .output()
+            .unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code));
+        assert!(errors.contains(&format!("cannot start {name}")), "{errors}");
+    }
 }
 
 #[tokio::test]
