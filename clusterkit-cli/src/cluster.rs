@@ -170,6 +170,22 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns the first of the nodes whose external control plane works, with the name of that.
+    pub(crate) async fn node_without_outage(&self) -> Option<(String, String)> {
+        let (http, nodes) = (self.http(), self.nodes.borrow().clone());
+        for node in nodes {
+            let request = HttpRequest::get("/v1/status").within(self.request_timeout);
+            let status = http.json::<StatusDocument>(&node, request).await;
+            if let Ok(plane) = status.map(|it| it.control_plane)
+                && !plane.is_raft()
+                && plane.outage.is_none()
+            {
+                return Some((node, plane.name));
+            }
+        }
+        None
+    }
+
     /// Returns a client for backups. `--timeout` limits its retries.
     pub(crate) fn backups(&self) -> BackupClient {
         let mut client = BackupClient::new(self.nodes.borrow().iter()).http(self.http());

@@ -90,6 +90,9 @@ impl fmt::Display for Failure {
 
 impl From<HttpError> for Failure {
     fn from(error: HttpError) -> Self {
+        if error.is_outcome_unknown() {
+            return Self::Unknown(describe(&error));
+        }
         let Some(problem) = error.problem() else {
             let text = describe(&error);
             return match error {
@@ -98,7 +101,6 @@ impl From<HttpError> for Failure {
                 HttpError::Status { .. } | HttpError::Protocol { .. } => {
                     Self::Refused(format!("{text}. This is not a ClusterKit node"))
                 }
-                _ if error.is_outcome_unknown() => Self::Unknown(text),
                 _ => Self::Refused(text),
             };
         };

@@ -113,6 +113,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Restore { dir, overwrite } => {
             commands::backup::restore(&cluster, &dir, overwrite).await
         }
+        Command::Verify => commands::backup::verify(&cluster).await,
         Command::Data(command) => commands::data::data(&cluster, command).await,
         Command::Token(command) => commands::data::token(&cluster, command).await,
         Command::Authority(command) => commands::data::authority(&cluster, command).await,

@@ -149,6 +149,8 @@ pub(crate) enum Command {
         #[arg(long)]
         overwrite: bool,
     },
+    /// Compare the replicas of each partition, and name those that differ or are damaged.
+    Verify,
     /// Read and write the application's small values in the cluster state.
     #[command(subcommand)]
     Data(DataCommand),

@@ -1,9 +1,11 @@
-//! `backup` and `restore`. `clusterkit-client` implements them; this file shows their progress and results.
+//! `backup`, `restore` and `verify`. `clusterkit-client` implements them; this file shows their progress and results.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use clusterkit_client::verify::Comparison;
 use clusterkit_client::{BackupClient, BackupError, BackupPhase, BackupProgress, BackupSummary};
 use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_http::api::describe;
@@ -51,9 +53,58 @@ pub(crate) async fn restore(
     Ok(Answer::Yes)
 }
 
+pub(crate) async fn verify(cluster: &Cluster) -> Result<Answer, Failure> {
+    let (client, bar) = with_progress(cluster.backups());
+    let result = client.verify_replicas().await;
+    bar.finish_and_clear();
+    let all = result.map_err(|error| failure(cluster, error))?;
+    let faulty: Vec<_> = all.iter().filter(|it| !it.differing().is_empty()).collect();
+    if cluster.format == Format::Json {
+        say(serde_json::json!({ "equal": faulty.is_empty(), "partitions": all }));
+        return Ok(Answer::is(faulty.is_empty()));
+    }
+    match faulty.len() {
+        0 => say(format_args!(
+            "the replicas of all {} partitions are equal",
+            all.len()
+        )),
+        count => say(format_args!(
+            "replicas differ in {count} of {} partitions",
+            all.len()
+        )),
+    }
+    faulty.iter().for_each(|it| say(describe_faults(it)));
+    let mut skipped = BTreeMap::new();
+    for node in all.iter().flat_map(|it| &it.skipped) {
+        *skipped.entry(node).or_insert(0) += 1;
+    }
+    for (node, count) in skipped {
+        let node = escaped(node.as_str());
+        say(format_args!(
+            "  not compared: {count} on {node}, which is down or catching up"
+        ));
+    }
+    Ok(Answer::is(faulty.is_empty()))
+}
+
+fn describe_faults(comparison: &Comparison) -> String {
+    let faults = comparison.differing().into_iter().map(|replica| {
+        let node = escaped(replica.node.as_str());
+        match replica.digest {
+            Some(_) => format!("{node} differs"),
+            None => format!("{node} is damaged"),
+        }
+    });
+    let (partition, position) = (comparison.partition, escaped(&comparison.position));
+    format!(
+        "  partition {partition} at {position}: {}",
+        Vec::from_iter(faults).join(", ")
+    )
+}
+
 /// Makes `client` draw a bar on standard error, or print lines if that is not a terminal.
 fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
-    let style = ProgressStyle::with_template("{prefix} {wide_bar} {pos}/{len} partitions, {msg}");
+    let style = ProgressStyle::with_template("{prefix} {wide_bar} {pos}/{len} partitions{msg}");
     let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::no_length().with_style(style);
     let (drawn, printed_at) = (bar.clone(), Mutex::new(Stopwatch::start()));
@@ -61,10 +112,15 @@ fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
         let phase = match progress.phase {
             BackupPhase::Verifying => "verifying",
             BackupPhase::Restoring => "restoring",
+            BackupPhase::Checking => "checking",
+            BackupPhase::Comparing => "comparing",
             _ => "backing up",
         };
         let (done, all) = (progress.partitions_done, progress.partitions);
-        let bytes = HumanBytes(progress.bytes);
+        let bytes = match progress.bytes {
+            0 => String::new(),
+            bytes => format!(", {}", HumanBytes(bytes)),
+        };
         let mut printed_at = printed_at.lock().unwrap_or_else(PoisonError::into_inner);
         if !drawn.is_hidden() {
             drawn.update(|state| {
@@ -72,10 +128,10 @@ fn with_progress(client: BackupClient) -> (BackupClient, ProgressBar) {
                 state.set_pos(done.into());
             });
             drawn.set_prefix(phase);
-            drawn.set_message(bytes.to_string());
+            drawn.set_message(bytes);
         } else if printed_at.elapsed() >= LINE_INTERVAL {
             *printed_at = Stopwatch::start();
-            tell(format_args!("  {phase}: {done}/{all} partitions, {bytes}"));
+            tell(format_args!("  {phase}: {done}/{all} partitions{bytes}"));
         }
     });
     (client, bar)

@@ -239,6 +239,13 @@ pub(crate) async fn recover(
     dry_run: bool,
     is_sure: bool,
 ) -> Result<Answer, Failure> {
+    // A recovery on a copy of etcd would make a second cluster beside that node.
+    if let Some((node, plane)) = cluster.node_without_outage().await {
+        return Err(Failure::Refused(format!(
+            "the node at {node} has a working {plane}, and needs no recovery. If other nodes use a copy of it, \
+             correct their endpoints, or first stop the old {plane} for good"
+        )));
+    }
     cluster.select_most_up_to_date().await?;
     let names = lost.join(", ");
     let lost: Result<Vec<NodeId>, _> = lost.iter().map(NodeId::new).collect();

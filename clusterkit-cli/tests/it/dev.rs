@@ -1,7 +1,7 @@
 //! One local cluster, from its first line to its end.
 
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -32,10 +32,29 @@ pub(crate) fn example(name: &str) -> PathBuf {
     example
 }
 
-/// Asks for the `status` until three nodes vote. A new cluster is healthy before that.
+/// Polls until `condition` holds. It must be one that lasts: a poll can miss a state that passes.
+fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let polling = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(50));
+        let first = ticks.tick().await;
+        while !condition() {
+            assert!(
+                first.elapsed() < PATIENCE,
+                "not within {PATIENCE:?}: {what}"
+            );
+            ticks.reset();
+            ticks.tick().await;
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build();
+    runtime.unwrap().block_on(polling);
+}
+
+/// Waits until `status` shows three voters. A new cluster is healthy before that.
 pub(crate) fn wait_for_voters(status: impl Fn() -> String) {
-    let all_vote = (0..600).any(|_| status().contains("3 of 3 voters up"));
-    assert!(all_vote, "{}", status());
+    eventually("three nodes vote", || status().contains("3 of 3 voters up"));
 }
 
 /// A running `clusterkit dev`. Dropping it stops its nodes.
@@ -135,6 +154,23 @@ impl Dev {
             .unwrap()
     }
 
+    /// Runs a command, and returns its standard output whatever its exit code.
+    fn printed(&self, args: &[&str]) -> String {
+        String::from_utf8(self.run(args).stdout).unwrap()
+    }
+
+    /// Waits until the cluster has nothing left to do. It is also healthy between two steps of its work.
+    fn wait_settled(&self) {
+        eventually("the cluster is settled", || {
+            let mut stream = TcpStream::connect(self.address(1)).unwrap();
+            let request = b"GET /v1/settled HTTP/1.0\r\n\r\n";
+            stream.write_all(request).unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).unwrap();
+            response.contains(r#""settled":true"#)
+        });
+    }
+
     /// Asks repeatedly, because a completion gives up after a moment, which a busy machine may exceed.
     fn completes_node_2(&self, token: Option<&Path>) -> bool {
         (0..50).any(|_| self.completed(token).contains("node-2"))
@@ -179,33 +215,26 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     let keys = "k 2: kill node-2   t 2: stop it   s 2: start it   d 2: drain it   a: add a node   l 2: its log   q: quit";
     check_sample("node-1  http", &format!("{}\n{keys}", told.join("\n")));
 
-    wait_for_voters(|| dev.ask(0, &["status"]));
+    wait_for_voters(|| dev.printed(&["status"]));
     dev.tell("k 2");
     dev.hear("node-2 is killed");
     dev.hear("node-2 is down");
+    // `dev` may have asked another node, which has applied the failover sooner.
+    let is_degraded = || dev.printed(&["status"]).contains("degraded since");
+    eventually("the status is degraded", is_degraded);
     let status = dev.ask(10, &["status"]);
-    assert!(
-        status.contains("degraded since") && status.contains("may fail"),
-        "{status}"
-    );
+    assert!(status.contains("may fail"), "{status}");
     dev.tell("s 2");
     dev.hear("healthy");
     dev.tell("a");
     dev.hear("node-4");
-    let joined = (0..100).any(|_| {
-        let healthy = [
-            "status",
-            "--wait",
-            "healthy",
-            "--for",
-            "200ms",
-            "--timeout",
-            "60s",
-        ];
-        dev.ask(0, &healthy);
-        dev.ask(0, &["nodes"]).lines().count() == 5
-    });
-    assert!(joined, "{}", dev.ask(0, &["nodes"]));
+    let has_joined = || {
+        dev.printed(&["events", "--type", "node_joined"])
+            .contains("node-4")
+    };
+    eventually("an event says that node-4 has joined", has_joined);
+    dev.wait_settled();
+    assert_eq!(dev.ask(0, &["nodes"]).lines().count(), 5);
 
     // A signal ends it while it waits for input.
     let pid = dev.child.id().to_string();
@@ -221,6 +250,8 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
 fn commands_look_at_a_cluster_and_change_it() {
     let dev = Dev::start(1, 3, &[], None);
     dev.hear("healthy");
+    wait_for_voters(|| dev.printed(&["status"]));
+    dev.wait_settled();
 
     // Questions.
     let located = dev.ask(0, &["locate", "user:14"]);
@@ -294,13 +325,14 @@ fn commands_look_at_a_cluster_and_change_it() {
             .find(|line| line.starts_with("node-1"))
             .map(String::from)
     };
+    let has_primaries = |row: &str| !row.split_whitespace().any(|cell| cell == "0");
     let before = row(&dev.ask(0, &["nodes"])).unwrap();
-    assert!(
-        !before.split_whitespace().any(|cell| cell == "0"),
-        "{before}"
-    );
+    assert!(has_primaries(&before), "{before}");
     dev.ask(0, &["handover", "node-1", "--wait"]);
     dev.ask(0, &["handover", "node-1", "--back"]);
+    let is_back = || row(&dev.printed(&["nodes"])).is_some_and(|it| has_primaries(&it));
+    eventually("node-1 is primary again", is_back);
+    dev.wait_settled();
     let asked = dev.ask(2, &["drain", "node-3"]);
     assert!(asked.contains("pass --yes"), "{asked}");
     assert!(
@@ -349,7 +381,7 @@ fn commands_look_at_a_cluster_and_change_it() {
 fn only_one_of_three_nodes_can_reserve_its_stop() {
     let dev = Dev::start(7, 3, &[], None);
     dev.hear("healthy");
-    wait_for_voters(|| dev.ask(0, &["status"]));
+    wait_for_voters(|| dev.printed(&["status"]));
     let reserved = dev.ask(0, &["may-stop", "node-2", "--reserve", "3m", "--wait"]);
     assert!(reserved.contains("is reserved"), "{reserved}");
     let refused = dev.ask(10, &["may-stop", "node-3", "--reserve", "3m"]);
@@ -376,7 +408,7 @@ fn the_program_of_a_script_ends_with_it() {
 fn the_last_node_goes_on_without_a_lost_majority() {
     let mut dev = Dev::start(4, 3, &[], None);
     dev.hear("healthy");
-    wait_for_voters(|| dev.ask(0, &["status"]));
+    wait_for_voters(|| dev.printed(&["status"]));
     assert!(dev.ask(0, &["ready", "--wait"]).contains("ready"));
     let refused = dev.ask(1, &["recover", "node-3", "--yes"]);
     assert!(refused.contains("the cluster has a quorum"), "{refused}");
@@ -409,11 +441,7 @@ fn the_last_node_goes_on_without_a_lost_majority() {
             .unwrap()
             .contains("is dropped")
     };
-    let is_soon = (0..300).any(|_| {
-        dev.run(&["status"]);
-        is_dropped()
-    });
-    assert!(is_soon);
+    eventually("the order is dropped", is_dropped);
 
     kill(&mut dev);
     let ask = |code, args: &[&str]| dev.ask(code, &[args, &["--connect", &survivor]].concat());
@@ -434,6 +462,7 @@ fn an_operator_learns_what_is_lost_with_a_majority() {
     let mut dev = Dev::start(3, 5, &[], None);
     dev.hear("healthy");
     dev.ask(0, &["status", "--wait", "healthy", "--for", "1s"]);
+    dev.wait_settled();
     // For each partition, all nodes that have it.
     let holders: Vec<Vec<String>> = dev
         .ask(0, &["partitions"])

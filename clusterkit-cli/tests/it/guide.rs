@@ -171,7 +171,8 @@ fn shape(line: &str) -> String {
                 false => shape.push(c),
             }
         }
-        shape
+        // A timestamp on a whole second has no fraction.
+        shape.replace("0.0Z", "0Z")
     });
     // Lists of numbers have any length.
     words
