@@ -24,7 +24,8 @@ pub(crate) struct Cli {
     /// at the level `core`.
     #[arg(long, requires = "level")]
     pub(crate) hours: Option<u32>,
-    /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
+    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of etcd at `full`.
+    /// Without this, the last third of the seeds of `full` runs on etcd.
     #[arg(long, requires = "level", conflicts_with = "planted")]
     pub(crate) external_log: bool,
     /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.

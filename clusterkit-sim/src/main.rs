@@ -39,11 +39,6 @@ fn main() -> ExitCode {
         if cli.hours.is_some() && cli.level() != Level::Core {
             return Err(String::from("--hours works only at the level `core`"));
         }
-        if cli.external_log && cli.level() != Level::Core {
-            return Err(String::from(
-                "--external-log works only at the level `core`",
-            ));
-        }
         if cli.worker {
             worker::work(&cli).map(|()| true)
         } else if cli.scale {

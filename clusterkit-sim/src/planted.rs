@@ -21,6 +21,7 @@ struct Row {
     breaks: &'static str,
     /// Number of nodes and a fixed fault schedule, for bugs that random faults trigger too rarely.
     scene: Option<(u32, &'static str)>,
+    is_on_etcd: bool,
 }
 
 /// The leader decides to mark a crashed node down and is cut off before the decision is committed.
@@ -40,6 +41,7 @@ const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
         limit,
         breaks,
         scene: None,
+        is_on_etcd: false,
     }
 }
 
@@ -51,6 +53,14 @@ const fn full(name: &'static str, limit: u64, breaks: &'static str) -> Row {
         limit,
         breaks,
         scene: None,
+        is_on_etcd: false,
+    }
+}
+
+const fn etcd(name: &'static str, limit: u64, breaks: &'static str) -> Row {
+    Row {
+        is_on_etcd: true,
+        ..full(name, limit, breaks)
     }
 }
 
@@ -257,6 +267,16 @@ const TABLE: &[Row] = &[
         100,
         "a read after the barrier misses acknowledged writes",
     ),
+    etcd(
+        "replace-last-holder",
+        300,
+        "empty nodes expel those with the data",
+    ),
+    etcd(
+        "ignore-etcd-id",
+        200,
+        "a fork of etcd gets a leader of its own",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),
@@ -301,6 +321,13 @@ const TABLE: &[Row] = &[
         1_500,
         "one lost disk undoes a write that was read",
     ),
+    full("trust-stored-records", 1_000, "a damaged record is served"),
+    full(
+        "store-panic-is-skipped",
+        1_000,
+        "a damaged replica skips writes and stays in sync",
+    ),
+    full("stranded-replica-stays", 1_000, "a restore never ends"),
     full(
         "certify-strangers",
         50,
@@ -355,6 +382,7 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
 fn find(cli: &Cli, row: &Row) -> Result<Option<(u64, String)>, String> {
     let cli = Cli {
         level: Some(row.level),
+        external_log: row.is_on_etcd,
         nodes: row.scene.map(|(nodes, _)| nodes),
         ..cli.clone()
     };

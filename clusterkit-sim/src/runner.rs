@@ -53,12 +53,22 @@ pub(crate) fn run(cli: &Cli) -> Result<bool, String> {
         ],
     };
     for (level, seeds) in levels {
-        let cli = Cli {
+        let on_etcd = match level == Level::Full && !cli.external_log {
+            true => seeds / 3,
+            false => 0,
+        };
+        let mut cli = Cli {
             level: Some(level),
-            seeds,
+            seeds: seeds - on_etcd,
             ..cli.clone()
         };
         run_level(&cli, level, &mut tally)?;
+        if on_etcd > 0 {
+            cli.from = cli.from.saturating_add(cli.seeds);
+            (cli.seeds, cli.external_log) = (on_etcd, true);
+            println!("on etcd, from seed {}:", cli.from);
+            run_level(&cli, level, &mut tally)?;
+        }
     }
     let Tally {
         seeds,

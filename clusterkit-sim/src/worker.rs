@@ -16,6 +16,7 @@ fn run(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedReport, String>
             seed, options,
         )),
         Level::Core => Ok(clusterkit_sim::core_level::run(seed, options)),
+        Level::Full if cli.external_log => Ok(clusterkit_sim::full::run_on_etcd(seed, options)),
         Level::Full => Ok(clusterkit_sim::full::run(seed, options)),
     }
 }

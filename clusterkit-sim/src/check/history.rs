@@ -199,7 +199,7 @@ impl ClientOperation {
     }
 
     /// Returns the value that the operation may store, or `None` if it surely changes nothing.
-    pub(super) fn effect(&self) -> Option<Option<Value>> {
+    pub(crate) fn effect(&self) -> Option<Option<Value>> {
         match self.outcome {
             Ending::Done(Answer::Written(_)) | Ending::Unknown => self.wanted(),
             Ending::Done(_) | Ending::Failed => None,

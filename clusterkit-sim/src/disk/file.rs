@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use super::crash::{CrashReport, Fate};
 use super::image::{Image, Page, Span};
+use crate::Rng;
 
 /// Bytes of a sector, which a disk writes completely or not at all.
 const SECTOR: usize = 512;
@@ -161,7 +162,31 @@ impl Inode {
 
     /// Flips one bit of the durable content, if the file is not empty. Returns its position.
     pub(super) fn rot(&mut self, at: u64, bit: u8) -> Option<u64> {
-        let offset = at.checked_rem(self.durable.len())?;
+        self.flip(at.checked_rem(self.durable.len())?, bit)
+    }
+
+    pub(super) fn has_content(&self) -> bool {
+        self.seen.find(|it| it[0] != 0).next().is_some()
+    }
+
+    /// See [`SimDisk::spoil`](super::SimDisk::spoil).
+    pub(super) fn spoil(
+        &mut self,
+        target: fn(&[u8]) -> bool,
+        whole_page: bool,
+        rng: &mut Rng,
+    ) -> Option<u64> {
+        let offset = *rng.pick(&Vec::from_iter(self.seen.find(target)))?;
+        if !whole_page {
+            return self.flip(offset, u8::try_from(rng.below(8)).ok()?);
+        }
+        let page = Span::of(offset, 1).next()?.page;
+        self.durable.put(page, None);
+        self.seen.put(page, None);
+        Some(offset)
+    }
+
+    fn flip(&mut self, offset: u64, bit: u8) -> Option<u64> {
         for image in [&mut self.durable, &mut self.seen] {
             let mut byte = [0];
             if image.read(offset, &mut byte).is_ok() {

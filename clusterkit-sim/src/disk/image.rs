@@ -72,6 +72,17 @@ impl Image {
         self.pages.iter().flatten().count()
     }
 
+    /// Returns the positions at which three bytes of one page begin that `accepts` accepts.
+    pub(super) fn find(&self, accepts: fn(&[u8]) -> bool) -> impl Iterator<Item = u64> {
+        let pages = self.pages.iter().enumerate();
+        let pages = pages.filter_map(|(number, page)| Some((number, page.as_deref()?)));
+        let places =
+            pages.flat_map(|(number, page)| ((number * PAGE) as u64..).zip(page.windows(3)));
+        places
+            .filter(move |(_, bytes)| accepts(bytes))
+            .map(|(at, _)| at)
+    }
+
     pub(super) fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset.saturating_add(out.len() as u64) > self.len {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -270,6 +270,28 @@ impl SimDisk {
         offset
     }
 
+    /// Flips one bit at a place of the file `name` whose next bytes `target` accepts, or zeroes its whole page. Returns
+    /// the place.
+    pub(crate) fn spoil(
+        &self,
+        name: &str,
+        target: fn(&[u8]) -> bool,
+        whole_page: bool,
+        rng: &mut Rng,
+    ) -> Option<u64> {
+        lock(self.lock().names.get(name)?).spoil(target, whole_page, rng)
+    }
+
+    /// Returns the names of the files that have more than zeros.
+    pub(crate) fn names_with_content(&self) -> Vec<String> {
+        let state = self.lock();
+        let files = state
+            .names
+            .iter()
+            .filter(|(_, file)| lock(file).has_content());
+        files.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Returns a copy of the file `name` as reads see it, or `None` if the file does not exist.
     #[must_use]
     pub fn copy(&self, name: &str) -> Option<FileCopy> {

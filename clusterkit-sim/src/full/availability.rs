@@ -66,7 +66,7 @@ impl World {
         let sound = numbers.filter(|it| !impaired.contains(it)).count();
         let config = state.config();
         Some(
-            sound * 2 > voters.len()
+            (sound * 2 > voters.len() || (self.etcd.is_some() && !impaired.contains(&0)))
                 && impaired.len() < config.replication_factor as usize
                 && self.nodes.len() - impaired.len() >= config.min_in_sync as usize,
         )

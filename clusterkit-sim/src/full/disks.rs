@@ -6,12 +6,17 @@ use std::time::Duration;
 use clusterkit_core::event::EventKind;
 use clusterkit_core::id::RaftId;
 
+use super::durability::Damage;
 use super::faults::{Change, Found};
 use super::world::{Node, World};
+use crate::disk::SimDisk;
 use crate::{FaultKind, Unsynced, Violation};
 
 /// Longest time until the members of a partition have found each other after a start.
 const REGROUPED: Duration = Duration::from_secs(4);
+
+/// The names of the files of the application's store begin with this.
+const STORE_FILES: &str = "replica.";
 
 impl World {
     /// Shows the newest state to `durability`.
@@ -46,7 +51,8 @@ impl World {
         let was_replaced = of_join
             .any(|event| matches!(&event.kind, EventKind::NodeLeft(it) if it.node == former));
         // A process on a copy makes the original directory stale.
-        if !was_replaced || self.faults.has(FaultKind::CopyDirectory) {
+        let is_damaged = self.damage == Some(Damage::Done(index));
+        if !was_replaced || is_damaged || self.faults.has(FaultKind::CopyDirectory) {
             return Ok(());
         }
         let number = node.number;
@@ -99,7 +105,7 @@ impl World {
     /// Ends the process of `node`, or all processes with `all`, and replaces the store of its
     /// application. The processes start again at `until`.
     pub(super) fn spoil_store(&mut self, node: u32, all: bool, found: &Found, until: Duration) {
-        let (Some(index), Some(store)) = (self.running(node), self.store) else {
+        let Some(index) = self.running(node).filter(|_| self.has_store) else {
             return;
         };
         let copies = self.nodes[index].copies.iter();
@@ -109,7 +115,7 @@ impl World {
             Found::Other(of) => self.index(*of).filter(|&of| of != index),
             Found::Nothing | Found::Copy(_) => None,
         };
-        let foreign = foreign.and_then(|of| self.nodes[of].disk.copy(store));
+        let foreign = foreign.map(|of| self.nodes[of].disk.clone());
         // The label does not show that a copy is old if it was made while the last process ran. The
         // application must compare the records with those of the other members, so all of these must
         // return soon.
@@ -137,7 +143,14 @@ impl World {
         };
         self.note(format_args!("node-{node} has {what} store, young: {young}"));
         let copy = copy.map(|(.., copy)| copy).or(foreign);
-        self.nodes[index].disk.put(store, copy.as_ref());
+        let disk = &self.nodes[index].disk;
+        let names = copy
+            .iter()
+            .chain([disk])
+            .flat_map(SimDisk::names_with_content);
+        for name in Vec::from_iter(names.filter(|it| it.starts_with(STORE_FILES))) {
+            disk.put(&name, copy.as_ref().and_then(|it| it.copy(&name)).as_ref());
+        }
     }
 
     /// Starts a process on a copy of the data directory of `node`. With `down`, the process of the
@@ -201,7 +214,7 @@ impl World {
 
     /// Returns true if another live member has an in-sync replica of every partition that node `index`
     /// has in sync.
-    fn others_hold(&self, index: usize) -> bool {
+    pub(super) fn others_hold(&self, index: usize) -> bool {
         let (Some(me), Some(state)) = (self.nodes[index].member, self.oracle.newest()) else {
             return false;
         };
@@ -227,7 +240,7 @@ impl World {
         let accounts: Vec<Vec<RaftId>> = accounts.map(|node| node.metrics().log.voters).collect();
         self.is_lost |= accounts.iter().any(|voters| {
             let gone = voters.iter().filter(|id| is_gone(id));
-            gone.count() * 2 >= voters.len()
+            gone.count() * 2 >= voters.len() && self.etcd.is_none()
         });
         self.is_lost |= self.oracle.newest().is_some_and(|state| {
             let mut members = state.nodes().map(|node| node.raft_id);

@@ -25,10 +25,20 @@ pub(super) const DESTROY_DATA: &[FaultKind] = &[
     FaultKind::OldStore,
     FaultKind::ForeignStore,
     FaultKind::RestoreDirectory,
+    FaultKind::Damage,
 ];
 
 /// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
 const LAST_LEASE: Duration = Duration::from_secs(1);
+
+/// The state of the only node of a run whose files are damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Damage {
+    /// Before its next start, with whole pages if true.
+    Due(usize, bool),
+    Done(usize),
+    Replaced,
+}
 
 /// Which nodes hold the writes of each partition.
 #[derive(Debug, Default)]

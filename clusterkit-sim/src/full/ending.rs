@@ -64,6 +64,9 @@ impl World {
             true => self
                 .shared
                 .skip(format_args!("recovery and hooks: the quorum is lost")),
+            false if self.oracle.newest().is_some_and(|it| it.generation() > 0) => self
+                .shared
+                .skip(format_args!("hooks: a recovery has skipped events")),
             false => self.check_hooks()?,
         }
         let excuses = self.durability.excuses(self.oracle.newest());

@@ -8,7 +8,9 @@ use std::time::Duration;
 use clusterkit::{ClusterKit, Health, NodeId};
 use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::LeaseTiming;
+use clusterkit_http::api::backup::RESTORE_KEY;
 
+use super::etcd;
 use super::fabric::Weather;
 use super::machine::TURN;
 use super::scenes::LONG;
@@ -25,6 +27,9 @@ const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
 /// For a process with late loops: how long it stalls each time, and how long it then runs.
 const STARVED_FOR: Duration = Duration::from_millis(60);
 const FED_FOR: Duration = Duration::from_millis(10);
+
+/// How long a reset of connections may wait for a restore.
+const RESET_WAITS: Duration = Duration::from_secs(1);
 
 /// How often the time that a hung fsync still takes is updated.
 const HANG_STEP: Duration = Duration::from_millis(50);
@@ -53,6 +58,10 @@ pub(super) enum Change {
     Start(usize),
     /// A cut ends between these machines.
     Mend(Vec<(IpAddr, IpAddr)>),
+    /// Connections to these nodes are reset for the first duration, from the next restore or the given time on.
+    Reset(Vec<u32>, Duration, Duration),
+    /// Connections to this machine are no longer reset.
+    Accept(IpAddr),
     /// The network recovers from this deterioration.
     Clear(Weather),
     /// A paused process continues.
@@ -87,12 +96,19 @@ pub(super) enum Change {
     Lift(Standing),
     /// The operator of a secured cluster looks whether a token is missing.
     TendKeys,
+    /// A step of a fault of etcd.
+    Etcd(etcd::Step),
+    /// etcd is compacted, and the operator looks whether the cluster needs help.
+    TendEtcd,
 }
 
 impl Change {
     /// Returns whether the change may be planned again forever.
     pub(super) const fn repeats(&self) -> bool {
-        matches!(self, Self::Start(_) | Self::Lift(_) | Self::TendKeys)
+        matches!(
+            self,
+            Self::Start(_) | Self::Lift(_) | Self::TendKeys | Self::TendEtcd
+        )
     }
 }
 
@@ -119,6 +135,9 @@ impl World {
             Fault::OldStore { node, age, .. } => {
                 self.plan(at.saturating_sub(age), Change::CopyStore(node));
             }
+            Fault::RestoreDirectory { node: 0, age, .. } => {
+                self.plan(at.saturating_sub(age), Change::Etcd(etcd::Step::BackUp));
+            }
             Fault::RestoreDirectory { node, age, .. } => {
                 self.plan(at.saturating_sub(age), Change::BackUp(node));
             }
@@ -131,11 +150,18 @@ impl World {
 
     /// Carries out `change`.
     pub(super) fn change(&mut self, change: Change) {
-        if !matches!(change, Change::Hang(..)) {
+        if !matches!(
+            change,
+            Change::Hang(..) | Change::Reset(..) | Change::TendEtcd
+        ) {
             self.note(format_args!("change {change:?}"));
         }
         match change {
-            Change::Fault(fault) => self.begin(&fault),
+            Change::Fault(fault) => {
+                if !self.disturb_etcd(&fault) {
+                    self.begin(&fault);
+                }
+            }
             Change::Start(index) => self.start(index),
             Change::Mend(pairs) => {
                 for (from, to) in pairs {
@@ -148,6 +174,8 @@ impl World {
                 weather.reorder -= worse.reorder.min(weather.reorder);
                 weather.duplicate -= worse.duplicate.min(weather.duplicate);
             }),
+            Change::Reset(nodes, lasts, latest) => self.reset(nodes, lasts, latest),
+            Change::Accept(host) => self.fabric.set_resetting(host, false),
             Change::Resume(index) => self.nodes[index].machine.resume(),
             Change::Wake(index) => {
                 let node = &mut self.nodes[index];
@@ -169,11 +197,10 @@ impl World {
             Change::Room(index) => self.nodes[index].disk.full(None),
             Change::Discard(index) => self.discard(index),
             Change::CopyStore(node) => {
-                if let (Some(index), Some(store)) = (self.index(node), self.store) {
+                if let Some(index) = self.index(node) {
                     let (now, node) = (self.now, &mut self.nodes[index]);
-                    let copy = node.disk.copy(store);
-                    node.copies
-                        .extend(copy.map(|copy| (now, node.starts, copy)));
+                    let copy = node.disk.duplicate("store", self.rng.split("store"));
+                    node.copies.push((now, node.starts, copy));
                 }
             }
             Change::Starve(index, until) => self.starve(index, until),
@@ -181,6 +208,8 @@ impl World {
             Change::Heal(index) => self.say(index, Health::Healthy),
             Change::Lift(standing) => self.lift(standing),
             Change::TendKeys => self.tend_keys(),
+            Change::Etcd(step) => self.step_etcd(step),
+            Change::TendEtcd => self.tend_etcd(),
         }
     }
 
@@ -284,6 +313,15 @@ impl World {
             Fault::RestoreDirectory { node, age, .. } => {
                 self.restore_directory(*node, self.now.saturating_sub(*age + TURN), until);
             }
+            Fault::Damage { node, pages, .. } => self.plan_damage(*node, *pages, until),
+            Fault::Reset {
+                nodes,
+                waits,
+                lasts,
+            } => {
+                let latest = self.now + if *waits { RESET_WAITS } else { Duration::ZERO };
+                self.reset(nodes.clone(), *lasts, latest);
+            }
             Fault::DnsOutage { .. } => {
                 self.fabric.1.outages.fetch_add(1, Ordering::Relaxed);
                 self.plan(until, Change::Resolve);
@@ -374,7 +412,7 @@ impl World {
     }
 
     /// Shuts the application of a node down. The next process starts at `returns` or later.
-    fn stop(&mut self, number: u32, older: bool, returns: Duration) {
+    pub(super) fn stop(&mut self, number: u32, older: bool, returns: Duration) {
         let Some(index) = self.running(number) else {
             return;
         };
@@ -473,7 +511,7 @@ impl World {
             let under_way = Arc::clone(&self.commands);
             let name = format!("clients-{}", self.now.as_millis());
             self.nodes[index].machine.also(async move {
-                keys.go_on(cluster, name).await;
+                keys.take_step(cluster, name).await;
                 drop(under_way);
             });
         }
@@ -531,6 +569,23 @@ impl World {
         });
     }
 
+    fn reset(&mut self, nodes: Vec<u32>, lasts: Duration, latest: Duration) {
+        let is_restoring = self
+            .oracle
+            .newest()
+            .is_some_and(|it| it.data(RESTORE_KEY).is_some());
+        // Not at every turn, so that it hits different steps of the restore.
+        if !is_restoring && self.now < latest {
+            let pause = self.rng.duration(TURN..=15 * TURN);
+            return self.plan(self.now + pause, Change::Reset(nodes, lasts, latest));
+        }
+        self.note(format_args!("connections to {nodes:?} are reset"));
+        for host in Vec::from_iter(nodes.iter().flat_map(|it| self.side(Side::Node(*it)))) {
+            self.fabric.set_resetting(host, true);
+            self.plan(self.now + lasts, Change::Accept(host));
+        }
+    }
+
     fn worsen(&mut self, worse: Weather, until: Duration) {
         self.fabric.weather(|weather| {
             weather.extra += worse.extra;
@@ -565,6 +620,7 @@ impl World {
             .iter()
             .filter(here)
             .map(|node| node.host)
+            .chain((side == Side::Node(0)).then_some(etcd::HOST))
             .collect()
     }
 

@@ -81,7 +81,7 @@ impl Keys {
     }
 
     /// Takes the next step through `cluster`.
-    pub(super) async fn go_on(&self, cluster: ClusterKit, name: String) {
+    pub(super) async fn take_step(&self, cluster: ClusterKit, name: String) {
         let (admin, done) = (cluster.admin(), self.done.load(Ordering::Relaxed));
         let has_worked = match self.next() {
             Some(Step::Authority) => {

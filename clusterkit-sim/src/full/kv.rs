@@ -1,13 +1,14 @@
 //! The example key-value service as the [`Program`] of a run, and custom data in the cluster.
 //!
-//! `workload` has the calls of its clients. [`crate::check`] verifies their history at the end.
+//! `workload` has the calls of its clients, and `restores` those of an operator. [`crate::check`] verifies their history
+//! at the end.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use clusterkit::Hooks;
+use clusterkit::{Hooks, describe};
 use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
@@ -17,10 +18,11 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use super::availability::check_served;
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
-use super::workload::{self, Workload};
+use super::restores::{Restores, backups};
+use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
-use crate::check::{History, Value};
+use crate::check::{ClientOperation, History, Value};
 use crate::{Rng, Violation};
 
 /// Port of the key-value service.
@@ -35,11 +37,26 @@ const COPIES_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
+/// The stores of the runs, with their frequencies.
+const MEDIA: [Medium; 6] = [
+    Medium::Disk,
+    Medium::Disk,
+    Medium::Disk,
+    Medium::Database,
+    Medium::Database,
+    Medium::Memory,
+];
+/// Number of runs in a thousand with a backup and restores.
+const RESTORES_PERMILLE: u32 = 333;
+
 /// The service on all nodes, and its clients.
 #[derive(Debug)]
 struct Kv {
     shape: Shape,
     workload: Arc<Workload>,
+    restores: Restores,
+    /// The number of the client that restores a backup, if the run has one.
+    operator: u32,
     /// The first node of a secured cluster that served records on a port without TLS.
     exposed: OnceLock<Violation>,
 }
@@ -51,6 +68,7 @@ struct Shape {
     copies: u32,
     expect: usize,
     repair_delay: Duration,
+    medium: Medium,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
@@ -60,18 +78,28 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         copies: nodes.min([3, 3, 3, 2][rng.index(4)]),
         expect: usize::try_from(nodes).unwrap_or(1),
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
+        medium: MEDIA[rng.split("medium").index(MEDIA.len())],
     };
-    let about = format!("{shape:?}");
+    let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
+    let (about, has_store) = (
+        format!("{shape:?}, restores: {has_restores}"),
+        shape.medium != Medium::Memory,
+    );
     let keys = rng.within(2..=12);
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
     let workload = Arc::new(Workload::new(keys, clients));
     let kv = Kv {
         shape,
         workload,
+        restores: Restores::default(),
+        operator: clients + 1,
         exposed: OnceLock::new(),
     };
-    let cast = Cast::new(kv, about, clients + 1);
-    cast.with_store("replica.log").with_tokens()
+    let cast = Cast::new(kv, about, clients + 1 + u32::from(has_restores));
+    Cast {
+        has_store,
+        ..cast.with_tokens()
+    }
 }
 
 #[async_trait]
@@ -85,7 +113,7 @@ impl Program for Kv {
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
             .expect(self.shape.expect);
-        let node = KvNode::start(options, &address, None, Medium::Disk)
+        let node = KvNode::start(options, &address, None, self.shape.medium)
             .await
             .map_err(|error| format!("{error:#}"))?;
         if process.is_secured() && node.address() == address {
@@ -105,14 +133,22 @@ impl Program for Kv {
     }
 
     async fn client(&self, client: SimClient) {
-        workload::run(client, Arc::clone(&self.workload)).await;
+        match client.number() == self.operator {
+            true => self.restores.run(client, &self.workload).await,
+            false => workload::run(client, Arc::clone(&self.workload)).await,
+        }
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
         if let Some(exposed) = self.exposed.get() {
             return Err(exposed.clone());
         }
-        let (mut history, data) = self.workload.take();
+        let (mut history, mut data) = self.workload.take();
+        let (unexcused, restored_at) = (history.clone(), self.restores.begun());
+        let is_restored = |key: &str| restored_at.is_some() && !key.starts_with(NEW_KEYS);
+        let meets_restore =
+            |it: &ClientOperation| is_restored(&it.key) && it.returned_at >= restored_at;
+        data.excuse(meets_restore);
         check_order(&client, &data)?;
         let Verdicts {
             is_cluster_lost,
@@ -121,9 +157,14 @@ impl Program for Kv {
             ..
         } = client.verdicts().clone();
         for window in &must_serve {
-            check_served(&history, window)?;
+            match restored_at {
+                Some(_) => client
+                    .observer()
+                    .skipped(format_args!("availability: a restore refuses writes")),
+                None => check_served(&history, window)?,
+            }
         }
-        history.excuse(|operation| excuses.cover(operation));
+        history.excuse(|operation| excuses.cover(operation) || meets_restore(operation));
         let losses = Losses::new();
         records::check(&history, &losses)?;
         check_order(&client, &history)?;
@@ -135,12 +176,19 @@ impl Program for Kv {
         let router = self.router(&client).await?;
         self.check_tags(&client, &router).await?;
         check_balanced(&client, &router).await?;
+        self.restores.finish(&client).await?;
+        history.excuse(|operation| is_restored(&operation.key));
         let until = client.true_time() + COPIES_MAX;
         loop {
-            let checked = match self.copies(&client, &router).await {
-                Ok(copies) => records::check_final(&history, &losses, &copies, client.true_time()),
-                Err(unreadable) => Err(unreadable),
+            let checking = async {
+                let mut copies = self.copies(&client, &router).await?;
+                records::check_final(&history, &losses, &copies, client.true_time())?;
+                copies.retain(|it| is_restored(&it.key) && !client.may_have_lost_data());
+                self.restores
+                    .check(&unexcused, &copies, client.true_time())?;
+                check_equal(&client).await
             };
+            let checked = checking.await;
             match checked {
                 // The primary finishes a write that some copies lack. A drained member may leave
                 // while it is asked.
@@ -209,8 +257,12 @@ impl Kv {
         let topology = router.topology();
         let http = HttpClient::over(client.network(), ClientLimits::default());
         let mut all = Vec::new();
-        let ledger = self.workload.ledger_keys().map(|key| (key, 1));
-        let records = self.workload.record_keys().map(|key| (key, usize::MAX));
+        let ledger = self.workload.ledger_keys().into_iter().map(|key| (key, 1));
+        let records = self
+            .workload
+            .record_keys()
+            .into_iter()
+            .map(|key| (key, usize::MAX));
         for (key, members) in records.chain(ledger) {
             let partition = topology.partition(key.as_bytes());
             let mut copies: BTreeMap<RaftId, Option<Value>> = BTreeMap::new();
@@ -238,6 +290,20 @@ fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+/// Checks that `verify` finds all replicas intact and equal.
+async fn check_equal(client: &SimClient) -> Result<(), Violation> {
+    let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
+    let compared = backups(client).verify_replicas().await;
+    let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;
+    match all
+        .iter()
+        .find(|it| !it.differing().is_empty() || !it.skipped.is_empty())
+    {
+        Some(comparison) => Err(violation("replicas-differ", format!("{comparison:?}"))),
+        None => Ok(()),
+    }
 }
 
 /// Checks that a new plan would change nothing.

@@ -9,6 +9,7 @@
 //!   timers late;
 //! - network: `fabric` behaves like TCP over a bad network, and `net` gives nodes access to it;
 //! - disk: [`crate::disk`];
+//! - etcd, with [`run_on_etcd`]: a model behind its gRPC API (`etcd`);
 //! - threads: none. Blocking work runs in the task that requests it;
 //! - randomness: node identities and everything else come from the seed. `fastrand`, which the Raft
 //!   layer, the client and retries use, is seeded for the thread of a run. The randomness inside
@@ -25,9 +26,11 @@
 
 mod availability;
 mod clock;
+mod damage;
 mod disks;
 mod durability;
 mod ending;
+mod etcd;
 mod fabric;
 mod faults;
 mod hooks;
@@ -39,6 +42,7 @@ mod net;
 mod oracle;
 mod owners;
 mod program;
+mod restores;
 mod scenes;
 mod simulation;
 mod workload;
@@ -58,6 +62,18 @@ use crate::{Rng, RunOptions, SeedReport};
 #[must_use]
 pub fn run(seed: u64, options: &RunOptions) -> SeedReport {
     run_as(seed, options.clone(), kv::cast)
+}
+
+/// Runs `seed` as [`run`] does, with a model of etcd as the control plane. In a schedule, etcd is node 0.
+///
+/// # Panics
+/// If code in the run panics outside of a task.
+#[must_use]
+pub fn run_on_etcd(seed: u64, options: &RunOptions) -> SeedReport {
+    run_as(seed, options.clone(), |rng, nodes| Cast {
+        is_on_etcd: true,
+        ..kv::cast(rng, nodes)
+    })
 }
 
 /// Runs `seed` with the application that `cast` returns.

@@ -88,10 +88,11 @@ pub(super) struct Cast {
     pub(super) clients: u32,
     /// Faults that are never drawn for this application.
     pub(super) unwanted: Vec<FaultKind>,
-    /// The file with the records of the application, if faults may delete it.
-    pub(super) store: Option<&'static str>,
+    /// Whether its records are in the files of `clusterkit-replica`, which faults may then replace or damage.
+    pub(super) has_store: bool,
     /// Whether its clients have tokens, so that the cluster may be secured.
     pub(super) has_tokens: bool,
+    pub(super) is_on_etcd: bool,
 }
 
 impl Cast {
@@ -101,20 +102,15 @@ impl Cast {
             about,
             clients,
             unwanted: Vec::new(),
-            store: None,
+            has_store: false,
             has_tokens: false,
+            is_on_etcd: false,
         }
     }
 
     /// Lets some of its clusters be secured.
     pub(super) const fn with_tokens(mut self) -> Self {
         self.has_tokens = true;
-        self
-    }
-
-    /// Sets the file in which the application keeps its records.
-    pub(super) const fn with_store(mut self, store: &'static str) -> Self {
-        self.store = Some(store);
         self
     }
 }
@@ -127,6 +123,7 @@ pub(super) struct Shared {
     pub(super) begun_with: u32,
     /// Maximum number of voters and of standbys.
     pub(super) log: (u32, u32),
+    pub(super) is_on_etcd: bool,
     /// The tokens of a secured cluster. `None` if the cluster is not secured.
     pub(super) keys: Option<Arc<Keys>>,
     /// Whether every clock stays within the margin that leases tolerate, so that tokens are
@@ -283,6 +280,9 @@ impl Process {
             .join_timeout(JOIN_TIMEOUT);
         if !self.may_form {
             options = options.bootstrap(false);
+        }
+        if self.shared.is_on_etcd {
+            options = options.control_plane(super::etcd::control_plane(self.network()));
         }
         if self.shared.uses_names {
             options = options.advertise(format!("{}:{HTTP_PORT}", name(self.number)));

@@ -191,8 +191,9 @@ impl Simulation {
             about: Level::Full.to_string(),
             clients,
             unwanted,
-            store: None,
+            has_store: false,
             has_tokens: false,
+            is_on_etcd: false,
         })
     }
 }

@@ -4,6 +4,8 @@
 //! Most clients overwrite a few keys, one call after the other. Where faults destroy data, one more client keeps a
 //! ledger: it writes new keys at a fixed pace, so that no later write hides a loss and no call that hangs leaves a gap.
 
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -27,6 +29,9 @@ const REST: Duration = Duration::from_millis(60);
 /// Time between two writes to the ledger.
 const LEDGER_PACE: Duration = Duration::from_millis(25);
 
+/// The keys that clients use after a restore begin with this.
+pub(super) const NEW_KEYS: &str = "new-";
+
 /// Data that all clients share.
 #[derive(Debug)]
 pub(super) struct Workload {
@@ -42,8 +47,10 @@ struct State {
     records: History,
     data: History,
     next_value: u64,
-    /// The number of keys in the ledger.
-    ledger: u64,
+    /// The keys of the ledger.
+    ledger: Vec<String>,
+    /// What new calls put before their keys.
+    prefix: &'static str,
     /// The entity tag of an early topology.
     tag: Option<String>,
 }
@@ -84,13 +91,24 @@ impl Workload {
     }
 
     /// Returns the keys of the key-value service.
-    pub(super) fn record_keys(&self) -> impl Iterator<Item = String> + use<> {
-        (0..self.keys).map(|number| format!("k{number}"))
+    pub(super) fn record_keys(&self) -> BTreeSet<String> {
+        let prefix = self.lock().prefix;
+        let both = |number| [format!("k{number}"), format!("{prefix}k{number}")];
+        (0..self.keys).flat_map(both).collect()
     }
 
     /// Returns the keys of the ledger.
-    pub(super) fn ledger_keys(&self) -> impl Iterator<Item = String> + use<> {
-        (0..self.lock().ledger).map(ledger_key)
+    pub(super) fn ledger_keys(&self) -> Vec<String> {
+        self.lock().ledger.clone()
+    }
+
+    /// Lets the clients continue with keys that no call has used.
+    pub(super) fn use_new_keys(&self) {
+        self.lock().prefix = NEW_KEYS;
+    }
+
+    fn key(&self, kind: &str, number: impl Display) -> String {
+        format!("{}{kind}{number}", self.lock().prefix)
     }
 
     fn value(&self) -> u64 {
@@ -165,13 +183,13 @@ pub(super) async fn run(me: SimClient, work: Arc<Workload>) {
 /// Writes new keys without waiting for earlier calls, and reads those whose outcome is unknown.
 async fn keep_ledger(worker: Arc<Worker>) {
     let mut calls = tokio::task::JoinSet::new();
-    for number in 0.. {
+    for number in 0_u64.. {
         tokio::time::sleep(LEDGER_PACE).await;
         if worker.me.is_closing() {
             break;
         }
-        worker.work.lock().ledger = number + 1;
-        let (worker, key) = (Arc::clone(&worker), ledger_key(number));
+        let (key, worker) = (worker.work.key("ledger", number), Arc::clone(&worker));
+        worker.work.lock().ledger.push(key.clone());
         calls.spawn(async move {
             if worker.put(&key).await == Ending::Unknown {
                 worker.get(&key).await;
@@ -179,10 +197,6 @@ async fn keep_ledger(worker: Arc<Worker>) {
         });
     }
     calls.join_all().await;
-}
-
-fn ledger_key(number: u64) -> String {
-    format!("ledger{number}")
 }
 
 /// Requests the topology and stores its entity tag, unless there is one already.
@@ -230,7 +244,7 @@ impl Worker {
     }
 
     fn key(&mut self) -> String {
-        format!("k{}", self.me.rng().below(self.work.keys))
+        self.work.key("k", self.me.rng().below(self.work.keys))
     }
 
     async fn put(&self, key: &str) -> Ending {
@@ -330,7 +344,7 @@ impl Worker {
     async fn compare_and_set(&mut self) {
         let number = self.me.rng().index(3);
         self.seen.resize(3, None);
-        let key = format!("d{number}");
+        let key = self.work.key("d", number);
         let value = self.work.value();
         let expected = match self.seen[number] {
             None => Precondition::Absent,
@@ -375,7 +389,7 @@ impl Worker {
 
     async fn read(&mut self, number: usize) {
         self.seen.resize(3, None);
-        let key = format!("d{number}");
+        let key = self.work.key("d", number);
         let call = ClientCall::Read { fresh: true };
         let ticket = self.begin(Service::Data, &key, call);
         let request = HttpRequest::get(format!("/v1/data/{key}?consistent=1"));

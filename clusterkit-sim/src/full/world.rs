@@ -14,7 +14,8 @@ use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
 use super::clock::Suspended;
-use super::durability::{DESTROY_DATA, Durability};
+use super::durability::{DESTROY_DATA, Damage, Durability};
+use super::etcd;
 use super::fabric::Fabric;
 use super::faults::Change;
 use super::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
@@ -25,7 +26,7 @@ use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
 use super::program::{self, Cast, End, HTTP_PORT, Probe, Shared, SimClient, Start};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
-use crate::disk::{FileCopy, SimDisk};
+use crate::disk::SimDisk;
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
 use crate::{
@@ -82,7 +83,7 @@ pub(super) struct Node {
     /// A crash at a later disk operation: the unsynced data, and the time until the next start.
     pub(super) dies: Option<(Unsynced, Duration)>,
     /// Copies of the application's store, with the time and the number of the running process.
-    pub(super) copies: Vec<(Duration, u64, FileCopy)>,
+    pub(super) copies: Vec<(Duration, u64, SimDisk)>,
     /// Copies of its data directory, with their times.
     pub(super) backups: Vec<(Duration, SimDisk)>,
     pub(super) suspended: Suspended,
@@ -123,6 +124,7 @@ pub(super) struct World {
     pub(super) shared: Arc<Shared>,
     pub(super) nodes: Vec<Node>,
     pub(super) clients: Vec<Machine>,
+    pub(super) etcd: Option<etcd::Site>,
     clients_wanted: u32,
     /// Description of the application for the trace.
     about: String,
@@ -145,8 +147,9 @@ pub(super) struct World {
     pub(super) durability: Durability,
     /// The Raft voters when the first fault began.
     pub(super) first_voters: Option<Vec<RaftId>>,
-    /// The file with the records of the application.
-    pub(super) store: Option<&'static str>,
+    /// See [`Cast::has_store`].
+    pub(super) has_store: bool,
+    pub(super) damage: Option<Damage>,
     /// Whether the store of a node was ever lost or replaced.
     pub(super) was_spoiled: bool,
     /// Members whose disk is lost, and whether that has cost the cluster its quorum of voters.
@@ -179,10 +182,18 @@ impl World {
         let zones = if count >= 3 && rng.chance(300) { 3 } else { 0 };
         let cast = cast(&mut root.split("program"), count);
         let mut unwanted = cast.unwanted;
-        if cast.store.is_none() {
-            unwanted.extend_from_slice(STORES);
+        if !cast.has_store {
+            unwanted.extend(STORES.iter().chain(&[FaultKind::Damage]));
         }
-        let faults = faults.unwrap_or_else(|| draw_faults(&root, count, zones, &unwanted));
+        let faults = faults.unwrap_or_else(|| {
+            let drawn = draw_faults(&root, count, zones, &unwanted);
+            match cast.is_on_etcd {
+                true => {
+                    etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn)
+                }
+                false => drawn,
+            }
+        });
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
             let margin = LeaseTiming::FAST.tolerated_drift_ppm();
@@ -195,8 +206,9 @@ impl World {
             // Few voters, so that many nodes are observers.
             log: [(5, 2), (5, 2), (3, 2), (3, 1)][root.split("log").index(4)],
             keys: Keys::draw(root.split("keys"))
-                .filter(|_| cast.has_tokens)
+                .filter(|_| cast.has_tokens && !etcd::needs_recovery(&faults))
                 .map(Arc::new),
+            is_on_etcd: cast.is_on_etcd,
             clocks_are_kept,
             closing: AtomicBool::new(false),
             disks_lost: AtomicUsize::new(0),
@@ -214,6 +226,7 @@ impl World {
             shared,
             nodes: Vec::new(),
             clients: Vec::new(),
+            etcd: cast.is_on_etcd.then(|| etcd::Site::new(root.split("etcd"))),
             clients_wanted: cast.clients,
             about: cast.about,
             oracle: Oracle::default(),
@@ -225,9 +238,10 @@ impl World {
             changes: BTreeMap::new(),
             changes_made: 0,
             wiped: BTreeSet::new(),
-            durability: Durability::new(cast.store.is_some()),
+            durability: Durability::new(cast.has_store),
             first_voters: None,
-            store: cast.store,
+            has_store: cast.has_store,
+            damage: None,
             was_spoiled: false,
             without_disk: BTreeSet::new(),
             is_lost: false,
@@ -346,6 +360,7 @@ impl World {
                 self.about
             ),
         );
+        self.open_etcd();
         for index in 0..self.nodes.len() {
             self.start(index);
         }
@@ -379,6 +394,9 @@ impl World {
             }
         }
         self.fabric.advance(self.now);
+        if let Some(etcd) = &mut self.etcd {
+            etcd.machine.drive(self.now);
+        }
         for index in 0..self.nodes.len() {
             self.nodes[index].machine.drive(self.now);
             self.attend(index)?;
@@ -415,6 +433,7 @@ impl World {
             .line(self.now, format_args!("node-{number} ended {text}"));
         self.take_down(index, Unsynced::Kept, false);
         if let Some(End::Failed(text)) = &end
+            && !self.replace_damaged_disk(index, text)
             && text.contains("is damaged")
         {
             let detail = format!("node-{number}: {text}");
@@ -556,8 +575,8 @@ impl World {
             format!("node-{number} applied {applied} epoch {epoch} {leadership:?}")
         });
         let known = self.committed.len();
-        if view.state.last_event().0 > known as u64 {
-            // The numbers of events begin with 1 and have no gaps.
+        if view.state.last_event().0 > known as u64 && view.state.generation() == 0 {
+            // The numbers of events begin with 1, and have no gaps before a recovery.
             let (events, _) = view.state.events_after(EventSeq::default());
             let clocks_agree = !self.faults.has(FaultKind::Drift);
             for event in events.iter().skip(known) {
@@ -570,6 +589,7 @@ impl World {
                 self.committed.push(Event::clone(event));
             }
             self.check_removals(known)?;
+            self.check_volumes(known)?;
         }
         // A node that is marked down shows that together with the event.
         self.nodes[index].known_since = known_since;
@@ -577,7 +597,8 @@ impl World {
             self.check_replacement(index, former, me)?;
         }
         self.check_copies(index, me)?;
-        let leader_waits = self.leader_waits();
+        // Every node learns of a commit from etcd, some before the leader.
+        let leader_waits = self.leader_waits() || self.etcd.is_some();
         self.oracle.see(me, &view, changed, leader_waits, self.now)
     }
 
@@ -612,7 +633,7 @@ impl World {
         };
         // Then no other node has to confirm it as the leader.
         let voters = leader.probe.cluster().map(|it| it.metrics().log.voters);
-        let leads_alone = voters.is_some_and(|voters| voters.len() == 1);
+        let leads_alone = voters.is_some_and(|voters| voters.len() == 1) || self.etcd.is_some();
         let others = self.nodes.iter();
         let others = others.filter(|node| node.number != leader.number && !leads_alone);
         let others: Vec<(u32, u32)> = others.map(Node::place).collect();
@@ -633,7 +654,7 @@ impl World {
             let broken = self
                 .faults
                 .false_removal(from, to, &others, timing, self.now);
-            if let Some(rule) = broken {
+            if let Some(rule) = broken.filter(|_| !self.has_etcd_delayed([from, to])) {
                 let detail = format!("node-{} marks node-{} down", from.0, to.0);
                 return Err(Violation::new(rule, detail, self.now));
             }
@@ -647,10 +668,11 @@ impl World {
         let seeds = seeds.map(|node| format!("{}:{HTTP_PORT}", node.host));
         let seeds = seeds.collect();
         self.name_nodes();
-        let node = &mut self.nodes[index];
-        if node.machine.is_running() || node.retired {
+        if self.nodes[index].machine.is_running() || self.nodes[index].retired {
             return;
         }
+        self.damage_files(index);
+        let node = &mut self.nodes[index];
         let number = node.number;
         let newest = self.oracle.newest();
         let earlier = newest

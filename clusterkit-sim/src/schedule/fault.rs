@@ -500,6 +500,31 @@ faults! {
         /// Time for which the limit is in force.
         lasts: Duration,
     }
+    /// A process shuts down, and one of the files of its node is damaged before it starts again.
+    Damage = "damage" {
+        /// The node.
+        node: u32,
+        /// Whether whole pages are lost. Otherwise single bits flip.
+        pages: bool,
+        /// Time until the process starts again.
+        lasts: Duration,
+    }
+    /// Every connection to these nodes is reset as soon as it is used. Their own connections to others work.
+    Reset = "reset" {
+        /// The nodes.
+        nodes: Vec<u32>,
+        /// Whether the fault waits up to a second for a restore from a backup, which is otherwise too short to be hit.
+        waits: bool,
+        /// Duration.
+        lasts: Duration,
+    }
+    /// Processes restart on empty disks by mistake, and later on their own ones. Only runs on etcd have this fault.
+    WrongVolume = "wrong-volume" {
+        /// The nodes.
+        nodes: Vec<u32>,
+        /// Time until they get their disks back.
+        lasts: Duration,
+    }
 }
 
 impl Fault {

@@ -78,6 +78,13 @@ const MACHINES_PERMILLE: u32 = 200;
 const RESTORES: &[FaultKind] = &[FaultKind::RestoreDirectory];
 const RESTORES_PERMILLE: u32 = 40;
 
+/// Damaged files and reset connections, each with their own source of randomness.
+const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
+const DAMAGES_PERMILLE: u32 = 350;
+const RESETS: &[FaultKind] = &[FaultKind::Reset];
+const RESETS_PERMILLE: u32 = 300;
+const RESETS_MAX: u64 = 4;
+
 /// Shortest duration of a fault.
 const LASTS_MIN: Duration = Duration::from_millis(5);
 
@@ -153,6 +160,7 @@ impl FaultSchedule {
         let (stops, last) = (rng.split("orderly stops"), rng.split("last kinds"));
         let places = rng.split("places");
         let (machines, restores) = (rng.split("machines"), rng.split("restores"));
+        let (damages, resets) = (rng.split("damages"), rng.split("resets"));
         let groups = [
             (later, LATER, LATER_PERMILLE, LATER_MAX, 0),
             (stops, STOPS, STOPS_PERMILLE, STOPS_MAX, 0),
@@ -167,8 +175,10 @@ impl FaultSchedule {
             (places, PLACES, PLACES_PERMILLE, 1, PLACES_ALONE_PERMILLE),
             (machines, MACHINES, MACHINES_PERMILLE, 2, 0),
             (restores, RESTORES, RESTORES_PERMILLE, 1, 1_000),
+            (damages, DAMAGES, DAMAGES_PERMILLE, 1, 0),
+            (resets, RESETS, RESETS_PERMILLE, RESETS_MAX, 0),
         ];
-        let mut first = config.clone();
+        let mut first = config.clone().without(&[FaultKind::WrongVolume]);
         for (_, kinds, ..) in &groups {
             first = first.without(kinds);
         }
@@ -387,6 +397,7 @@ impl Drawing<'_> {
                 Fault::Restart { node, older, lasts }
             }
             FaultKind::Wipe => Fault::Wipe { node, lasts },
+            FaultKind::WrongVolume => return None,
             FaultKind::Readdress => {
                 let nodes = self.all_or_some();
                 Fault::Readdress { nodes, lasts }
@@ -497,6 +508,16 @@ impl Drawing<'_> {
                 ttl: self.rng.duration(RESTART_TTL_MIN..=RESTART_TTL_MIN * 8),
                 lasts,
             },
+            FaultKind::Damage => Fault::Damage {
+                node,
+                pages: self.rng.chance(300),
+                lasts,
+            },
+            FaultKind::Reset => Fault::Reset {
+                nodes: self.all_or_some(),
+                waits: self.rng.chance(700),
+                lasts,
+            },
             FaultKind::Cancel => Fault::Cancel {},
             FaultKind::Deadline => {
                 let limit = self
@@ -520,7 +541,8 @@ mod tests {
             faults: 40,
             ..ScheduleConfig::default()
         };
-        let mut seen = std::collections::BTreeSet::new();
+        // Only `full::etcd` draws this kind.
+        let mut seen = std::collections::BTreeSet::from([FaultKind::WrongVolume]);
         for seed in 0..200 {
             let mut rng = Rng::new(seed).split("faults");
             let schedule = FaultSchedule::generate(&mut rng, &config);

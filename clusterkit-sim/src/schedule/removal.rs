@@ -74,7 +74,7 @@ impl FaultSchedule {
     }
 
     /// Returns true if no fault hit the process of `node` in this time.
-    fn runs(&self, node: u32, since: Duration, until: Duration) -> bool {
+    pub(crate) fn runs(&self, node: u32, since: Duration, until: Duration) -> bool {
         let hits = |scheduled: &&ScheduledFault| match &scheduled.fault {
             Fault::Crash { node: hit, .. }
             | Fault::Restart { node: hit, .. }
@@ -85,24 +85,28 @@ impl FaultSchedule {
             | Fault::HungDisk { node: hit, .. }
             | Fault::Suspend { node: hit, .. }
             | Fault::RestoreDirectory { node: hit, .. }
+            | Fault::Damage { node: hit, .. }
             | Fault::Pause { node: hit, .. }
             | Fault::UnhealthyReport { node: hit, .. }
             | Fault::Late { node: hit, .. }
             | Fault::RestartIntent { node: hit, .. } => *hit == node,
             Fault::CrashMany { nodes, .. }
             | Fault::StopMany { nodes, .. }
+            | Fault::WrongVolume { nodes, .. }
             | Fault::Readdress { nodes, .. } => nodes.contains(&node),
             Fault::LoseStore { node: hit, all, .. }
             | Fault::OldStore { node: hit, all, .. }
             | Fault::ForeignStore { node: hit, all, .. } => *all || *hit == node,
             // It hits the current leader, which can be any node.
             Fault::Depose { .. } => true,
+            // It also hits the nodes that connect to these.
+            Fault::Reset { .. } => true,
             _ => false,
         };
         let during = |scheduled: &ScheduledFault| {
-            // This crash comes at a later disk operation, at an unknown time.
-            let comes_later =
-                matches!(scheduled.fault, Fault::Crash { operation, .. } if operation > 0);
+            // These come at an unknown time, such as a later disk operation.
+            let comes_later = matches!(scheduled.fault, Fault::Crash { operation, .. } if operation > 0)
+                || matches!(scheduled.fault, Fault::Reset { waits: true, .. });
             scheduled.at <= until && (comes_later || scheduled.ends_at() >= since)
         };
         !self.faults.iter().filter(hits).any(during)

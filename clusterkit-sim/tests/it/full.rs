@@ -110,6 +110,12 @@ fn members_that_return_at_new_addresses_form_one_cluster_again() {
 fn a_copied_directory_is_refused_and_the_original_continues_after_it() {
     for seed in 1..=3 {
         survives(seed, 3, "5s copy-directory node=2 down=false lasts=3s");
+    }
+}
+
+#[test]
+fn a_copied_directory_is_refused_when_the_original_returns_beside_it() {
+    for seed in 1..=3 {
         survives(seed, 3, "5s copy-directory node=2 down=true lasts=4s");
     }
 }
@@ -179,4 +185,19 @@ fn partitions_take_writes_again_while_two_of_five_nodes_stay_down() {
     let faults = "2s crash node=2 unsynced=lost operation=0 lasts=13s\n\
                   2s crash node=3 unsynced=lost operation=0 lasts=13s";
     survives_fully_checked(1..=1, faults);
+}
+
+/// Seed 50 uses `OnDisk`, and its bits hit records that are read.
+#[test]
+fn flipped_bits_are_not_served_and_the_replica_is_repaired() {
+    survives(50, 3, "2.5s damage node=2 pages=false lasts=0.2s");
+}
+
+/// Seed 8 restores a backup, and both followers of a partition miss its snapshot.
+#[test]
+fn a_restore_ends_although_connections_are_reset() {
+    let resets = "2.5s reset nodes=1,2,3 waits=true lasts=0.4s\n\
+                  4s reset nodes=2,3 waits=true lasts=0.4s\n\
+                  5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
+    survives(8, 3, resets);
 }

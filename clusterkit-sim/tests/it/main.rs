@@ -6,6 +6,7 @@
 
 mod core_level;
 mod disk;
+mod etcd_model;
 mod full;
 mod owners;
 mod program;

@@ -173,7 +173,7 @@ impl World {
                     self.check_reverted(slot)?;
                     break;
                 }
-                output => self.carry_out(slot, output)?,
+                output => self.execute(slot, output)?,
             }
         }
         self.follow_status(slot)?;
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    fn carry_out(&mut self, slot: Slot, output: Output) -> Check {
+    fn execute(&mut self, slot: Slot, output: Output) -> Check {
         match output {
             Output::Answer { id, body } => self.answer(slot, id, &body),
             Output::Send {

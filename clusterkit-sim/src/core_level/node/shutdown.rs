@@ -47,7 +47,7 @@ impl World {
     }
 
     /// Carries out the next step of the shutdown of `slot`.
-    pub(crate) fn go_on_stopping(&mut self, slot: Slot) -> Check {
+    pub(crate) fn advance_shutdown(&mut self, slot: Slot) -> Check {
         let process = self.process(slot);
         let Some(stop) = process.stop.filter(|stop| !stop.closing) else {
             return Ok(());
@@ -107,7 +107,7 @@ impl World {
             Answer::Rejected(_) => stop.by = Duration::ZERO,
             Answer::NoLeader | Answer::Unknown => {}
         }
-        self.go_on_stopping(slot)
+        self.advance_shutdown(slot)
     }
 
     fn close(&mut self, slot: Slot) -> Check {

@@ -200,7 +200,7 @@ impl World {
             What::HookEnds(call) => return self.end_hook(slot, call),
             What::JobEnds(ownership) => return self.end_job(slot, ownership),
             What::Hooks => return self.wake_hooks(slot),
-            What::Stop => return self.go_on_stopping(slot),
+            What::Stop => return self.advance_shutdown(slot),
             What::Ended => self.end_stopped(slot),
         }
         Ok(())

@@ -55,6 +55,8 @@ const ELSEWHERE: &[FaultKind] = &[
     FaultKind::Suspend,
     FaultKind::DnsOutage,
     FaultKind::RestoreDirectory,
+    FaultKind::Damage,
+    FaultKind::Reset,
 ];
 
 /// Number of runs in a thousand with a cascade of failures, and when it begins.

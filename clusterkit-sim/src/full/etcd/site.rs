@@ -1,0 +1,125 @@
+//! [`Site`]: the machine of etcd, and which server its one address leads to. `faults.rs` disturbs it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use clusterkit::etcd::Etcd;
+use clusterkit_http::net::{Listener, Network};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+
+use super::server::Server;
+use super::store::Store;
+use crate::disk::SimDisk;
+use crate::full::machine::Machine;
+use crate::full::net::SimNetwork;
+use crate::{Fault, Rng};
+
+pub(in crate::full) const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 2, 1));
+pub(super) const PORT: u16 = 2_379;
+
+/// How many transactions in a thousand time out while etcd is `late`.
+const TIMEOUTS_PERMILLE: u32 = 300;
+
+/// Returns the control plane of a node on `network`.
+pub(in crate::full) fn control_plane(network: Arc<dyn Network>) -> Etcd {
+    Etcd::new(format!("{HOST}:{PORT}")).network(network)
+}
+
+/// The etcd of a run.
+pub(in crate::full) struct Site {
+    pub(in crate::full) machine: Machine,
+    /// The network of its last process.
+    pub(super) network: Option<SimNetwork>,
+    pub(super) routes: watch::Sender<Routes>,
+    pub(super) backup: Option<Store>,
+    /// The generation of the cluster when etcd was last restored or moved, until a recovery has begun another.
+    pub(super) awaits_recovery: Option<u64>,
+    /// The volumes that are not mounted, by the index of their node.
+    pub(super) unmounted: BTreeMap<usize, SimDisk>,
+    pub(super) rng: Rng,
+}
+
+/// What the one address of etcd leads to.
+pub(super) struct Routes {
+    pub(super) main: Server,
+    /// A fork, and the machines that reach it instead.
+    pub(super) fork: Option<(Server, BTreeSet<IpAddr>)>,
+}
+
+/// Something that is planned for etcd.
+#[derive(Clone, Debug)]
+pub(in crate::full) enum Step {
+    Start,
+    BackUp,
+    /// This fault ends.
+    End(Fault),
+}
+
+impl Site {
+    pub(in crate::full) fn new(rng: Rng) -> Self {
+        let main = Server::new(Store::new(1), rng.split("server"));
+        Self {
+            machine: Machine::default(),
+            routes: watch::Sender::new(Routes { main, fork: None }),
+            network: None,
+            backup: None,
+            awaits_recovery: None,
+            unmounted: BTreeMap::new(),
+            rng,
+        }
+    }
+
+    pub(super) fn main(&self) -> Server {
+        self.routes.borrow().main.clone()
+    }
+
+    pub(super) fn server(&mut self, store: Store) -> Server {
+        Server::new(store, Rng::new(self.rng.u64()))
+    }
+
+    /// Begins or ends a fault that lasts, and changes no data.
+    pub(super) fn set(&mut self, fault: &Fault, is_on: bool) {
+        let main = self.main();
+        match fault {
+            Fault::Pause { .. } if is_on => self.machine.pause(),
+            Fault::Pause { .. } => self.machine.resume(),
+            Fault::FullDisk { .. } => main.change(|it| it.is_full = is_on),
+            Fault::UnhealthyReport { .. } => main.change(|it| it.is_leaderless = is_on),
+            _ => main.change(|it| it.timeouts_permille = TIMEOUTS_PERMILLE * u32::from(is_on)),
+        }
+    }
+}
+
+impl Routes {
+    fn of(&self, client: IpAddr) -> &Server {
+        let fork = self.fork.as_ref().filter(|(_, it)| it.contains(&client));
+        fork.map_or(&self.main, |(server, _)| server)
+    }
+}
+
+/// Serves each connection until its machine is routed to another server.
+pub(super) async fn listen(listener: Box<dyn Listener>, routes: watch::Receiver<Routes>) {
+    let mut connections = FuturesUnordered::new();
+    loop {
+        let arrival = tokio::select! {
+            biased;
+            Some(()) = connections.next() => continue,
+            Ok(arrival) = listener.accept() => arrival,
+        };
+        let (mut routes, client) = (routes.clone(), arrival.address.ip());
+        connections.push(async move {
+            let Ok((stream, _)) = arrival.greet.await else {
+                return;
+            };
+            let server = routes.borrow().of(client).clone();
+            tokio::select! {
+                biased;
+                _ = routes.wait_for(|it| !it.of(client).is(&server)) => {}
+                () = server.clone().serve(stream) => {}
+            }
+        });
+    }
+}
