@@ -149,10 +149,7 @@ impl Step {
                     .into_iter()
                     .try_for_each(|strategy| xtask(&format!("example {strategy}")))
             }
-            Self::Dashboard => {
-                needs("chromedriver --version")?;
-                scenarios(&["dashboard"])
-            }
+            Self::Dashboard => scenarios(&["dashboard"]),
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
                 run_command(&mut command(
@@ -175,11 +172,13 @@ impl Step {
             }
             Self::Outside => cargo(&format!("test --workspace --tests --locked {OUTSIDE}")),
             Self::Packages => packages::check(),
-            Self::Upgrade => scenarios(&["rolling-upgrade", "rolling-upgrade-kv"]),
-            Self::Containers => {
-                needs("docker info")?;
-                scenarios(&["containers"])
-            }
+            Self::Upgrade => scenarios(&[
+                "rolling-upgrade",
+                "rolling-upgrade-kv",
+                "rolling-upgrade-latest",
+                "rolling-upgrade-database",
+            ]),
+            Self::Containers => scenarios(&["containers"]),
             Self::Bucket => {
                 // In the target directory of the workspace, what both need is compiled once.
                 let shared = format!("{BUCKET} --target-dir target");
@@ -356,6 +355,10 @@ fn xtask(line: &str) -> anyhow::Result<()> {
 }
 
 fn scenarios(names: &[&str]) -> anyhow::Result<()> {
+    // `cluster-test` succeeds if it skips one, and the step would count as passed.
+    for name in names {
+        crate::scenarios::check_tools(name)?;
+    }
     xtask(&format!(
         "cluster-test --scenario {}",
         names.join(" --scenario ")

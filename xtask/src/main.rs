@@ -69,7 +69,7 @@ enum Task {
     Sim(sim::SimArgs),
     /// Draw the pictures of the documentation, or check that they are up to date.
     Draw(draw::DrawArgs),
-    /// Convert the data directories of a stopped cluster from format 1 (f3c2f78).
+    /// Convert the data directories of a stopped cluster from format 1 (release 0.1.0).
     Migrate(migrate::MigrateArgs),
     /// Freeze the checked-out commit as a release that later builds are tested against.
     Release,

@@ -28,7 +28,7 @@ pub(crate) struct SimArgs {
     /// cluster whose machines are far apart. Only at the level `core`.
     #[arg(long)]
     hours: Option<u32>,
-    /// Simulate an external log such as etcd instead of Raft. Only at the level `core`.
+    /// Replace Raft in all seeds: by an idealised external log at the level `core`, by a model of etcd at `full`.
     #[arg(long)]
     external_log: bool,
     /// Do the scale run: 1,000 nodes, or --nodes, form a cluster, lose a third and end balanced.

@@ -196,3 +196,20 @@ impl Network for Names {
         None
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_compose_files_share_no_volume() {
+        let volumes = |file: &'static str| -> BTreeSet<&str> {
+            let mounts = file.split("volumes: [\"").skip(1);
+            mounts.filter_map(|it| it.split(':').next()).collect()
+        };
+        let raft = volumes(include_str!("../../../deploy/compose.yml"));
+        let etcd = volumes(include_str!("../../../deploy/compose.etcd.yml"));
+        assert!(!raft.is_empty() && !etcd.is_empty());
+        assert!(raft.is_disjoint(&etcd), "{raft:?}, {etcd:?}");
+    }
+}

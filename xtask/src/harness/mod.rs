@@ -48,7 +48,10 @@ pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
 pub(crate) use observe::{PartitionRow, View};
-pub(crate) use old_builds::{Builds, FORMAT_1_RELEASE, build_first_kv, check_out};
+pub(crate) use old_builds::{
+    Builds, FORMAT_1_RELEASE, FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, build_first_kv,
+    check_history, check_out,
+};
 use ports::Ports;
 pub(crate) use process::installed;
 use process::{Process, SpawnOptions};

@@ -111,7 +111,8 @@ impl Cluster {
         Ok(())
     }
 
-    async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
+    /// Returns the number of new replicas whose transfer has begun since `mark`, by the events of the node `id`.
+    pub(crate) async fn copied_since(&self, id: &str, mark: &Mark) -> anyhow::Result<usize> {
         let copied = |event: &Event| new_copies(event, &mark.view);
         self.count_events_since(id, mark, copied).await
     }

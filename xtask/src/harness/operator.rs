@@ -32,6 +32,14 @@ impl Cluster {
         self.send(method, &through, &path, None).await.map(drop)
     }
 
+    /// Pauses or resumes the moves that balance the cluster.
+    pub(crate) async fn pause_balance(&self, on: bool) -> anyhow::Result<()> {
+        let method = if on { Method::Put } else { Method::Delete };
+        let through = self.up().into_iter().next().context("no node runs")?;
+        let sent = self.send(method, &through, "/v1/pauses/balance", None);
+        sent.await.map(drop)
+    }
+
     pub(super) fn other_than(&self, id: &str) -> anyhow::Result<String> {
         let through = self.up().into_iter().find(|up| up != id);
         through.context("no other node runs")
@@ -60,6 +68,11 @@ impl Cluster {
     pub(crate) async fn set_repair_delay(&self, delay: Duration) -> anyhow::Result<()> {
         let millis = u64::try_from(delay.as_millis())?;
         self.configure(json!({"repair_delay_ms": millis})).await
+    }
+
+    /// Sets how many moves the cluster runs at once.
+    pub(crate) async fn set_moves_in_flight(&self, moves: u32) -> anyhow::Result<()> {
+        self.configure(json!({"moves_in_flight": moves})).await
     }
 
     /// Forces recovery from the loss of the quorum: the one of `survivors` with the most up-to-date Raft log continues

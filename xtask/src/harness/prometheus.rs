@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clusterkit_http::client::{HttpClient, HttpRequest};
@@ -87,6 +88,14 @@ impl Prometheus {
         Ok(names.map(str::to_owned).collect())
     }
 
+    /// Returns the names of the alerts that have fired in the last `span`, as Prometheus has recorded them.
+    pub(crate) async fn fired_within(&self, span: Duration) -> anyhow::Result<BTreeSet<String>> {
+        let query = format!("ALERTS{{alertstate='firing'}}[{}ms]", span.as_millis() + 1);
+        let series = self.query(&query).await?.into_iter();
+        let name = |series: Value| Some(series["metric"]["alertname"].as_str()?.to_owned());
+        Ok(series.filter_map(name).collect())
+    }
+
     /// Returns how many nodes were up at the last scrape.
     pub(crate) async fn scraped(&self) -> anyhow::Result<usize> {
         let targets = self.call("/api/v1/targets").await?;
@@ -97,9 +106,13 @@ impl Prometheus {
 
     /// Returns how many series `query` finds.
     pub(crate) async fn count(&self, query: &str) -> anyhow::Result<usize> {
+        Ok(self.query(query).await?.len())
+    }
+
+    async fn query(&self, query: &str) -> anyhow::Result<Vec<Value>> {
         let path = format!("/api/v1/query?query={}", escape(query));
         let found = self.call(&path).await.with_context(|| query.to_owned())?;
-        Ok(found["result"].as_array().context("no result")?.len())
+        Ok(found["result"].as_array().context("no result")?.clone())
     }
 
     async fn call(&self, path: &str) -> anyhow::Result<Value> {

@@ -23,6 +23,7 @@ mod scenario;
 mod secured;
 mod strangers;
 mod systemd;
+mod tools;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -39,7 +40,9 @@ use super::register::Registers;
 use super::writer::Writer;
 use crate::clock::human;
 use crate::convergence;
-use crate::harness::{Cluster, Mark, Network, NetworkArg, NodeArgs, Store};
+use crate::harness::{
+    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, Mark, Network, NetworkArg, NodeArgs, Store,
+};
 use crate::kv::Records;
 
 use bootstrap::Seeds;
@@ -209,7 +212,17 @@ impl Test {
             Scenario::Strangers => self.strangers().await?,
             Scenario::Systemd => return self.systemd(),
             Scenario::RollingUpgrade => return self.rolling_upgrade().await,
-            Scenario::RollingUpgradeKv => return self.rolling_upgrade_kv().await,
+            Scenario::RollingUpgradeKv => {
+                return self.rolling_upgrade_kv(FORMAT_2_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgradeLatest => {
+                return self.rolling_upgrade_kv(LATEST_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgradeDatabase => {
+                return self
+                    .rolling_upgrade_kv(LATEST_RELEASE, Store::Database)
+                    .await;
+            }
             Scenario::MixedTransports => return self.mixed_transports().await,
             Scenario::KillOneOfTwo => return self.kill_one_of_two().await,
             Scenario::KillTwoOfThree => return self.kill_two_of_three().await,

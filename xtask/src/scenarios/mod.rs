@@ -77,23 +77,31 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    let scenarios = if args.scenarios.is_empty() {
+    let mut scenarios = if args.scenarios.is_empty() {
         let all = Scenario::value_variants().iter().copied();
         all.filter(|scenario| scenario.is_default()).collect()
     } else {
         args.scenarios.clone()
     };
-    if args.pictures && !scenarios.contains(&Scenario::Dashboard) {
-        bail!("--pictures needs --scenario dashboard");
-    }
     let skipped_for = |scenario: &Scenario| scenario.skipped_on(args.node_args.control_plane);
-    let (skipped, scenarios): (Vec<Scenario>, Vec<Scenario>) =
-        scenarios.iter().partition(|it| skipped_for(it).is_some());
-    for scenario in &skipped {
-        let (name, reason) = (scenario.name(), skipped_for(scenario).unwrap_or_default());
-        println!("  {} {name:<26} {reason}", style("skipped").yellow());
+    let is_applicable = scenarios.iter().any(|it| skipped_for(it).is_none());
+    let chosen = scenarios.len();
+    scenarios.retain(|scenario| {
+        let reason = skipped_for(scenario).map(str::to_owned);
+        let reason = reason.or_else(|| Some(scenario.check_tools().err()?.0));
+        if let Some(reason) = &reason {
+            let name = scenario.name();
+            println!("  {} {name:<26} {reason}", style("skipped").yellow());
+        }
+        reason.is_none()
+    });
+    ensure!(
+        is_applicable,
+        "every chosen scenario needs the other control plane"
+    );
+    if args.pictures && !scenarios.contains(&Scenario::Dashboard) {
+        bail!("--pictures needs a run of --scenario dashboard");
     }
-    ensure!(!scenarios.is_empty(), "every chosen scenario is skipped");
     args.node_args.check_tools()?;
     let first_seed = args.seed.unwrap_or_else(seed_of_now);
     let binary = if scenarios.iter().any(|scenario| scenario.needs_kv()) {
@@ -143,7 +151,7 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
     println!(
         "\n{passed} passed, {} failed, {} skipped, {}",
         failed.len(),
-        skipped.len(),
+        chosen - scenarios.len(),
         human(whole.elapsed())
     );
     if !failed.is_empty() {
@@ -158,6 +166,12 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         catalog::renew_pictures()?;
     }
     Ok(())
+}
+
+/// Returns [`Skipped`](crate::skipped::Skipped) if this machine cannot run the scenario `name`.
+pub(crate) fn check_tools(name: &str) -> anyhow::Result<()> {
+    let scenario = Scenario::from_str(name, false).map_err(anyhow::Error::msg)?;
+    Ok(scenario.check_tools()?)
 }
 
 async fn run_one(

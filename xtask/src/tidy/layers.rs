@@ -102,7 +102,10 @@ const WALLS: &[(&str, &[&str])] = &[
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
     ("anyhow", &["clusterkit-examples", "xtask"]),
     ("prometheus-client", &["clusterkit-http"]),
-    ("prost", &["clusterkit-http", "clusterkit-etcd"]), // and tests that call a node over gRPC
+    (
+        "prost",
+        &["clusterkit-http", "clusterkit-etcd", "clusterkit-sim"],
+    ), // and tests that call a node over gRPC
     ("rustls", &["clusterkit-tls"]),
     ("ring", &["clusterkit-tls"]),
     ("rcgen", &["clusterkit-tls"]),

@@ -144,6 +144,7 @@ fn may_touch_files(path: &str) -> bool {
     .any(|part| path.contains(part));
     // A client does not link clusterkit-raft, and a backup is not a node's data.
     let modules = [
+        "clusterkit-raft/src/disk/claim.rs",
         "clusterkit-raft/src/disk/os.rs",
         "clusterkit-client/src/backup/files.rs",
     ];

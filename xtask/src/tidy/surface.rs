@@ -44,7 +44,12 @@ const FOREIGN: &[&str] = &[
 ];
 
 /// The ends of the paths of files that connect our crates with `tower`. All its services have the types of `http`.
-const INTEROP: &[&str] = &["/tower.rs", "/tower/proxy.rs", "/src/http2.rs"];
+const INTEROP: &[&str] = &[
+    "/tower.rs",
+    "/tower/proxy.rs",
+    "/tower/serve.rs",
+    "/src/http2.rs",
+];
 
 /// Crates whose public signatures are checked. Binaries have none.
 const LIBRARIES: &[&str] = &[

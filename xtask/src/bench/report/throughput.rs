@@ -188,9 +188,9 @@ pub(super) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Ro
     };
     let workloads = [
         ("`kv`", writes(&ours)),
-        ("`kv` of f3c2f78", writes(&released)),
+        ("`kv` of 0.1.0", writes(&released)),
     ];
     let [ours, released] = turns.compare("write of a Go client", workloads).await;
     let row = Row::new("writes per second of the Go releases' clients", rate(&ours));
-    vec![row.against("f3c2f78", rate(&released)).at_least(1.0)]
+    vec![row.against("0.1.0", rate(&released)).at_least(1.0)]
 }

@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use super::{RECOVERY_TIMEOUT, Test};
+use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Prometheus};
 use crate::workspace;
 
@@ -88,11 +89,10 @@ impl Test {
         self.note(&format!("waiting for the alerts {wanted:?}"));
         let wanted: BTreeSet<String> = wanted.iter().map(|&name| name.to_owned()).collect();
         let mut expected = prometheus.firing().await?;
+        let watch = Stopwatch::start();
         expected.extend(wanted.iter().cloned());
-        let mut seen = BTreeSet::new();
         let condition = async |_: &Cluster| {
             let firing = prometheus.firing().await?;
-            seen.extend(firing.iter().cloned());
             ensure!(firing == wanted, "{firing:?} fire, not {wanted:?}");
             Ok(())
         };
@@ -100,6 +100,7 @@ impl Test {
             .cluster
             .wait_until("the alerts", ALERT_TIMEOUT, condition);
         waited.await?;
+        let seen = prometheus.fired_within(watch.elapsed()).await?;
         let unexpected: Vec<_> = seen.difference(&expected).collect();
         ensure!(unexpected.is_empty(), "{unexpected:?} fired, too");
         Ok(())

@@ -211,17 +211,14 @@ impl Test {
         let (last, first) = self.ids.split_last().context("no node")?;
         let (last, first) = (last.clone(), first.to_vec());
         self.form_of(&first).await?;
-        let seeds = self.cluster.seeds();
+        // A few at a time, so that most moves are still to come at the kill.
+        self.cluster.set_moves_in_flight(8).await?;
+        let (mark, seeds) = (self.cluster.mark().await?, self.cluster.seeds());
         self.cluster.start(&last, &seeds)?;
         self.note("waiting for a move");
         let condition = async |cluster: &Cluster| {
-            let moving = cluster
-                .newest_view()
-                .await?
-                .partitions
-                .iter()
-                .any(|row| row.is_moving());
-            ensure!(moving, "no partition is moving");
+            let copies = cluster.copied_since(&first[0], &mark).await?;
+            ensure!(copies > 0, "no move has begun");
             Ok(())
         };
         self.cluster

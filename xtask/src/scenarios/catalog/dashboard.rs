@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use super::{RECOVERY_TIMEOUT, Test};
-use crate::clock::Stopwatch;
 use crate::harness::{Browser, Cluster};
 use crate::workspace;
 
@@ -18,6 +17,16 @@ const ELEMENTS_MAX: u64 = 1_500;
 /// The most bars that this page draws for one change: a few for each row and each two pixels.
 const BARS_MAX: u64 = 200_000;
 const SHOWN: [&str; 3] = ["healthy", "preview", "down"];
+/// Gives the page's next preview of a rebalance the moves that the paused balancer holds back. Without the pause, the
+/// cluster may carry them out before the page has requested the preview.
+const PREVIEW_PAUSED_BALANCE: &str = "const real = window.fetch;
+    window.fetch = async (path, options) => {
+        if (!path.endsWith('/v1/rebalance?dry_run=true')) return real(path, options);
+        window.fetch = real;
+        const { id } = await (await real(path, options)).json();
+        const held = await real('../v1/pauses/balance?dry_run=true', { method: 'DELETE' });
+        return Response.json({ ...await held.json(), id });
+    }";
 
 /// Renews the pictures of the guide with those of the last run.
 pub(in crate::scenarios) fn renew_pictures() -> anyhow::Result<()> {
@@ -200,36 +209,31 @@ impl Test {
 
     /// Prepares to balance the primaries, and lets the cluster do it by itself before the button is pressed.
     async fn refuses_a_stale_preview(&mut self, browser: &Browser, id: &str) -> anyhow::Result<()> {
-        let is_primary = async |cluster: &Cluster, wanted: bool| {
-            let primaries = cluster.newest_view().await?.primaries_of(id);
-            ensure!((primaries > 0) == wanted, "{id} has {primaries} primaries");
+        let heading = "dialog h2";
+        self.healed("the cluster to be balanced").await?;
+        self.cluster.pause_balance(true).await?;
+        self.cluster.hand_over(id, true).await?;
+        let gone = async |cluster: &Cluster| {
+            for view in cluster.views().await?.values() {
+                let primaries = view.primaries_of(id);
+                ensure!(primaries == 0, "{id} has {primaries} primaries");
+            }
             Ok(())
         };
-        let heading = "dialog h2";
-        let watch = Stopwatch::start();
-        loop {
-            self.cluster.hand_over(id, true).await?;
-            let gone = async |cluster: &Cluster| is_primary(cluster, false).await;
-            self.cluster
-                .wait_until("the handover", RECOVERY_TIMEOUT, gone)
-                .await?;
-            self.cluster.hand_over(id, false).await?;
-            browser.click("section", "Preview a rebalance").await?;
-            self.shows(browser, heading, "luster", "rebalance").await?;
-            if browser.text(heading).await? == "Rebalance the cluster" {
-                break;
-            }
-            // The cluster was faster.
-            ensure!(
-                watch.elapsed() < RECOVERY_TIMEOUT,
-                "the cluster is always balanced"
-            );
-            browser.click("dialog", "Close").await?;
-        }
-        let back = async |cluster: &Cluster| is_primary(cluster, true).await;
         self.cluster
-            .wait_until("the cluster to balance itself", RECOVERY_TIMEOUT, back)
+            .wait_until("the handover", RECOVERY_TIMEOUT, gone)
             .await?;
+        self.cluster.hand_over(id, false).await?;
+        for node in self.cluster.up() {
+            // A consistent read: the node has applied the end of the handover.
+            self.cluster.data_through(&node, "barrier").await?;
+        }
+        browser.run(PREVIEW_PAUSED_BALANCE, &[]).await?;
+        browser.click("section", "Preview a rebalance").await?;
+        self.shows(browser, heading, "Rebalance the cluster", "rebalance")
+            .await?;
+        self.cluster.pause_balance(false).await?;
+        self.healed("the cluster to balance itself").await?;
         browser.click("dialog", "Change the primaries").await?;
         let refused = "The cluster has changed nothing";
         self.shows(browser, heading, refused, "stale").await?;

@@ -67,6 +67,8 @@ pub(in crate::scenarios) enum Scenario {
     RollingRestart,
     RollingUpgrade,
     RollingUpgradeKv,
+    RollingUpgradeLatest,
+    RollingUpgradeDatabase,
     Strangers,
     Systemd,
     MixedTransports,
@@ -214,8 +216,10 @@ impl Scenario {
                 "a secured cluster rejects unauthenticated callers; members rejoin although their certificates have expired"
             }
             Self::RollingUpgradeKv => {
-                "a secured kv goes from a release to the current build, back, and forward, during writes"
+                "a secured kv goes from 0.1.1 to the current build, back, and forward, during writes"
             }
+            Self::RollingUpgradeLatest => "as rolling-upgrade-kv, from the latest release",
+            Self::RollingUpgradeDatabase => "as rolling-upgrade-latest, with STORE=database",
             Self::RollingUpgrade => {
                 "three nodes go from an older build to the current one; then two of three, and back"
             }
@@ -349,6 +353,8 @@ impl Scenario {
             | Self::Containers
             | Self::RollingUpgrade
             | Self::RollingUpgradeKv
+            | Self::RollingUpgradeLatest
+            | Self::RollingUpgradeDatabase
             | Self::Strangers
             | Self::Systemd
             | Self::MixedTransports
@@ -372,7 +378,11 @@ impl Scenario {
     pub(in crate::scenarios) const fn needs_kv(self) -> bool {
         !matches!(
             self,
-            Self::RollingUpgrade | Self::RollingUpgradeKv | Self::Containers
+            Self::RollingUpgrade
+                | Self::RollingUpgradeKv
+                | Self::RollingUpgradeLatest
+                | Self::RollingUpgradeDatabase
+                | Self::Containers
         )
     }
 

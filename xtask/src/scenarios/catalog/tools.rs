@@ -1,0 +1,64 @@
+//! What each [`Scenario`] needs of this machine. Without it, the scenario is skipped.
+
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use super::Scenario;
+use crate::harness::{
+    FORMAT_2_RELEASE, FROZEN_FORMATS, LATEST_RELEASE, Network, NetworkArg, check_history, installed,
+};
+use crate::skipped::Skipped;
+use crate::workspace::root;
+
+impl Scenario {
+    /// Returns what is missing, if this machine cannot run the scenario.
+    pub(in crate::scenarios) fn check_tools(self) -> Result<(), Skipped> {
+        self.probe().map_err(|error| Skipped(format!("{error:#}")))
+    }
+
+    fn probe(self) -> anyhow::Result<()> {
+        for (program, package) in self.programs() {
+            installed(program, package)?;
+        }
+        match self {
+            Self::Containers => {
+                let info = Command::new("docker").arg("info").output()?;
+                ensure!(info.status.success(), "`docker info` does not work here");
+                Ok(())
+            }
+            Self::Systemd => {
+                let user = Command::new("id").arg("-u").output()?;
+                ensure!(user.stdout == b"0\n", "needs root, to mount file systems");
+                Ok(())
+            }
+            Self::RollingUpgrade => check_history(&root()?, FROZEN_FORMATS),
+            Self::RollingUpgradeKv => check_history(&root()?, FORMAT_2_RELEASE),
+            Self::RollingUpgradeLatest | Self::RollingUpgradeDatabase => {
+                check_history(&root()?, LATEST_RELEASE)
+            }
+            _ if self.needs_hosts() => Network::new(NetworkArg::Namespaces)
+                .map(drop)
+                .context("needs network namespaces"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the external programs that it runs, each with its package in Debian.
+    const fn programs(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Alerts => &[("promtool", "prometheus"), ("prometheus", "prometheus")],
+            Self::Dashboard | Self::DashboardLarge => &[("chromedriver", "chromium-driver")],
+            Self::Containers => &[
+                ("docker", "docker.io"),
+                ("docker-compose", "docker-compose"),
+            ],
+            Self::Systemd => &[
+                ("systemd-nspawn", "systemd-container"),
+                ("nsenter", "util-linux"),
+                ("curl", "curl"),
+            ],
+            _ => &[],
+        }
+    }
+}
