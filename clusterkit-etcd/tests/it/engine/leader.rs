@@ -142,7 +142,7 @@ async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
     setup.spec.id = founder.setup.spec.id.clone();
     let spec = setup.spec.clone();
     let adopter = setup.open(&etcd).await;
-    assert_eq!(adopter.log.adopt(spec.clone()).await, Ok(None));
+    assert_eq!(adopter.log.adopt(spec).await, Ok(None));
     drop(founder);
 
     // While a lease may be live, a node only deletes suspicions.
@@ -157,7 +157,7 @@ async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
     };
     tokio::select! {
         () = rounds => assert!(waiting.state().is_live(RaftId::BOOTSTRAP)),
-        early = waiting.log.adopt(waiting.setup.spec.clone()) => panic!("{early:?}"),
+        early = waiting.adopt() => panic!("{early:?}"),
     }
     waiting.log.shutdown().await;
 
@@ -165,8 +165,7 @@ async fn a_new_node_adopts_only_a_cluster_without_a_live_member() {
         adopter.log.view().leadership.leader.is_none()
     })
     .await;
-    let member = adopter.log.adopt(spec).await.unwrap();
-    assert_eq!(member, Some(adopter.id()));
+    assert_eq!(adopter.adopt().await, adopter.id());
     assert_eq!(adopter.leads().await, adopter.state().term());
     assert_eq!(adopter.state().nodes().len(), 1);
     assert!(adopter.state().was_replaced(RaftId::BOOTSTRAP) && adopter.has("kept"));

@@ -129,6 +129,19 @@ impl Process {
         self.belong()
     }
 
+    /// Takes the cluster over, in several attempts as a node does: the last request of a process that has ended may
+    /// still delete a suspicion.
+    pub(super) async fn adopt(&self) -> RaftId {
+        within("an adoption", async {
+            loop {
+                if let Some(me) = self.log.adopt(self.setup.spec.clone()).await.unwrap() {
+                    return me;
+                }
+            }
+        })
+        .await
+    }
+
     /// Makes this process the member that has its disk.
     pub(super) fn belong(self) -> Self {
         self.log.belongs(self.id());
