@@ -323,7 +323,10 @@ impl<T: State> Store for InMemory<T> {
     }
 
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
-        Ok(codec::decode::<T>("state", &page).map(|_| true)?)
+        let decoded = codec::decode::<T>("state", &page).map(|_| true);
+        Ok(decoded.map_err(|error| {
+            format!("the snapshot is not from an InMemory store with this State: {error}")
+        })?)
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {

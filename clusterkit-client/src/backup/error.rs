@@ -44,7 +44,7 @@ pub enum BackupError {
         found: String,
     },
     /// The cluster has an unfinished restore: of another backup, or of any if a backup was to be taken.
-    #[error("the cluster is in the middle of another restore")]
+    #[error("the cluster has an unfinished restore")]
     OtherRestore,
     /// A request was refused, or failed for as long as it was retried.
     #[error(transparent)]
