@@ -20,17 +20,25 @@ use crate::store::Store;
 /// How long a repair waits until the cluster has recorded the node as unhealthy, which is an event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How soon repaired partitions leave the list of `persist::damage`.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<S: Store> Engine<S> {
     /// Reports damaged and stranded replicas as lost.
     pub(crate) async fn report_lost_replicas(self: Arc<Self>) {
-        let node = self.running();
+        let (node, mut listed) = (self.running(), self.recheck_listed_damage().await);
         loop {
-            tokio::select! {
+            let has_damage = tokio::select! {
                 biased;
-                () = self.stranded.filled() => {}
-                () = self.damaged.filled() => drop(tokio::time::timeout(EVENT_TIMEOUT, self.known_as_unhealthy()).await),
+                () = self.stranded.filled() => false,
+                () = self.damaged.filled() => true,
+                () = tokio::time::sleep(LIST_INTERVAL), if !listed.is_empty() => false,
+            };
+            self.list_damage(&mut listed).await;
+            if has_damage {
+                let _ = tokio::time::timeout(EVENT_TIMEOUT, self.known_as_unhealthy()).await;
             }
             let mut lost = self.damaged.take(usize::MAX);
             let damaged = self.store.damaged();

@@ -2,6 +2,7 @@
 
 pub(crate) mod checkpoints;
 mod compaction;
+mod damage;
 mod framing;
 pub(crate) mod index;
 pub(crate) mod record;

@@ -40,6 +40,7 @@ pub(crate) struct Disk {
     /// Notifies that the store is to reclaim space.
     pub(crate) space_needed: Notify,
     pub(crate) spools: Arc<Spools>,
+    pub(super) directory: Arc<dyn Directory>,
 }
 
 /// The changes that are not in a record yet.
@@ -139,6 +140,7 @@ impl Disk {
             compaction_due: Notify::new(),
             space_needed: Notify::new(),
             spools: Spools::new(Arc::clone(directory)),
+            directory: Arc::clone(directory),
             file: Arc::new(file),
             execution,
             batch: Mutex::default(),

@@ -24,6 +24,8 @@ enum Op {
     Put(String, Bytes),
     DeleteAll(String),
     PutAndPanic(String),
+    /// Does not read the value.
+    Delete(String),
     /// Not deterministic: for a single node.
     NameThread,
 }
@@ -50,6 +52,7 @@ impl DiskState for Blobs {
                 data.put(key, "");
                 panic!("the test asks for it");
             }
+            Op::Delete(key) => data.delete(key).to_string(),
             Op::NameThread => std::thread::current().name().unwrap().to_owned(),
         }
     }
@@ -275,6 +278,9 @@ async fn a_damaged_replica_is_never_read_and_is_fetched_again() {
             all[0].replicas.len() == 2 && all[0].differing().is_empty()
         })
         .await;
+        // Otherwise the next start would find the next damage by itself.
+        let list = machines[1].directory.path().join("replica.repairs");
+        until("the repair is recorded", async || !list.exists()).await;
     }
     tokio::join!(one.shutdown(), two.shutdown());
 }
@@ -304,6 +310,43 @@ async fn the_only_replica_keeps_its_intact_records_and_is_not_backed_up_with_dam
     until("the node is unhealthy", async || !node.cluster().is_ready()).await;
     let intact = node.read_blocking(P, Fresh::Latest, |data| data.get("intact"));
     assert_eq!(intact.await.unwrap().unwrap(), Some(vec![200]));
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_is_known_after_a_restart_until_it_is_gone() {
+    let machine = Machine::large();
+    let list = machine.directory.path().join("replica.repairs");
+    let node = start(&machine, 1, None).await;
+    node.write(P, put("damaged", 100)).await.unwrap();
+    node.shutdown().await;
+    drop(node);
+    damage_values(&machine);
+    let node = start(&machine, 1, None).await;
+    node.cluster().admin().verify().await.unwrap();
+    until("the damage is listed", async || list.exists()).await;
+    node.shutdown().await;
+    drop(node);
+
+    // It may never be ready.
+    let options = options(1, None).partitions(1).directory(machine.disk());
+    let store = OnDisk::<Blobs>::open(&options).await.unwrap();
+    let node = Replica::start(options, store).await.unwrap();
+    until("the damage is found without a read", async || {
+        let metrics = get(&node, "/metrics").await;
+        metrics.contains("replica_damaged_partitions{} 1")
+    })
+    .await;
+    until("the record is deleted", async || {
+        node.write(P, Op::Delete("damaged".into())).await.is_ok()
+    })
+    .await;
+    node.shutdown().await;
+    drop(node);
+
+    let node = start(&machine, 1, None).await;
+    until("the list is deleted", async || !list.exists()).await;
+    assert!(node.cluster().is_ready());
     node.shutdown().await;
 }
 

@@ -1,0 +1,69 @@
+//! Lists the damaged partitions in a file, so that a restart before their repair does not hide the damage.
+//!
+//! The list only says what to read again. The store decides what is damaged, so an outdated list does no harm.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use clusterkit::{PartitionId, describe};
+
+use crate::engine::Engine;
+use crate::store::{Store, StoreError};
+
+/// Has one decimal partition number on each line.
+const FILE: &str = "replica.repairs";
+
+impl<S: Store> Engine<S> {
+    /// Reads the partitions that an earlier process has listed, so that the store finds their damage. Returns them.
+    pub(crate) async fn recheck_listed_damage(self: &Arc<Self>) -> BTreeSet<PartitionId> {
+        let Some(directory) = self.disk.as_ref().map(|it| Arc::clone(&it.directory)) else {
+            return BTreeSet::new();
+        };
+        let read = self.call_store(move |_| Ok(directory.read(FILE)?)).await;
+        let content = read.unwrap_or_else(|error| {
+            tracing::warn!(error = describe(&*error), "cannot read {FILE}");
+            None
+        });
+        let text = String::from_utf8_lossy(content.as_deref().unwrap_or_default());
+        let numbers = text.lines().filter_map(|it| it.parse().ok());
+        let listed = BTreeSet::from_iter(numbers.map(PartitionId));
+        for &partition in &listed {
+            if let Err(error) = self.read_all(partition).await {
+                tracing::debug!(%partition, error = describe(&*error), "a listed partition is still unreadable");
+            }
+        }
+        listed
+    }
+
+    async fn read_all(self: &Arc<Self>, partition: PartitionId) -> Result<(), StoreError> {
+        let snapshot = self.open_snapshot(partition, (), |_| Ok(())).await?;
+        let mut rest = Some(snapshot.chunks);
+        while let Some(mut chunks) = rest {
+            let reading =
+                self.call_store(move |_| Ok((!chunks.next_chunk()?.is_last).then_some(chunks)));
+            rest = reading.await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the file, which has `listed`, name the partitions that are damaged now. After a failure, `listed` stays.
+    pub(crate) async fn list_damage(self: &Arc<Self>, listed: &mut BTreeSet<PartitionId>) {
+        let damaged = self.store.damaged();
+        let Some(disk) = self.disk.as_ref().filter(|_| damaged != *listed) else {
+            return;
+        };
+        let (directory, mut text) = (Arc::clone(&disk.directory), String::new());
+        for partition in &damaged {
+            let _ = writeln!(text, "{}", partition.value());
+        }
+        let writing = self.call_store(move |_| match text.is_empty() {
+            true => Ok(directory.remove(FILE).map(drop)?),
+            false => Ok(directory.publish(FILE, text.as_bytes())?),
+        });
+        match writing.await {
+            Ok(()) => *listed = damaged,
+            Err(error) => tracing::debug!(error = describe(&*error), "cannot write {FILE} yet"),
+        }
+    }
+}
