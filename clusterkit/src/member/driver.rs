@@ -195,12 +195,12 @@ impl<'a> Driver<'a> {
             // The election timeout of the engine begins when the grace has passed.
             log.leader_responded(true);
         }
-        if now >= self.warns_from && health.is_starved(now) {
+        if now >= self.warns_from && self.inner.is_starved() {
             self.warns_from = now + STARVED_WARN_INTERVAL;
             tracing::warn!(
                 ?grace,
-                "this node is starved of CPU: its threads are scheduled late, so its lease may lapse, \
-                 and it extends its timeouts for other nodes"
+                "this node is starved of CPU: its threads are scheduled late, so requests are slow \
+                 and its lease may lapse; it waits for other nodes longer by the grace"
             );
         }
     }
@@ -497,7 +497,8 @@ impl Inner {
 
     /// Returns whether this node has recently been scheduled much too late.
     pub(crate) fn is_starved(&self) -> bool {
-        self.member.local_health().is_starved(self.clock.now())
+        let now = self.clock.now();
+        self.member.local_health().is_starved(now) || self.run_queue.is_starved(now)
     }
 
     /// Publishes what other threads may use of the member.

@@ -26,6 +26,7 @@ use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
+use crate::rt::run_queue::RunQueue;
 use crate::rt::runtime::Runtimes;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
@@ -48,6 +49,7 @@ pub(crate) struct Inner {
     pub(crate) copies: Arc<Copies>,
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
+    pub(crate) run_queue: Arc<RunQueue>,
     /// Whether the next start of this node is ordered to recover from a lost quorum.
     pub(crate) recovery_ordered: AtomicBool,
     /// How often the systematic layout was used instead of a computed placement.
@@ -126,6 +128,7 @@ impl Inner {
             hook_counters: Arc::default(),
             copies: Arc::default(),
             health: watch::Sender::default(),
+            run_queue: Arc::default(),
             recovery_ordered: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),
             signals: SignalGate::default(),

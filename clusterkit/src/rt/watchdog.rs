@@ -50,12 +50,14 @@ pub(crate) async fn run(inner: Arc<Inner>, stop: impl FnOnce()) {
     let gone = CancellationToken::new();
     let responder = {
         let (ping, pongs, gone) = (Arc::clone(&ping), Arc::clone(&pongs), gone.clone());
+        let (run_queue, clock) = (Arc::clone(&inner.run_queue), Arc::clone(&inner.clock));
         async move {
             // Dropped with the runtime, or with the owner of the task.
             let _gone = gone.drop_guard();
             loop {
                 ping.notified().await;
                 pongs.fetch_add(1, Ordering::Relaxed);
+                run_queue.sample(clock.now());
             }
         }
     };

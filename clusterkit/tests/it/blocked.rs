@@ -1,4 +1,4 @@
-//! Tests of applications that block or end their async runtime, while the node runs on a runtime of its
+//! Tests of applications whose async runtime is blocked, starved or ends, while the node runs on a runtime of its
 //! own.
 
 use std::sync::mpsc;
@@ -152,4 +152,71 @@ fn a_node_stops_with_the_runtime_of_its_program() {
         );
         cluster.stop().await;
     });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_starved() {
+    use std::process::Command;
+
+    use clusterkit_http::client::{HttpClient, HttpRequest};
+
+    /// Puts the calling thread on the first core that it may use, perhaps with the lowest priority.
+    fn pin(is_nice: bool) {
+        let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+        let number = |field| {
+            let (_, rest) = status.split_once(field).unwrap();
+            rest.split(|it: char| !it.is_ascii_digit()).next().unwrap()
+        };
+        let (thread, core) = (number("\nPid:\t"), number("\nCpus_allowed_list:\t"));
+        let lines = [
+            ["taskset", "-pc", core, thread],
+            ["renice", "19", "-p", thread],
+        ];
+        for line in &lines[..=usize::from(is_nice)] {
+            let output = Command::new(line[0]).args(&line[1..]).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+    }
+
+    let program = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
+    let program = program.unwrap();
+    let cluster = program.block_on(Nodes::form(1, 16));
+    let ((neighbour, runs), (worker, works)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+    let is_open = |it: &mpsc::Receiver<()>| it.try_recv() == Err(mpsc::TryRecvError::Empty);
+    let busy = thread::spawn(move || {
+        pin(false);
+        while is_open(&runs) {}
+    });
+    program.spawn(async move {
+        pin(true);
+        while is_open(&works) {
+            tokio::task::yield_now().await;
+        }
+    });
+    runtime().block_on(async {
+        let (client, mut ticks) = (
+            HttpClient::default(),
+            tokio::time::interval(Duration::from_millis(100)),
+        );
+        let says_so = async {
+            loop {
+                ticks.tick().await;
+                let response =
+                    client.send(cluster.nodes[0].address(), HttpRequest::get("/metrics"));
+                if String::from_utf8_lossy(response.await.unwrap().body())
+                    .contains("clusterkit_starved 1")
+                {
+                    return;
+                }
+            }
+        };
+        tokio::time::timeout(LIMIT, says_so).await.unwrap();
+    });
+    drop((neighbour, worker));
+    busy.join().unwrap();
+    program.block_on(cluster.stop());
 }
