@@ -145,6 +145,8 @@ mod tests {
         let replace = |overlap_ms| AboutAuthority::Replace { overlap_ms };
         let about = [AboutAuthority::Held, replace(None), replace(Some(20_000))];
         check("authority", &about);
+        let secret = vec![1, 200, 3];
+        check("authority-key", &[AboutAuthority::Keep { secret }]);
         let from = Peer {
             node: id,
             disk,

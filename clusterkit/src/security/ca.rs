@@ -10,13 +10,13 @@ use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::control::{ProposeError, View};
-use clusterkit_core::id::KeyId;
+use clusterkit_core::id::{KeyId, RaftId};
 use clusterkit_core::level::AUTHORITY_CHANGES;
 use clusterkit_core::security::{Authority, Succession};
 use clusterkit_core::text::describe;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_raft::transport::{PeerAddress, PeerError, RpcKind, Transport};
-use clusterkit_tls::{AuthorityKey, KeyError};
+use clusterkit_tls::{AuthorityKey, KeyError, NodeKey};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -67,12 +67,14 @@ impl Overlap {
 }
 
 /// A request between members about the CA. A request with an empty body fetches the CA key.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum AboutAuthority {
     /// Does the node hold the key? The response is a `bool`.
     Held,
     /// Rotate the CA, with this overlap. The response is a [`Replaced`] or an error.
     Replace { overlap_ms: Option<u64> },
+    /// Store the key of a CA that is about to be proposed. The response is whether the node has.
+    Keep { secret: Vec<u8> },
 }
 
 /// The result of a rotation.
@@ -147,21 +149,33 @@ impl SecurityManager {
         let failed = |error: KeyError| NodeError::Keys {
             reason: describe(&error),
         };
-        let (view, now) = (self.raft.view(), self.clock.wall());
+        let view = self.raft.view();
         let cluster = view.state.cluster().ok_or(NodeError::NoAuthority)?;
         let key = new_key(&*self.settings.environment.entropy);
         let new = AuthorityKey::new(key.map_err(failed)?, cluster);
         let key = new.key().id();
-        let authority = Authority {
-            key,
-            certificate: Arc::from(new.certificate(now).map_err(failed)?),
-        };
         let former = match overlap {
             Overlap::None => None,
             Overlap::For(time) => {
                 let found = self.current_ca(credentials, &view).await?;
                 found.map(|former| (former, time))
             }
+        };
+        // Save the key first: the proposal may commit without this node learning of it.
+        let secret = new.key().secret();
+        let kept = credentials.add_ca_secret(&secret);
+        kept.map_err(|source| NodeError::Storage {
+            source: Box::new(source),
+        })?;
+        // This disk may be lost before another node has fetched the key. Older builds only fetch.
+        let keep = AboutAuthority::Keep {
+            secret: secret.clone(),
+        };
+        self.ask_key_holders(&view, &keep).await;
+        let now = self.clock.wall();
+        let authority = Authority {
+            key,
+            certificate: Arc::from(new.certificate(now).map_err(failed)?),
         };
         let succession = former.map(|((authority, former), time)| {
             Ok(Succession {
@@ -174,12 +188,6 @@ impl SecurityManager {
         });
         let succession = succession.transpose().map_err(failed)?;
         let former_until = succession.as_ref().map(|it| it.until);
-        // Save the key first: the proposal may commit without this node learning of it.
-        let secret = new.key().secret();
-        let kept = credentials.add_ca_secret(&secret);
-        kept.map_err(|source| NodeError::Storage {
-            source: Box::new(source),
-        })?;
         let command = Command::ReplaceAuthority {
             authority,
             succession,
@@ -246,17 +254,25 @@ impl SecurityManager {
     pub(crate) async fn handle_ca_request(
         &self,
         credentials: &Credentials,
+        from: RaftId,
         body: &Bytes,
     ) -> Result<Bytes, PeerError> {
-        let kind = RpcKind::Authority;
+        let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let overlap = match decode(kind, body)? {
             AboutAuthority::Held => return Ok(encode(kind, &credentials.authority().is_some())),
+            AboutAuthority::Keep { secret } => {
+                let is_kept = self.should_hold_ca_key(from)
+                    && self.should_hold_ca_key(me)
+                    && NodeKey::read(&secret).is_ok()
+                    && credentials.add_ca_secret(&secret).is_ok();
+                return Ok(encode(kind, &is_kept));
+            }
             AboutAuthority::Replace { overlap_ms: None } => Overlap::None,
             AboutAuthority::Replace {
                 overlap_ms: Some(time),
             } => Overlap::For(Duration::from_millis(time)),
         };
-        if !self.should_hold_ca_key(self.raft.control().raft_id()) {
+        if !self.should_hold_ca_key(me) {
             return Err(unavailable(
                 "this node is neither a voter nor a standby, so it cannot rotate the CA",
             ));
@@ -290,23 +306,33 @@ impl SecurityManager {
         dropped.map(|_| ()).map_err(|error| describe(&error))
     }
 
-    /// Polls every voter and standby for whether it holds the CA key.
-    async fn poll_key_holders(&self, credentials: &Credentials, view: &View) -> KeyHolders {
+    /// Sends `request` to every other voter and standby. Returns their names, with the response if there was one.
+    async fn ask_key_holders(
+        &self,
+        view: &View,
+        request: &AboutAuthority,
+    ) -> Vec<(String, Option<bool>)> {
         let (me, kind) = (self.raft.control().raft_id(), RpcKind::Authority);
         let others = view.state.nodes();
         let others = others.filter(|it| it.raft_id != me && self.should_hold_ca_key(it.raft_id));
         let sent = others.map(async |node| {
             let to = PeerAddress::member(node.raft_id, node.peer_address());
-            let request = encode(kind, &AboutAuthority::Held);
+            let request = encode(kind, request);
             let sent =
                 tokio::time::timeout(REQUEST_TIMEOUT, self.transport.send(&to, kind, request));
             let response = sent.await.ok().and_then(Result::ok);
             let response = response.and_then(|it| decode::<bool>(kind, &it).ok());
             (node.id.to_string(), response)
         });
+        join_all(sent).await
+    }
+
+    /// Polls every voter and standby for whether it holds the CA key.
+    async fn poll_key_holders(&self, credentials: &Credentials, view: &View) -> KeyHolders {
+        let others = self.ask_key_holders(view, &AboutAuthority::Held).await;
         let mut holders = KeyHolders::default();
         let own = (String::new(), Some(credentials.authority().is_some()));
-        for (node, response) in join_all(sent).await.into_iter().chain([own]) {
+        for (node, response) in others.into_iter().chain([own]) {
             match response {
                 Some(true) => holders.having += 1,
                 Some(false) => holders.lacking += 1,

@@ -272,7 +272,7 @@ impl SecurityManager {
             return Err(refused("only members may send requests about the CA"));
         };
         if !body.is_empty() {
-            return self.handle_ca_request(credentials, body).await;
+            return self.handle_ca_request(credentials, member, body).await;
         }
         if !self.should_hold_ca_key(member) {
             let reason = "only voters and standbys may hold the CA key";

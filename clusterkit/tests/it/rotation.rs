@@ -191,3 +191,34 @@ async fn nodes_renew_their_certificates_without_a_majority() {
     cluster.settled().await;
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_key_outlives_the_node_that_has_just_made_it() {
+    let joining = Token::generate(Grant::Join).unwrap().to_string();
+    let change = move |options: Options| options.token(joining.clone()).partitions(8);
+    let cluster = steady_cluster(3, change).await;
+    let read = Grant::Use(Permission::Read);
+    let token = cluster.node(1).admin().create_token(read, "test").await;
+    let token = token.unwrap();
+    let leads = |number: &usize| cluster.node(*number).metrics().log.state == "Leader";
+    let leader = (1..=3).find(leads).unwrap();
+
+    let admin = cluster.node(leader).admin();
+    admin.rotate_authority(Overlap::DAYS_30).await.unwrap();
+    cluster.partition_network(&[leader]);
+
+    let other = cluster.node(leader % 3 + 1);
+    let knows_rotation = async {
+        while other.read_barrier().await.is_err() {
+            work_for(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(LIMIT, knows_rotation).await.unwrap();
+    assert_eq!(
+        metric(other, &token, "clusterkit_authority_copies").await,
+        1
+    );
+    cluster.heal_network();
+    cluster.settled().await;
+    cluster.shutdown().await;
+}
