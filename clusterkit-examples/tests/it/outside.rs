@@ -9,7 +9,7 @@ use std::process::Command;
 const OURS: [(&str, &str); 3] = [
     ("clusterkit", r#""clap", "testing", "tower""#),
     ("clusterkit-client", ""),
-    ("clusterkit-replica", r#""axum", "testing""#),
+    ("clusterkit-replica", r#""axum", "redb", "testing""#),
 ];
 
 const OTHERS: &str = r#"
