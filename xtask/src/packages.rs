@@ -54,11 +54,12 @@ fn test_new_service(directory: &Path) -> anyhow::Result<()> {
     run_command(test.arg("--manifest-path").arg(service.join("Cargo.toml")))
 }
 
-/// Packages the workspace and unpacks it in `directory`. Returns the path of a Cargo configuration that puts these packages
+/// Packages the published crates and unpacks them in `directory`. Returns the path of a Cargo configuration that puts these packages
 /// in the place of those on crates.io.
 fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
     // This also builds each package, with its binaries, from its archive.
-    let package = "package --workspace --allow-dirty --locked --quiet --target-dir target/packages";
+    let package = "package --workspace --exclude compat --exclude xtask \
+                   --allow-dirty --locked --quiet --target-dir target/packages";
     run_cargo(&Vec::from_iter(package.split(' ')), &[])?;
     fs::create_dir_all(directory)?;
     let mut patches = String::from("[patch.crates-io]\n");
