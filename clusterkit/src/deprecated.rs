@@ -92,7 +92,7 @@ impl ClusterKit {
         note = "use `own_health` on that node, or `unhealthy_nodes` of `GET /health/detailed`"
     )]
     pub fn veto(&self, node: &NodeId) -> Option<UnhealthyReport> {
-        let view = self.inner().view();
+        let view = self.inner.view();
         let node = view.state.node_by_id(node.as_str())?;
         view.state.unhealthy_report(node.raft_id).cloned()
     }

@@ -35,6 +35,8 @@
 mod admin;
 mod config;
 mod deprecated;
+mod discovery;
+mod driver;
 mod error;
 mod hooks;
 mod lifecycle;
@@ -102,10 +104,12 @@ pub use clusterkit_http::transport;
 pub use clusterkit_raft::{Execution, disk, engine, storage};
 pub use clusterkit_tls::{Token, TokenError};
 pub use config::environment::{Entropy, Environment};
+pub use config::handlers::Answerer;
 #[cfg(feature = "clap")]
 pub use config::options::NodeArgs;
 pub use config::options::{Options, Settings};
 pub use config::profile::{Profile, STOP_LIMIT};
+pub use config::program_store::{ProgramStore, Volatile};
 #[allow(deprecated, reason = "released names stay")]
 pub use deprecated::{Intended, Verdict, Veto};
 pub use error::{GuardError, JoinError, NodeError, StartError};
@@ -115,11 +119,9 @@ pub use hooks::{
 };
 pub use lifecycle::shutdown::StopCause;
 pub use node::{ClusterInfo, ClusterKit, Located, NodeMetrics};
-pub use ownership::program_store::{ProgramStore, Volatile};
 pub use ownership::work::Owned;
 pub use rt::clock::{Clock, SystemClock};
 pub use security::ca::Overlap;
-pub use service::handlers::Answerer;
 pub use service::messaging::AskError;
 #[cfg(feature = "tower")]
 pub use service::tower::{ByOwner, OwnedKey, OwnerLayer};

@@ -341,10 +341,10 @@ impl TestCluster {
     /// Waits until Raft has all its voters. Before that, it may not survive the loss of a node.
     async fn all_vote(&self) {
         let is_complete = |node: &ClusterKit| {
-            let most = node.inner().settings.max_voters as usize;
+            let most = node.inner.settings.max_voters as usize;
             let wanted = self.nodes.len().min(most);
             // Their number is odd.
-            node.inner().settings.engine.is_some()
+            node.inner.settings.engine.is_some()
                 || node.metrics().log.voters.len() >= wanted - (wanted + 1) % 2
         };
         let check = || match self.running().find(|node| !is_complete(node)) {

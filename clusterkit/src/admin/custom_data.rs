@@ -11,7 +11,7 @@ use clusterkit_core::control::ProposeError;
 use clusterkit_core::id::LogIndex;
 
 use crate::error::NodeError;
-use crate::member::inner::Inner;
+use crate::member::raft::RaftHandle;
 use crate::node::ClusterKit;
 
 /// A value of custom data.
@@ -72,7 +72,7 @@ pub enum Cas {
     Mismatch(Option<LogIndex>),
 }
 
-impl Inner {
+impl RaftHandle {
     /// Writes `value` under `key` if `expected` holds. `None` deletes the key.
     pub(crate) async fn write_data(
         &self,
@@ -82,7 +82,7 @@ impl Inner {
         operator: Option<&str>,
     ) -> Result<Applied, ProposeError> {
         let command = Command::write_data(key, value, expected);
-        self.raft.propose_for(operator, command).await
+        self.propose_for(operator, command).await
     }
 }
 
@@ -101,7 +101,7 @@ impl ClusterKit {
         value: impl Into<Arc<[u8]>>,
     ) -> Result<LogIndex, NodeError> {
         let (key, value) = (key.into(), Some(value.into()));
-        let written = self.inner().write_data(key, value, Expected::Any, None);
+        let written = self.inner.raft.write_data(key, value, Expected::Any, None);
         Ok(written.await?.index)
     }
 
@@ -121,7 +121,7 @@ impl ClusterKit {
     ) -> Result<Cas, NodeError> {
         let expected = expected.map_or(Expected::Absent, Expected::Version);
         let (key, value) = (key.into(), Some(value.into()));
-        match self.inner().write_data(key, value, expected, None).await {
+        match self.inner.raft.write_data(key, value, expected, None).await {
             Ok(applied) => Ok(Cas::Written(applied.index)),
             Err(ProposeError::Rejected(Rejected::DataMismatch { version, .. })) => {
                 Ok(Cas::Mismatch(version))
@@ -139,7 +139,8 @@ impl ClusterKit {
     /// Dropping the future leaves the outcome unknown.
     pub async fn delete_data(&self, key: impl Into<String>) -> Result<(), NodeError> {
         let deleted = self
-            .inner()
+            .inner
+            .raft
             .write_data(key.into(), None, Expected::Any, None);
         Ok(deleted.await.map(drop)?)
     }
@@ -148,7 +149,7 @@ impl ClusterKit {
     /// before the call, wait for [`read_barrier`](Self::read_barrier) first.
     #[must_use]
     pub fn get_data(&self, key: &str) -> Option<DataValue> {
-        let view = self.inner().view();
+        let view = self.inner.view();
         let entry = view.state.data(key)?;
         Some(DataValue {
             value: Arc::clone(&entry.value),
@@ -179,7 +180,7 @@ impl ClusterKit {
     /// Returns the keys that begin with `prefix` and their versions, in key order.
     #[must_use]
     pub fn list_data(&self, prefix: &str) -> Vec<(String, LogIndex)> {
-        let view = self.inner().view();
+        let view = self.inner.view();
         let entries = view.state.data_with_prefix(prefix);
         entries
             .map(|(key, entry)| (key.to_owned(), entry.version))

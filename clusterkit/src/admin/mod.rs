@@ -74,7 +74,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn drain(self, node: &NodeId) -> Result<(), NodeError> {
-        let drained = self.node.inner().drain(node, true, false, self.operator);
+        let drained = self.node.inner.drain(node, true, false, self.operator);
         drained.await.map(|_| ())
     }
 
@@ -87,7 +87,7 @@ impl Admin<'_> {
     /// Dropping the future leaves the outcome unknown.
     pub async fn undrain(self, node: &NodeId) -> Result<(), NodeError> {
         self.node
-            .inner()
+            .inner
             .drain(node, false, false, self.operator)
             .await
             .map(|_| ())
@@ -102,7 +102,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn remove(self, node: &NodeId, force: bool) -> Result<(), NodeError> {
-        let removed = self.node.inner().remove(node, force, self.operator);
+        let removed = self.node.inner.remove(node, force, self.operator);
         removed.await.map(|_| ())
     }
 
@@ -115,7 +115,7 @@ impl Admin<'_> {
     /// Dropping the future changes nothing.
     pub async fn preview_rebalance(self) -> Result<RebalanceReport, NodeError> {
         self.node
-            .inner()
+            .inner
             .rebalance(true, self.operator)
             .await
             .map(|done| done.report)
@@ -130,7 +130,7 @@ impl Admin<'_> {
     /// Dropping the future leaves the outcome unknown.
     pub async fn rebalance(self) -> Result<RebalanceReport, NodeError> {
         self.node
-            .inner()
+            .inner
             .rebalance(false, self.operator)
             .await
             .map(|done| done.report)
@@ -145,7 +145,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn apply_rebalance(self, id: PreviewId) -> Result<RebalanceReport, NodeError> {
-        let done = self.node.inner().apply_rebalance(id, self.operator).await?;
+        let done = self.node.inner.apply_rebalance(id, self.operator).await?;
         Ok(done.report)
     }
 
@@ -157,7 +157,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn preview(self, adjustment: &Adjustment) -> Result<RebalanceReport, NodeError> {
-        let done = self.node.inner().preview(adjustment).await?;
+        let done = self.node.inner.preview(adjustment).await?;
         Ok(done.report)
     }
 
@@ -175,7 +175,7 @@ impl Admin<'_> {
             weight: Some(weight),
             zone: None,
         };
-        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -193,7 +193,7 @@ impl Admin<'_> {
             weight: None,
             zone: Some(Arc::from(zone)),
         };
-        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -222,7 +222,7 @@ impl Admin<'_> {
     /// Dropping the future leaves the outcome unknown.
     pub async fn configure(self, change: ConfigChange) -> Result<(), NodeError> {
         let adjustment = Adjustment::Config(change);
-        let adjusted = self.node.inner().adjust(&adjustment, self.operator);
+        let adjusted = self.node.inner.adjust(&adjustment, self.operator);
         adjusted.await.map(|_| ())
     }
 
@@ -237,7 +237,7 @@ impl Admin<'_> {
     pub async fn create_token(self, grant: Grant, name: &str) -> Result<Token, NodeError> {
         let made = self
             .node
-            .inner()
+            .inner
             .security
             .create_token(grant, name, None, None, self.operator);
         made.await
@@ -251,7 +251,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future leaves the outcome unknown.
     pub async fn revoke_token(self, name: &str) -> Result<(), NodeError> {
-        let revoked = self.node.inner().security.revoke_token(name, self.operator);
+        let revoked = self.node.inner.security.revoke_token(name, self.operator);
         revoked.await.map(|_| ())
     }
 
@@ -270,7 +270,7 @@ impl Admin<'_> {
     /// Dropping the future leaves the outcome unknown.
     #[doc(alias = "rotate_ca")]
     pub async fn rotate_authority(self, overlap: Overlap) -> Result<Option<UnixMillis>, NodeError> {
-        self.node.inner().security.rotate_authority(overlap).await
+        self.node.inner.security.rotate_authority(overlap).await
     }
 
     /// Returns whether `nodes` may be stopped together. If not, the result says what would be lost: the last live
@@ -303,7 +303,7 @@ impl Admin<'_> {
     /// # }
     /// ```
     pub async fn may_stop(self, nodes: &[NodeId]) -> Result<MayStop, NodeError> {
-        self.node.inner().may_stop(nodes).await
+        self.node.inner.may_stop(nodes).await
     }
 
     /// Explains why `partition` is where it is. With `node`, explains why the partition is, or is
@@ -322,7 +322,7 @@ impl Admin<'_> {
         partition: PartitionId,
         node: Option<&NodeId>,
     ) -> Result<Explained, NodeError> {
-        self.node.inner().explain(Some(partition), node).await
+        self.node.inner.explain(Some(partition), node).await
     }
 
     /// Explains why `node` holds the partitions that it holds, or holds none.
@@ -333,7 +333,7 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn explain_node(self, node: &NodeId) -> Result<Explained, NodeError> {
-        self.node.inner().explain(None, Some(node)).await
+        self.node.inner.explain(None, Some(node)).await
     }
 
     /// Returns the last plans in the Raft log that changed something, newest first, as far as this node
@@ -345,6 +345,6 @@ impl Admin<'_> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn plans(self) -> Result<Vec<PlanRecord>, NodeError> {
-        self.node.inner().plans().await
+        self.node.inner.plans().await
     }
 }

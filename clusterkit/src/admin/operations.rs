@@ -12,15 +12,15 @@ use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::command::Applied;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::health::{Health, HealthReport, UnhealthyReport};
-use clusterkit_core::id::{LogIndex, NodeId};
+use clusterkit_core::id::NodeId;
 use clusterkit_core::intent::{DeclaredIntent, Intent};
 use clusterkit_core::operation::{Operation, operations};
 use clusterkit_core::pause::{Pause, Work};
 
 use crate::admin::Admin;
 use crate::error::NodeError;
-use crate::member::inner::Inner;
 use crate::node::ClusterKit;
+use crate::node::inner::Inner;
 
 /// How much longer than its deadline a handover may take, because the leader may change.
 const LEADER_CHANGE: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ impl Admin<'_> {
     /// mode, and lists it as a blocker.
     #[must_use]
     pub fn operations(self) -> Vec<Operation> {
-        self.node.inner().operations()
+        self.node.inner.operations()
     }
 
     /// Cancels the operation that has the id `id` in [`Self::operations`]: see
@@ -49,7 +49,7 @@ impl Admin<'_> {
         let operations = self.operations();
         let found = operations.iter().find(|operation| operation.id == id);
         let found = found.ok_or_else(unknown)?;
-        let applied = self.node.inner().cancel(found, self.operator).await?;
+        let applied = self.node.inner.cancel(found, self.operator).await?;
         if !applied.refused.is_empty() {
             return Err(unknown());
         }
@@ -138,7 +138,7 @@ impl Admin<'_> {
     /// Returns the intent for `node`, as far as this node knows, or `None`.
     #[must_use]
     pub fn intent(self, node: &NodeId) -> Option<DeclaredIntent> {
-        let view = self.node.inner().view();
+        let view = self.node.inner.view();
         let node = view.state.node_by_id(node.as_str())?;
         view.state.intent(node.raft_id)
     }
@@ -161,7 +161,7 @@ impl Admin<'_> {
 
     /// Waits until the work of `node` has ended and other nodes have taken over.
     async fn handed_over(self, node: &NodeId) -> Result<(), NodeError> {
-        let inner = self.node.inner();
+        let inner = &self.node.inner;
         let mut view = inner.view();
         let deadline = view.state.config().handover_deadline_ms;
         let limit = Duration::from_millis(deadline) + LEADER_CHANGE;
@@ -236,21 +236,21 @@ impl Admin<'_> {
     /// Returns the pauses in force, as far as this node knows.
     #[must_use]
     pub fn paused(self) -> Vec<Pause> {
-        self.node.inner().view().state.pauses().to_vec()
+        self.node.inner.view().state.pauses().to_vec()
     }
 
     /// Returns the unhealthy status that `node` reported about itself, as the cluster knows it.
     /// `None` when the node is healthy or not a member.
     #[must_use]
     pub fn unhealthy_report(self, node: &NodeId) -> Option<UnhealthyReport> {
-        let view = self.node.inner().view();
+        let view = self.node.inner.view();
         let node = view.state.node_by_id(node.as_str())?;
         view.state.unhealthy_report(node.raft_id).cloned()
     }
 
     /// Carries out `adjustment`, and waits until this node has applied it.
     async fn switch(self, adjustment: &Adjustment) -> Result<(), NodeError> {
-        let applied = self.node.inner().adjust(adjustment, self.operator).await?;
+        let applied = self.node.inner.adjust(adjustment, self.operator).await?;
         self.node.wait_applied(applied.index).await;
         Ok(())
     }
@@ -288,10 +288,10 @@ impl ClusterKit {
     /// ```
     pub fn set_health(&self, health: Health, reason: &str) -> Result<(), ConfigError> {
         let report = HealthReport::new(health, reason)?;
-        self.inner().health.send_if_modified(|known| {
+        self.inner.health.send_if_modified(|known| {
             let changed = known.reported != report;
             let is_down = report.health == Health::Down;
-            self.inner()
+            self.inner
                 .ownership
                 .is_down
                 .store(is_down, Ordering::SeqCst);
@@ -304,16 +304,7 @@ impl ClusterKit {
     /// Returns the health that the application reported last.
     #[must_use]
     pub fn own_health(&self) -> HealthReport {
-        self.inner().health.borrow().reported.clone()
-    }
-
-    /// Waits until this node has applied the Raft log up to `index`.
-    pub(crate) async fn wait_applied(&self, index: LogIndex) {
-        let control = self.inner().raft.control();
-        let mut view = self.inner().view();
-        while view.applied < index {
-            view = control.changed(view.version).await;
-        }
+        self.inner.health.borrow().reported.clone()
     }
 }
 

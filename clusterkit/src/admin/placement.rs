@@ -25,7 +25,7 @@ use clusterkit_raft::{Execution, order_recovery, withdraw_recovery};
 
 use crate::error::NodeError;
 use crate::member::control::Control;
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 
 /// The result of a rebalance, or of a preview.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,6 +121,40 @@ impl Inner {
         found.ok_or_else(|| NodeError::UnknownNode {
             node: node.to_string(),
         })
+    }
+
+    /// Runs the placement strategy on a thread of its own.
+    pub(crate) async fn compute(
+        &self,
+        request: PlanRequest,
+    ) -> Result<(PlanRequest, Placement), NodeError> {
+        let strategy = Arc::clone(&self.settings.strategy);
+        let computed = self.settings.environment.execution.run(move || {
+            let placement = request.compute(&*strategy);
+            (request, placement)
+        });
+        let (request, placement) = match computed.await {
+            Ok((request, Ok(placement))) => (request, placement),
+            Ok((_, Err(error))) => {
+                return Err(NodeError::Placement {
+                    reason: error.to_string(),
+                });
+            }
+            Err(panicked) => return Err(NodeError::Placement { reason: panicked }),
+        };
+        let (placement, refuted) = placement;
+        if let Some(error) = refuted {
+            tracing::error!(
+                %error,
+                "the certificate of a placement is wrong: using the systematic layout"
+            );
+        } else if placement.flags.fallback {
+            tracing::error!("the placement search gave up: using the systematic layout");
+        }
+        if placement.flags.fallback {
+            self.fallbacks.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok((request, placement))
     }
 
     /// Computes a placement for `state`. Returns the request and the record of the plan.

@@ -1,6 +1,8 @@
-//! What a node is started with: options, timing profiles, its address and its environment.
+//! What a node is started with: options, timing profiles, its environment, and the application's store and handlers.
 
 pub(crate) mod address;
 pub(crate) mod environment;
+pub(crate) mod handlers;
 pub(crate) mod options;
 pub(crate) mod profile;
+pub(crate) mod program_store;

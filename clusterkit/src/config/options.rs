@@ -20,10 +20,10 @@ use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 
 use crate::config::environment::Environment;
+use crate::config::handlers::{Answerer, Answerers, Program};
 use crate::config::profile::{Profile, STOP_LIMIT};
+use crate::config::program_store::ProgramStore;
 use crate::hooks::{HookSettings, Hooks, Subscriber};
-use crate::ownership::program_store::ProgramStore;
-use crate::service::handlers::{Answerer, Answerers, Program};
 
 mod control;
 mod etcd;
@@ -34,7 +34,7 @@ mod protection;
 mod settings;
 #[cfg(test)]
 mod tests;
-mod validate;
+pub(crate) mod validate;
 mod variables;
 
 #[cfg(feature = "clap")]

@@ -8,8 +8,8 @@ use clusterkit_core::hooks::Figures;
 use tokio::runtime::Handle;
 
 use super::copying::Copies;
-use crate::ownership::guards::Guards;
 use crate::rt::clock::Clock;
+use crate::rt::guards::Guards;
 use crate::telemetry::metrics::Measured;
 
 /// The limits of running hooks.

@@ -1,4 +1,4 @@
-//! The handle of the task that runs hooks, which `feed.rs` holds.
+//! The handle of the task that runs hooks, which `driver/hooks.rs` holds.
 //!
 //! The task itself is in `dispatch`, one call of a hook in `call`.
 

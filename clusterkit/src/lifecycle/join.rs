@@ -14,7 +14,7 @@ use clusterkit_core::state::ClusterState;
 use clusterkit_raft::transport::PeerAddress;
 
 use crate::error::{JoinError, StartError};
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 
 /// Returns the settings that the cluster of this node must have.
 pub(crate) fn wanted(inner: &Inner) -> Wanted {

@@ -21,8 +21,8 @@ use futures_util::future::join_all;
 use crate::config::profile::{CLOSING, grace};
 use crate::error::NodeError;
 use crate::lifecycle::identity;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
+use crate::node::inner::Inner;
 use crate::node::{ClusterKit, Running};
 use crate::rt::tasks::Ended;
 
@@ -83,8 +83,8 @@ impl ClusterKit {
         let node = self.clone();
         // Before anything else: a signal may arrive at once.
         let mut signals = {
-            let _node = self.inner().runtimes.node.enter();
-            self.inner().signals.listen()?
+            let _node = self.inner.runtimes.node.enter();
+            self.inner.signals.listen()?
         };
         let running = async move {
             let cause = tokio::select! {
@@ -106,8 +106,8 @@ impl ClusterKit {
             }
         };
         // On the runtime of the node, this works even while the application blocks its own runtime.
-        let cause = self.inner().runtimes.run(running).await;
-        match self.inner().local.fatal.get() {
+        let cause = self.inner.runtimes.run(running).await;
+        match self.inner.local.fatal.get() {
             Some(error) => Err(std::io::Error::other(error.clone())),
             None => Ok(cause),
         }

@@ -1,4 +1,4 @@
-//! [`MemberHandle`]: how other tasks reach core's `Member`, which the task in `driver.rs` owns.
+//! [`MemberHandle`]: how other tasks reach core's `Member`, which the task in `driver/mod.rs` owns.
 
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 

@@ -1,13 +1,11 @@
-//! The running member: the driver of core's `Member`, its shared state, and its RPCs with peers.
+//! This node as a member: its identity and health, and the handles on core's `Member`, the control plane and its peers.
 
 pub(crate) mod codec;
 pub(crate) mod control;
-pub(crate) mod deaths;
-pub(crate) mod driver;
 pub(crate) mod handle;
-pub(crate) mod inner;
+pub(crate) mod health;
 pub(crate) mod local;
 pub(crate) mod peer_addresses;
-pub(crate) mod peer_handler;
 pub(crate) mod raft;
+pub(crate) mod store_label;
 pub(crate) mod takeover;

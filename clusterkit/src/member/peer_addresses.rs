@@ -7,7 +7,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit_core::config::ConfigError;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_core::member::Addresses;
 use clusterkit_core::member::joining::Peer;
@@ -35,24 +34,8 @@ enum Sender {
     Custom(FramedTransport),
 }
 
-/// Checks that this build has `transport`, and that it can protect the traffic of a secured node.
-pub(crate) fn check(transport: &PeerTransport, is_secured: bool) -> Result<(), ConfigError> {
-    let (given, limit) = match transport {
-        PeerTransport::Grpc if !cfg!(feature = "grpc") => {
-            ("grpc", "http in a build without the feature `grpc`")
-        }
-        PeerTransport::Custom(_) if is_secured => (
-            "custom",
-            "http or grpc on a secured node, because a custom transport does not authenticate members: implement \
-             `net::Network` to carry the cluster's TLS",
-        ),
-        _ => return Ok(()),
-    };
-    Err(ConfigError::new("peer_transport", given, limit))
-}
-
 impl Routes {
-    /// `transport` must have passed [`check`].
+    /// `transport` must have passed `check_peer_transport`.
     pub(crate) fn new(transport: &PeerTransport, network: &Arc<dyn Network>) -> Self {
         let limits = ClientLimits::default();
         let sender = match transport {

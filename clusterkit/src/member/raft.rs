@@ -7,8 +7,8 @@ use clusterkit_core::control::{ProposeError, View};
 use tracing::Instrument as _;
 
 use crate::member::control::Control;
+use crate::member::store_label::is_volatile;
 use crate::member::takeover;
-use crate::ownership::store_label::is_volatile;
 use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
 

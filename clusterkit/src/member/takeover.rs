@@ -10,7 +10,7 @@ use clusterkit_core::node::Node;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
 
-use crate::ownership::store_label::is_volatile;
+use crate::member::store_label::is_volatile;
 
 /// How many nodes a message names.
 const NAMED_MAX: usize = 5;

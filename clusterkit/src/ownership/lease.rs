@@ -22,8 +22,8 @@ use crate::config::options::Settings;
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::raft::RaftHandle;
-use crate::ownership::guards::Guards;
 use crate::rt::clock::Clock;
+use crate::rt::guards::Guards;
 use crate::rt::runtime::Runtimes;
 
 /// The key under which the data directory keeps the farewell of the last process that left one.
@@ -36,7 +36,7 @@ pub(crate) struct OwnershipManager {
     pub(crate) is_down: AtomicBool,
     /// Whether the lease was ended. The member may not know: its driver stops when the control plane fails.
     has_ended: AtomicBool,
-    settings: Arc<Settings>,
+    pub(crate) settings: Arc<Settings>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) runtimes: Runtimes,
     pub(super) local: Arc<LocalNode>,

@@ -1,7 +1,8 @@
-//! Threads, tasks and clocks: everything that a node needs from its async runtime.
+//! Threads, tasks, clocks and signals, and the count of the work that is running.
 
 pub(crate) mod clock;
+pub(crate) mod guards;
 pub(crate) mod run_queue;
 pub(crate) mod runtime;
+pub(crate) mod signals;
 pub(crate) mod tasks;
-pub(crate) mod watchdog;

@@ -1,7 +1,7 @@
 //! [`RunQueue`]: how long the application's threads wait for a core, as Linux counts it.
 //!
 //! A scheduler prefers threads that mostly sleep. So the node's timers, which core's `LocalHealth` watches, can be on
-//! time while the threads that serve requests hardly run. `watchdog.rs` takes the samples.
+//! time while the threads that serve requests hardly run. `driver/watchdog.rs` takes the samples.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,7 +55,7 @@ pub(crate) struct RunQueue {
 
 impl RunQueue {
     /// Samples the calling thread, if that is due. Does nothing on other systems than Linux.
-    pub(super) fn sample(&self, now: Instant) {
+    pub(crate) fn sample(&self, now: Instant) {
         let thread = std::thread::current().id();
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = last.get(&thread).copied();

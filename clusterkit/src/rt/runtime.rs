@@ -2,7 +2,7 @@
 //!
 //! Everything that keeps a node a member runs on two threads of its own. So an application that blocks
 //! its runtime for seconds loses neither its membership nor its leases. Hooks and guarded writes
-//! run on the application's runtime, which `watchdog.rs` monitors.
+//! run on the application's runtime, which `driver/watchdog.rs` monitors.
 
 use std::cell::RefCell;
 use std::fmt;

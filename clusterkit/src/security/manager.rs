@@ -27,7 +27,7 @@ pub(crate) struct SecurityManager {
     pub(crate) credentials: Option<Arc<Credentials>>,
     pub(super) settings: Arc<Settings>,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) raft: Arc<RaftHandle>,
+    pub(crate) raft: Arc<RaftHandle>,
     pub(super) transport: Arc<Routes>,
     /// Cancelled when the background loops must end.
     pub(super) stop: CancellationToken,

@@ -40,10 +40,10 @@ use crate::admin::placement::{Explained, Rebalance};
 use crate::config::address::HostPort;
 use crate::error::NodeError;
 use crate::member::control::Control;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
-use crate::member::peer_handler::Peers;
+use crate::node::inner::Inner;
 use crate::security::ca::Overlap;
+use crate::service::peer_handler::Peers;
 
 const RESTORING: &str = "a restore is unfinished: replicated partitions serve no requests";
 
@@ -461,6 +461,7 @@ impl Backend for NodeBackend {
     ) -> Result<Applied, Problem> {
         Ok(self
             .inner
+            .raft
             .write_data(key, value, expected, operator)
             .await?)
     }

@@ -29,7 +29,7 @@ impl Admin<'_> {
     /// ```
     #[doc(alias("backup", "restore"))]
     pub fn backups(self) -> BackupClient {
-        let network = Arc::clone(&self.node.inner().settings.environment.network);
+        let network = Arc::clone(&self.node.inner.settings.environment.network);
         let http = HttpClient::over(network, ClientLimits::default());
         let client = BackupClient::new([self.node.address()]).http(http);
         match self.operator {

@@ -1,7 +1,7 @@
 //! Request/response messaging between the application's instances, over the connections of the cluster.
 //!
 //! The application needs no port and no connections of its own, and only members can send. The receiving side is in
-//! `member/peer_handler.rs`.
+//! `service/peer_handler.rs`.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl ClusterKit {
         message: Bytes,
         limit: Duration,
     ) -> Result<Bytes, AskError> {
-        let inner = self.inner();
+        let inner = &self.inner;
         let me = inner
             .local
             .raft_id()

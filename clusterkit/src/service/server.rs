@@ -9,7 +9,7 @@ use clusterkit_http::server::{
 };
 use clusterkit_raft::Execution;
 
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 use crate::service::backend::NodeBackend;
 
 /// Starts to serve the endpoints of the node.

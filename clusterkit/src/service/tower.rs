@@ -165,8 +165,8 @@ impl OwnerLayer {
         node: &ClusterKit,
         key: impl Fn(&Parts) -> Option<Vec<u8>> + Send + Sync + 'static,
     ) -> Self {
-        let network = Arc::clone(&node.inner().settings.environment.network);
-        let streams = Streams::of(node.inner());
+        let network = Arc::clone(&node.inner.settings.environment.network);
+        let streams = Streams::of(&node.inner.ownership);
         Self {
             node: node.clone(),
             key: Arc::new(key),
@@ -186,7 +186,7 @@ impl OwnerLayer {
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
         (self.service, self.keeps_prefix) = (Some(Arc::from(name)), true);
-        let network = Arc::clone(&self.node.inner().settings.open_network);
+        let network = Arc::clone(&self.node.inner.settings.open_network);
         self.proxy = Proxy::new(network, self.streams.slots.clone());
         self
     }
@@ -248,7 +248,7 @@ impl OwnerLayer {
     async fn rerouted(&self, partition: PartitionId, process: Option<(RaftId, Incarnation)>) {
         // Most responses come sooner, and then cost no subscription to the topology.
         sleep(RETRY_PAUSE).await;
-        let inner = self.node.inner();
+        let inner = &self.node.inner;
         let (begun, wait) = (self.node.now(), inner.settings.timing.leases.wait());
         loop {
             let view = inner.view();
@@ -275,7 +275,7 @@ impl OwnerLayer {
         let stopped = async {
             // Most responses end sooner.
             sleep(RETRY_PAUSE).await;
-            self.node.inner().local.stop.cancelled().await;
+            self.node.inner.local.stop.cancelled().await;
         };
         let reason = tokio::select! {
             () = self.rerouted(partition, process) => "the owner of the key has changed",
@@ -373,7 +373,7 @@ impl OwnerLayer {
         if id == self.node.node_id().as_str() {
             return None;
         }
-        let scheme = match (&self.service, &self.node.inner().security.credentials) {
+        let scheme = match (&self.service, &self.node.inner.security.credentials) {
             // The client keeps the scheme with which it has reached this service.
             (Some(_), _) => "",
             (None, Some(_)) => "https:",
@@ -515,9 +515,9 @@ where
         }
         async move {
             let (mut head, body) = request.into_parts();
-            let (node, arrived_at) = (layer.node.inner(), layer.node.now());
+            let (node, arrived_at) = (&layer.node.inner, layer.node.now());
             // Nodes do not authenticate to the port of a service.
-            if layer.service.is_none() && !origin::is_from_member(node, &head) {
+            if layer.service.is_none() && !origin::is_from_member(&node.security, &head) {
                 head.headers.remove(FORWARDED);
             }
             let is_forwarded = head.headers.contains_key(FORWARDED);
@@ -565,7 +565,7 @@ where
                     tokio::select! {
                         biased;
                         response = handling => response,
-                        () = Box::pin(key::superseded(node, token)) => return None,
+                        () = Box::pin(key::superseded(&node.ownership, token)) => return None,
                     }
                 };
                 Some(response.map(|response| {
@@ -591,7 +591,7 @@ where
                     let Some((token, _running)) = stream else {
                         return Ok(response.map(Either::Left));
                     };
-                    let holding = key::hold(node, token);
+                    let holding = key::hold(&node.ownership, token);
                     if let Some(tunnel) = tunnel {
                         layer.streams.spawn_tunnel(tunnel.run(), holding);
                         return Ok(response.map(Either::Left));

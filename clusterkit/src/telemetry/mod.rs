@@ -2,4 +2,3 @@
 
 pub(crate) mod logging;
 pub(crate) mod metrics;
-mod registry;

@@ -15,7 +15,8 @@ use futures_util::future::{try_join, try_join_all};
 use tokio::time::{interval, timeout};
 
 use super::{LIMIT, ReservedPort};
-use crate::member::peer_addresses::{self, Routes};
+use crate::config::options::validate::check_peer_transport;
+use crate::member::peer_addresses::Routes;
 use receiver::{CLUSTER, MEMBER, Order, Receiver, echo};
 
 /// The size of a large body: above the default message limit of gRPC and of common message buses.
@@ -57,7 +58,7 @@ pub async fn check_transport<T: Into<PeerTransport>>(
     let [own_port, port, unused_port] = [(); 3].map(|()| ReservedPort::any());
     let own = new();
     let starting = async {
-        peer_addresses::check(&own, false).map_err(|error| error.to_string())?;
+        check_peer_transport(&own, false).map_err(|error| error.to_string())?;
         // A transport may need its own address for responses.
         let own = Receiver::start(&own, &own_port.address()).await?;
         Ok((own, Receiver::start(&new(), &port.address()).await?))

@@ -1,4 +1,4 @@
-//! Finds which files of a crate use items of which other files. `circles` makes a rule of it.
+//! Finds which files of a crate use items of which other files. `circles` and `folders` make rules of it.
 //!
 //! It follows the `mod` declarations from the root of the crate and ignores code of tests. It reads
 //! names only: a method call or a field access does not name the file that defines it.

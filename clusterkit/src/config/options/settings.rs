@@ -20,10 +20,10 @@ use clusterkit_tls::Token;
 
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
+use crate::config::handlers::{Answerers, Program};
 use crate::config::profile::Timing;
+use crate::config::program_store::ProgramStore;
 use crate::hooks::{HookSettings, Subscriber};
-use crate::ownership::program_store::ProgramStore;
-use crate::service::handlers::{Answerers, Program};
 
 /// The name of the default control plane.
 pub(crate) const RAFT: &str = "raft";

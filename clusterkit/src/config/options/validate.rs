@@ -8,6 +8,7 @@ use clusterkit_core::id::NodeId;
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::text::clean;
 use clusterkit_http::net::DnsCache;
+use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::STANDBYS_MAX;
 use clusterkit_raft::disk::OsDirectory;
 
@@ -15,7 +16,6 @@ use super::{Options, Protection, Settings};
 use crate::config::address::HostPort;
 use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, check_time, grace};
 use crate::hooks::HookSettings;
-use crate::member::peer_addresses;
 
 /// The most hooks that may run at once.
 const HOOKS_AT_ONCE_MAX: usize = 10_000;
@@ -93,7 +93,7 @@ impl Options {
         let directory = self.directory.clone();
         let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
         let (protection, is_secured) = self.effective_protection(&directory)?;
-        peer_addresses::check(
+        check_peer_transport(
             &self.peer_transport,
             matches!(protection, Protection::Secured(_)),
         )?;
@@ -150,6 +150,25 @@ impl Options {
             reception: self.reception.validated()?,
         })
     }
+}
+
+/// Checks that this build has `transport`, and that it can protect the traffic of a secured node.
+pub(crate) fn check_peer_transport(
+    transport: &PeerTransport,
+    is_secured: bool,
+) -> Result<(), ConfigError> {
+    let (given, limit) = match transport {
+        PeerTransport::Grpc if !cfg!(feature = "grpc") => {
+            ("grpc", "http in a build without the feature `grpc`")
+        }
+        PeerTransport::Custom(_) if is_secured => (
+            "custom",
+            "http or grpc on a secured node, because a custom transport does not authenticate members: implement \
+             `net::Network` to carry the cluster's TLS",
+        ),
+        _ => return Ok(()),
+    };
+    Err(ConfigError::new("peer_transport", given, limit))
 }
 
 /// Returns the default name of a node, as in the Go library: `node-7`, `server-7` and `7` become

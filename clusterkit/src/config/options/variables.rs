@@ -11,6 +11,7 @@ use std::time::Duration;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::input;
+use clusterkit_http::transport::PeerTransport;
 
 use super::etcd::EtcdVariables;
 use super::{Options, read_file};
@@ -134,8 +135,8 @@ variables! {
     "RAFT_ADDR" "HOST:PORT" "Address that only other nodes use for the node. The node listens there too, unless it belongs to a proxy or another machine", |it, value| it.peer_address(value.text);
     "CLUSTERKIT_PEER_TRANSPORT" "http|grpc" "How the node sends requests to other nodes; grpc needs the feature `grpc`. Default: http",
         |it, value| it.peer_transport(match value.text.to_ascii_lowercase().as_str() {
-            "http" => crate::transport::PeerTransport::Http,
-            "grpc" => crate::transport::PeerTransport::Grpc,
+            "http" => PeerTransport::Http,
+            "grpc" => PeerTransport::Grpc,
             _ => return Err(value.refuse("http or grpc")),
         });
     "JOIN_ADDR" "HOST:PORT,.." "Seeds: nodes through which the node finds its cluster",

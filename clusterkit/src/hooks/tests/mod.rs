@@ -289,7 +289,7 @@ impl Node1 {
         received.expect("answers in time").expect("a runner")
     }
 
-    /// Proposes the next batch of answers, as `feed.rs` does, and feeds the new view.
+    /// Proposes the next batch of answers, as `driver/hooks.rs` does, and feeds the new view.
     async fn propose(&mut self) -> Answers {
         let acks = self.answers().await;
         let (node, at) = (self.me, self.cluster.at());

@@ -28,9 +28,9 @@ use crate::lifecycle::identity::{Forget, record_member, save};
 use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
-use crate::member::inner::Inner;
+use crate::member::store_label::is_volatile;
 use crate::member::takeover;
-use crate::ownership::store_label::is_volatile;
+use crate::node::inner::Inner;
 use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
@@ -62,7 +62,7 @@ struct Entering<'a> {
 
 impl<'a> Entering<'a> {
     async fn open(inner: &'a Arc<Inner>, engine: &dyn ControlEngine) -> Result<Self, StartError> {
-        let mut retries = Retries::new(inner);
+        let mut retries = Retries::new(&inner.settings, &inner.local);
         loop {
             let context = context(inner);
             let state = Arc::clone(&context.state);
@@ -157,7 +157,7 @@ impl<'a> Entering<'a> {
     async fn bootstrap_or_join(&self) -> Result<Task<()>, Aborted> {
         let inner = self.inner;
         let may_bootstrap = inner.settings.bootstrap != Some(false);
-        let mut retries = Retries::new(inner);
+        let mut retries = Retries::new(&inner.settings, &inner.local);
         loop {
             let found = self.state.view().state.cluster();
             let attempts = match found {

@@ -1,6 +1,6 @@
 //! Makes a starting node a member: it resumes its membership, bootstraps a cluster, or joins one.
 //!
-//! Core's `member::joining` decides which, from what `lifecycle/discovery.rs` finds. Each path ends by opening the Raft
+//! Core's `member::joining` decides which, from what `discovery/mod.rs` finds. Each path ends by opening the Raft
 //! log and starting the driver; `settle.rs` continues from there.
 
 use std::collections::BTreeSet;
@@ -22,16 +22,16 @@ use super::outcome::{Aborted, abandon};
 use super::retries::Retries;
 use crate::config::address::HostPort;
 use crate::config::environment::WallOf;
+use crate::driver;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::{Forget, record_member};
 use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
-use crate::member::driver;
 use crate::member::handle::INBOX;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::member::peer_addresses::Routes;
+use crate::node::inner::Inner;
 use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
 
@@ -62,7 +62,7 @@ pub(super) async fn resume(
             Next::Copy(original) => {
                 return Err(duplicate_directory_error(&*inner.local.storage, &original).into());
             }
-            Next::Abandon => return Err(abandon(inner)),
+            Next::Abandon => return Err(abandon(&inner.discovery, inner.clock.now())),
             Next::GivenUp(member) => {
                 let reason = format!(
                     "the cluster lost its quorum and went on without this node, says node `{}`",
@@ -145,7 +145,7 @@ pub(super) async fn bootstrap_or_join(
             node: settings.id.clone(),
         }));
     }
-    let mut retries = Retries::new(inner);
+    let mut retries = Retries::new(&inner.settings, &inner.local);
     let (mut admission, mut unverified) = (None, None::<String>);
     loop {
         // The last round, too, should yield the reason for the failure, and not just a timeout.

@@ -1,8 +1,10 @@
 //! [`Aborted`]: how a start attempt can end without a running member.
 
+use clusterkit_core::time::Instant;
+
+use crate::discovery::Discovery;
 use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::Forget;
-use crate::member::inner::Inner;
 
 /// The reason why a start ended before the node was a member.
 pub(super) enum Aborted {
@@ -30,9 +32,8 @@ impl From<StartError> for Aborted {
 }
 
 /// Gives up the cluster that this node has bootstrapped, in favour of one that other nodes have.
-pub(super) fn abandon(inner: &Inner) -> Aborted {
-    let now = inner.clock.now();
-    let others = inner.discovery.search().members_met(now);
+pub(super) fn abandon(discovery: &Discovery, now: Instant) -> Aborted {
+    let others = discovery.search().members_met(now);
     tracing::info!(
         ?others,
         "other nodes have bootstrapped another cluster: joining that one"

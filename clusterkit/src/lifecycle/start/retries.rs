@@ -7,22 +7,25 @@ use std::time::Duration;
 use clusterkit_core::member::ROUND_PAUSE;
 use clusterkit_core::time::Instant;
 
-use crate::member::inner::Inner;
+use crate::config::options::Settings;
+use crate::member::local::LocalNode;
 
 /// How often a waiting node logs what it waits for.
 const REMIND_EVERY: Duration = Duration::from_secs(10);
 
 /// The backoff between attempts, until the join timeout.
 pub(super) struct Retries<'a> {
-    inner: &'a Inner,
+    settings: &'a Settings,
+    local: &'a LocalNode,
     backoff: Duration,
     logged: Option<(String, Instant)>,
 }
 
 impl<'a> Retries<'a> {
-    pub(super) fn new(inner: &'a Inner) -> Self {
+    pub(super) fn new(settings: &'a Settings, local: &'a LocalNode) -> Self {
         Self {
-            inner,
+            settings,
+            local,
             backoff: ROUND_PAUSE.0,
             logged: None,
         }
@@ -30,10 +33,9 @@ impl<'a> Retries<'a> {
 
     /// Returns the time until the join timeout. A node that expects others has none.
     pub(super) fn left(&self) -> Duration {
-        let inner = self.inner;
-        let deadline = inner.local.started + inner.settings.join_timeout;
-        match inner.settings.expect {
-            0 | 1 => deadline.saturating_since(inner.clock.now()),
+        let deadline = self.local.started + self.settings.join_timeout;
+        match self.settings.expect {
+            0 | 1 => deadline.saturating_since(self.settings.environment.clock.now()),
             _ => Duration::MAX,
         }
     }
@@ -49,7 +51,7 @@ impl<'a> Retries<'a> {
 
     /// Logs `why` when it changes, and every [`REMIND_EVERY`].
     pub(super) fn report(&mut self, why: &str) {
-        let now = self.inner.clock.now();
+        let now = self.settings.environment.clock.now();
         let is_old =
             |(logged, at): &(String, _)| logged != why || now.saturating_since(*at) >= REMIND_EVERY;
         if !self.logged.as_ref().is_none_or(is_old) {
@@ -57,7 +59,7 @@ impl<'a> Retries<'a> {
         }
         tracing::info!(%why, "waiting for other nodes");
         self.logged = Some((why.to_owned(), now));
-        let waits_for = self.inner.local.waits_for.lock();
+        let waits_for = self.local.waits_for.lock();
         *waits_for.unwrap_or_else(PoisonError::into_inner) =
             format!("this node has not joined a cluster yet: {why}");
     }

@@ -13,7 +13,7 @@ use crate::error::{JoinError, StartError};
 use crate::lifecycle::identity::save;
 use crate::lifecycle::join::{check_key_hasher, refused};
 use crate::lifecycle::timing::Steps;
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 
 /// How long a restarted node tries to announce itself during its start. After that, it tries in the
 /// background.
@@ -79,7 +79,7 @@ async fn announced(inner: &Inner) -> Result<(), StartError> {
 /// Waits until the new cluster is final, which means that its nodes will not abandon it for another
 /// one. Returns at once unless a number of nodes is expected.
 async fn agree(inner: &Inner) -> Result<(), Aborted> {
-    let mut retries = Retries::new(inner);
+    let mut retries = Retries::new(&inner.settings, &inner.local);
     let mut backoff = ROUND_PAUSE.0;
     while !inner.local.identity().settled {
         let is_alone = || {
@@ -101,7 +101,7 @@ async fn agree(inner: &Inner) -> Result<(), Aborted> {
                 // After this barrier, every node that was admitted earlier is visible here.
                 let _ = inner.raft.control().read_barrier().await;
                 if is_alone() == was_alone {
-                    return Err(abandon(inner));
+                    return Err(abandon(&inner.discovery, inner.clock.now()));
                 }
                 inner.member.tell(Input::Admits(true)).await;
             }

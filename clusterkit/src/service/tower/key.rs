@@ -12,7 +12,7 @@ use futures_util::future::maybe_done;
 use tokio::time::sleep;
 
 use super::RETRY_PAUSE;
-use crate::member::inner::Inner;
+use crate::ownership::lease::OwnershipManager;
 use crate::ownership::work::Owned;
 use crate::rt::tasks::TaskSet;
 
@@ -78,7 +78,7 @@ impl OwnedKey {
     fn owned(self) -> Option<Owned> {
         let nodes = lock(&NODES);
         let node = nodes.iter().find(|it| it.number == self.0.node)?;
-        Some(Owned::new(node.inner.upgrade()?, self.0.token))
+        Some(Owned::new(node.ownership.upgrade()?, self.0.token))
     }
 }
 
@@ -100,7 +100,7 @@ impl<S: Sync> axum_core::extract::FromRequestParts<S> for OwnedKey {
 pub(super) struct Streams {
     /// Unique in the process.
     number: u64,
-    inner: Weak<Inner>,
+    ownership: Weak<OwnershipManager>,
     pub(super) slots: StreamSlots,
     /// Whether the service of the cluster port buffers every forwarded body.
     pub(super) limits_bodies: AtomicBool,
@@ -109,18 +109,18 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn of(inner: &Arc<Inner>) -> Arc<Self> {
+    pub(super) fn of(ownership: &Arc<OwnershipManager>) -> Arc<Self> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
-        let weak = Arc::downgrade(inner);
+        let weak = Arc::downgrade(ownership);
         let mut nodes = lock(&NODES);
-        nodes.retain(|it| it.inner.strong_count() > 0);
-        if let Some(known) = nodes.iter().find(|it| it.inner.ptr_eq(&weak)) {
+        nodes.retain(|it| it.ownership.strong_count() > 0);
+        if let Some(known) = nodes.iter().find(|it| it.ownership.ptr_eq(&weak)) {
             return Arc::clone(known);
         }
         let streams = Arc::new(Self {
             number: COUNT.fetch_add(1, Ordering::Relaxed),
-            inner: weak,
-            slots: StreamSlots::new(&*inner.settings.environment.network),
+            ownership: weak,
+            slots: StreamSlots::new(&*ownership.settings.environment.network),
             limits_bodies: AtomicBool::new(false),
             tunnels: Mutex::new(TaskSet::new()),
         });
@@ -153,16 +153,19 @@ impl Streams {
 
 /// Returns a future that completes when a stream under `token` must end. From this call on, and until the future is
 /// dropped or completes, a planned change of the owner waits.
-pub(super) fn hold(inner: &Arc<Inner>, token: OwnershipToken) -> impl Future<Output = ()> + use<> {
+pub(super) fn hold(
+    ownership: &Arc<OwnershipManager>,
+    token: OwnershipToken,
+) -> impl Future<Output = ()> + use<> {
     // The lease may have been interrupted while the handler ran.
-    let token = inner.ownership.renew_ownership(&token).unwrap_or(token);
-    let inner = Arc::clone(inner);
+    let token = ownership.renew_ownership(&token).unwrap_or(token);
+    let ownership = Arc::clone(ownership);
     let mut holding = Box::pin(maybe_done(async move {
         // Fails only while the node stops, and nothing waits any more.
-        let _running = inner.ownership.guards.begin(&token);
+        let _running = ownership.guards.begin(&token);
         // Most responses end sooner, and then cost no subscription to the topology.
         sleep(RETRY_PAUSE).await;
-        let owned = Owned::new(Arc::clone(&inner), token);
+        let owned = Owned::new(Arc::clone(&ownership), token);
         tokio::select! {
             () = owned.lost() => {}
             () = owned.releasing().then(|()| sleep(GOODBYE_TIMEOUT)) => {}
@@ -173,11 +176,11 @@ pub(super) fn hold(inner: &Arc<Inner>, token: OwnershipToken) -> impl Future<Out
 }
 
 /// Waits until a handler that began with `token` cannot succeed any more. Unlike a response, it may wait for a lease.
-pub(super) async fn superseded(inner: &Arc<Inner>, mut token: OwnershipToken) {
+pub(super) async fn superseded(ownership: &Arc<OwnershipManager>, mut token: OwnershipToken) {
     loop {
         sleep(RETRY_PAUSE).await;
-        Owned::new(Arc::clone(inner), token).lost().await;
-        match inner.ownership.await_renewal(&token).await {
+        ownership.lost(&token).await;
+        match ownership.await_renewal(&token).await {
             Ok(newer) => token = newer,
             Err(_) => return,
         }

@@ -9,7 +9,7 @@ use http::Request;
 use http::request::Parts;
 use tower_service::Service;
 
-use crate::member::inner::Inner;
+use crate::security::manager::SecurityManager;
 
 /// The service of the cluster port. It marks its requests with an extension, `OnClusterPort<()>`.
 #[derive(Clone)]
@@ -32,12 +32,12 @@ impl<S: Service<Request<B>>, B> Service<Request<B>> for OnClusterPort<S> {
 
 /// Returns whether the member that [`FORWARDED`] names has sent `head` to the cluster port. Only a secured cluster can
 /// authenticate it.
-pub(super) fn is_from_member(node: &Inner, head: &Parts) -> bool {
+pub(super) fn is_from_member(security: &SecurityManager, head: &Parts) -> bool {
     let (Some(id), Some(OnClusterPort(()))) = (head.headers.get(FORWARDED), head.extensions.get())
     else {
         return false;
     };
-    if node.security.credentials.is_none() {
+    if security.credentials.is_none() {
         return true;
     }
     let Some(Caller {
@@ -47,7 +47,7 @@ pub(super) fn is_from_member(node: &Inner, head: &Parts) -> bool {
     else {
         return false;
     };
-    let view = node.view();
+    let view = security.raft.view();
     let member = id.to_str().ok().and_then(|id| view.state.node_by_id(id));
     member.is_some_and(|it| it.key == Some(proof.key))
 }

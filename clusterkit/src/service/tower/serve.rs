@@ -102,14 +102,14 @@ impl ClusterKit {
     }
 
     fn set_handler(&self, handler: impl Handler, limits_bodies: bool) {
-        let streams = Streams::of(self.inner());
+        let streams = Streams::of(&self.inner.ownership);
         streams
             .limits_bodies
             .store(limits_bodies, Ordering::Relaxed);
         let handler = Arc::new(handler);
-        let runtimes = self.inner().runtimes.clone();
+        let runtimes = self.inner.runtimes.clone();
         let program: Arc<dyn Handler> = Arc::new(OnAppRuntime { handler, runtimes });
-        self.inner().program.store(Some(Arc::new(program)));
+        self.inner.program.store(Some(Arc::new(program)));
     }
 
     /// Returns what operators and clients of the cluster use, such as `/v1/topology` and `/metrics`, as a service for
@@ -121,10 +121,10 @@ impl ClusterKit {
     /// clients send a token: give the other server TLS, or the token crosses the network in the clear.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
-        let backend = NodeBackend::new(Arc::clone(self.inner())).without_app();
+        let backend = NodeBackend::new(Arc::clone(&self.inner)).without_app();
         let api = ClusterApi::new(Arc::new(backend), ApiLimits::default());
-        let api = api.allow_origins(self.inner().settings.reception.origins.clone());
-        Endpoints::new(api, self.inner().local.stop.clone())
+        let api = api.allow_origins(self.inner.settings.reception.origins.clone());
+        Endpoints::new(api, self.inner.local.stop.clone())
     }
 }
 

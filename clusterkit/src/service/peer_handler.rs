@@ -1,4 +1,4 @@
-//! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in `driver.rs`.
+//! Dispatches the requests of peers to Raft, discovery, security, the application, or the member in `driver/mod.rs`.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
+use crate::node::inner::Inner;
 
 /// Handles the requests of peers.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! The signals that tell a process to stop. `shutdown.rs` acts on them.
+//! The signals that tell a process to stop. `lifecycle/shutdown.rs` acts on them.
 //!
 //! A signal handler cannot be removed, and a library cannot tell whether the application has one of its own. So the
 //! node catches signals only when the application opts in, and until then [`SignalGate`] delays readiness probes.

@@ -16,8 +16,8 @@ use clusterkit_raft::disk::Directory;
 use clusterkit_tls::{key_id, verify_signature};
 
 use crate::member::handle::Message;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
+use crate::node::inner::Inner;
 
 /// The most members in a record: more than a cluster has voters and standbys.
 const PEERS_MAX: usize = 16;

@@ -1,6 +1,6 @@
 //! Detects when the application's async runtime is blocked, or has ended.
 //!
-//! The node has a runtime of its own (`runtime.rs`), so it works while the application is blocked. But
+//! The node has a runtime of its own (`rt/runtime.rs`), so it works while the application is blocked. But
 //! the tasks of the application do not run: its hooks, its requests, its guarded writes.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 use crate::rt::tasks::Task;
 
 /// How often the node checks the application's runtime.

@@ -1,38 +1,39 @@
 //! The running embedded node: [`ClusterKit`].
 //!
-//! A thin handle over `member/inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
-//! are in `admin/`, `lifecycle/`, `ownership/` and `service/`.
+//! A thin handle over `inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
+//! are in this folder, and in `admin/`, `service/` and `lifecycle/`.
+
+pub(crate) mod inner;
+mod jobs;
+mod readiness;
+mod work;
 
 use std::fmt;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use clusterkit_core::command::Command;
 use clusterkit_core::control::{ControlStats, View};
 use clusterkit_core::event::ClusterHealth;
-use clusterkit_core::id::{Epoch, Incarnation, NodeId, PartitionId, RaftId};
+use clusterkit_core::health::{Health, HealthReport};
+use clusterkit_core::id::{Epoch, Incarnation, LogIndex, NodeId, PartitionId, RaftId};
 use clusterkit_core::lease::{NoToken, OwnershipToken};
+use clusterkit_core::level::ELIGIBLE_REPLICAS;
 use clusterkit_core::node::Node;
 use clusterkit_core::time::{Instant, UnixMillis};
 use clusterkit_core::topology::{LookupError, Topology};
+use clusterkit_http::metrics::Metric;
 use clusterkit_http::server::RunningServer;
 use clusterkit_tls::Token;
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 
-use crate::config::options::Options;
-use crate::error::{NodeError, StartError};
-use crate::hooks::feed;
+use crate::error::NodeError;
 use crate::hooks::{EventStream, HookFigures};
-use crate::lifecycle::discovery;
-use crate::lifecycle::start;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
-use crate::rt::runtime::{OwnRuntime, Runtimes};
-use crate::rt::tasks::{Ended, Task};
-use crate::rt::watchdog;
-use crate::security::external_cert;
-use crate::security::renewal;
+use crate::node::inner::Inner;
+use crate::rt::runtime::OwnRuntime;
+use crate::rt::tasks::Task;
 
 /// A running node of a cluster. Clones share it; call [`shutdown`](Self::shutdown) to stop it.
 ///
@@ -53,8 +54,8 @@ use crate::security::renewal;
 /// ```
 #[derive(Clone)]
 pub struct ClusterKit {
-    inner: Arc<Inner>,
-    life: Arc<Life>,
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) life: Arc<Life>,
 }
 
 /// The server and the loops of a running node. They end when the node stops.
@@ -66,14 +67,14 @@ pub(crate) struct Running {
 
 /// The parts of a node that end with its last handle.
 pub(crate) struct Life {
-    inner: Arc<Inner>,
-    running: Mutex<Option<Running>>,
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) running: Mutex<Option<Running>>,
     /// The stop of the node, once it has begun. Every clone of the handle can wait for it.
-    stopping: OnceLock<Stopping>,
-    _runtime: OwnRuntime,
+    pub(crate) stopping: OnceLock<Stopping>,
+    pub(crate) _runtime: OwnRuntime,
 }
 
-type Stopping = Shared<BoxFuture<'static, ()>>;
+pub(crate) type Stopping = Shared<BoxFuture<'static, ()>>;
 
 /// The location of a key, read from one snapshot.
 #[derive(Clone, Debug)]
@@ -129,76 +130,6 @@ impl fmt::Debug for ClusterKit {
 }
 
 impl ClusterKit {
-    /// Starts a node: bootstraps a cluster, joins one, or resumes as the member that its data directory belongs to.
-    ///
-    /// A node that bootstraps a cluster, or is its only member, is ready when this function returns:
-    /// [`locate`](Self::locate) finds every key, and [`guard`](Self::guard) runs writes. With
-    /// [`expect`](Options::expect), the function returns before the other nodes have arrived. For a node that joins, it
-    /// returns when the node is a member. For a node that resumes, it also returns when no leader is reachable, so that
-    /// the node can route by the last topology that it knows. In all cases, [`wait_ready`](Self::wait_ready) waits
-    /// until the node is ready.
-    ///
-    /// The node runs on two threads of its own. Hooks run on the async runtime that calls this
-    /// function; the node stops when that runtime ends. See `docs/runtime.md`.
-    ///
-    /// # Errors
-    /// [`StartError`]; the node then holds neither port nor files. It is also not a member, except
-    /// after [`JoinError::Timeout`](crate::JoinError::Timeout), where a response may have been lost.
-    /// The next start on the same directory then takes over the membership.
-    ///
-    /// # Cancel safety
-    /// Dropping the future may leave a member in the cluster that never sends heartbeats. The next start on the same
-    /// directory takes over its membership.
-    pub async fn start(options: Options) -> Result<Self, StartError> {
-        Self::start_boxed(options).await
-    }
-
-    /// The body of an `async fn` is compiled in each crate that awaits it, and this one leads to the whole node. Behind
-    /// a box it is compiled once, here.
-    #[inline(never)]
-    fn start_boxed(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::start_node(options).boxed()
-    }
-
-    async fn start_node(options: Options) -> Result<Self, StartError> {
-        let settings = options.validate().map_err(StartError::Config)?;
-        let started = Runtimes::start(settings.environment.execution);
-        let (runtimes, runtime) = started.map_err(StartError::Runtime)?;
-        let starting = Box::pin(start::start(settings, runtimes.clone()));
-        let (inner, server, driver) = runtimes.run(starting).await?;
-        if let Some(credentials) = &inner.security.credentials {
-            // Each process has its own operator token. A tool may read it as soon as the node has started.
-            renewal::write_files(credentials);
-        }
-        let life = Arc::new_cyclic(|life| {
-            let run = |task| Task::spawn_on(&runtimes.node, task);
-            let life: Weak<Life> = Weak::clone(life);
-            let stop = move || {
-                if let Some(life) = life.upgrade() {
-                    tracing::warn!("the application's async runtime has ended: stopping this node");
-                    drop(life.begin_stop());
-                }
-            };
-            let loops = vec![
-                driver,
-                run(feed::run(Arc::clone(&inner)).boxed()),
-                run(discovery::run(Arc::clone(&inner.discovery)).boxed()),
-                run(renewal::run(Arc::clone(&inner.security)).boxed()),
-                run(external_cert::run(Arc::clone(&inner.security)).boxed()),
-                run(watchdog::run(Arc::clone(&inner), stop).boxed()),
-            ];
-            Life {
-                inner: Arc::clone(&inner),
-                running: Mutex::new(Some(Running { server, loops })),
-                stopping: OnceLock::new(),
-                _runtime: runtime,
-            }
-        });
-        inner.ready_alone().await;
-        inner.signals.started(inner.clock.now());
-        Ok(Self { inner, life })
-    }
-
     /// Returns whether the cluster is secured: connections to its port are encrypted, and callers are authenticated.
     #[must_use]
     pub fn is_secured(&self) -> bool {
@@ -292,7 +223,7 @@ impl ClusterKit {
     ///
     /// Returns false as soon as the lease of this node has expired. On a new primary, returns false
     /// until the previous primary has released the partition. In a cluster bootstrapped with
-    /// [`strict_lease(false)`](Options::strict_lease), the result comes from the last known
+    /// [`strict_lease(false)`](crate::Options::strict_lease), the result comes from the last known
     /// topology, as in [`Topology::is_primary`].
     #[must_use]
     pub fn is_primary(&self, partition: PartitionId) -> bool {
@@ -380,7 +311,7 @@ impl ClusterKit {
     /// then on, the application may acknowledge writes without them.
     ///
     /// The topology shows which replicas are in sync. A report for an earlier epoch is ignored. A replica that is
-    /// needed for [`min_in_sync`](Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the
+    /// needed for [`min_in_sync`](crate::Options::min_in_sync) stays in sync, and the status names the broken link. Repeat the
     /// report while the link is broken. After 3 s, a replica of the partition on a node that is down is replaced
     /// without the repair delay.
     ///
@@ -395,6 +326,36 @@ impl ClusterKit {
     ) -> Result<(), NodeError> {
         let reported = self.inner.ownership.report_unreached(copies).await?;
         self.wait_applied(reported).await;
+        Ok(())
+    }
+
+    /// Declares that the application neither acknowledges nor exposes a write while fewer members of its partition are
+    /// in sync than [`min_in_sync`](crate::Options::min_in_sync). `clusterkit-replica` does so by itself.
+    ///
+    /// A replica whose failure takes a partition below that minimum then has every acknowledged write. If the remaining
+    /// replicas lose their data, it takes over without a [`PartitionLost`](crate::PartitionLost). The status reports
+    /// partitions below the minimum as unavailable. The declaration holds for the whole cluster, and cannot be
+    /// withdrawn.
+    ///
+    /// Waits until the cluster has reached feature level 5.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] when Raft has no quorum: call it again.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn enforce_min_in_sync(&self) -> Result<(), NodeError> {
+        let mut view = self.log_view();
+        while view.state.feature_level() < ELIGIBLE_REPLICAS {
+            view = self.log_changed(view.version).await;
+        }
+        if !view.state.enforces_min_in_sync() {
+            let at = self.wall();
+            self.inner
+                .raft
+                .propose(Command::EnforceMinInSync { at })
+                .await?;
+        }
         Ok(())
     }
 
@@ -417,7 +378,7 @@ impl ClusterKit {
     /// unhealthy, with `reason`, but it stays ready. `None` clears the report.
     #[doc(hidden)]
     pub fn set_storage_full(&self, reason: Option<&str>) {
-        let report = |reason| crate::HealthReport::new(crate::Health::Unhealthy, reason).ok();
+        let report = |reason| HealthReport::new(Health::Unhealthy, reason).ok();
         let report = reason.and_then(report);
         self.inner.health.send_modify(|it| it.storage_full = report);
     }
@@ -477,6 +438,14 @@ impl ClusterKit {
         }
     }
 
+    /// Adds `metrics` to `GET /metrics`. Their names must differ from those of all other metrics.
+    #[doc(hidden)]
+    pub fn register_metrics(&self, metrics: impl IntoIterator<Item = Metric>) {
+        let registered = self.inner.measured.registered.lock();
+        let mut registered = registered.unwrap_or_else(PoisonError::into_inner);
+        registered.extend(metrics);
+    }
+
     /// Waits for a snapshot of `epoch` or later.
     ///
     /// # Cancel safety
@@ -517,52 +486,6 @@ impl ClusterKit {
         Ok(self.inner.raft.control().read_barrier().await?)
     }
 
-    /// Leaves the cluster: waits until other nodes hold the data of this node, then ends its
-    /// membership. Use it to scale down; for a node that will come back, call only
-    /// [`shutdown`](Self::shutdown). After leaving, the process still runs until it calls
-    /// `shutdown`. The last node of a cluster cannot leave and stays a member.
-    ///
-    /// # Errors
-    /// [`NodeError::Timeout`] when the data did not move within
-    /// [`leave_timeout`](Options::leave_timeout). The data continues to move while the node runs.
-    ///
-    /// # Cancel safety
-    /// Dropping the future does not cancel the leave.
-    pub async fn leave(&self) -> Result<(), NodeError> {
-        let inner = Arc::clone(&self.inner);
-        let leaving = async move { inner.leave().await };
-        self.inner.runtimes.run(leaving).await
-    }
-
-    /// Shuts the node down gracefully. The cluster expects it back: restarted on its data directory, it is the same
-    /// member as before. To remove it permanently, call [`leave`](Self::leave) first.
-    ///
-    /// The node hands over its primaries and the Raft leadership, and lets writes under
-    /// [`guard`](Self::guard), hooks and requests to this node finish. Then it issues no more
-    /// ownership tokens and says goodbye, so that the other nodes need not detect that it is down.
-    /// No data is copied elsewhere before [`repair_delay`](Options::repair_delay).
-    ///
-    /// The shutdown takes at most [`STOP_LIMIT`](crate::STOP_LIMIT), or [`Options::stop_limit`] if it
-    /// is set. It takes much less when all nodes stop, because no node then waits for a successor.
-    /// The application's own server can be stopped before or after.
-    ///
-    /// # Cancel safety
-    /// Dropping the future does not cancel the shutdown. Calling it again waits for the same one.
-    pub async fn shutdown(&self) {
-        if self.inner.settings.leave_on_shutdown
-            && self.inner.local.phase() == Phase::Member
-            && !self.inner.local.stopping.is_cancelled()
-            && let Err(error) = self.leave().await
-        {
-            tracing::warn!(%error, "could not leave the cluster before the shutdown");
-        }
-        self.stop_without_leaving().await;
-    }
-
-    pub(crate) async fn stop_without_leaving(&self) {
-        self.life.begin_stop().await;
-    }
-
     /// Waits until this node is no longer a member: it left, was removed, or was stopped.
     ///
     /// # Cancel safety
@@ -600,32 +523,16 @@ impl ClusterKit {
         self.inner.clock.wall()
     }
 
-    pub(crate) fn inner(&self) -> &Arc<Inner> {
-        &self.inner
+    /// Waits until this node has applied the Raft log up to `index`.
+    pub(crate) async fn wait_applied(&self, index: LogIndex) {
+        let control = self.inner.raft.control();
+        let mut view = self.inner.view();
+        while view.applied < index {
+            view = control.changed(view.version).await;
+        }
     }
 
     fn view(&self) -> Arc<View> {
         self.inner.view()
-    }
-}
-
-impl Life {
-    /// Stops the node unless it is already stopping. The stop continues if the returned future is
-    /// dropped.
-    pub(crate) fn begin_stop(&self) -> Stopping {
-        let begin = || {
-            let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-            let running = { running }.take();
-            let running = running.expect("invariant: a node begins to stop once");
-            let stop = Arc::clone(&self.inner).stop(running);
-            let mut stop = Task::spawn_on(&self.inner.runtimes.node, stop);
-            let ended = async move {
-                if let Ended::Panicked(panic) = stop.join().await {
-                    tracing::error!(%panic, "stopping the node panicked");
-                }
-            };
-            ended.boxed().shared()
-        };
-        self.stopping.get_or_init(begin).clone()
     }
 }

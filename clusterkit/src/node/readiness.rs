@@ -11,9 +11,9 @@ use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::unsettled;
 
 use crate::error::NodeError;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
 use crate::node::ClusterKit;
+use crate::node::inner::Inner;
 
 /// How long the start of a single node waits until the node is ready. An election, a placement and
 /// the end of the leases of an earlier process take a second or two.
@@ -28,7 +28,7 @@ impl ClusterKit {
     /// ready; `GET /health/detailed` then reports that it is not healthy.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.inner().unready().is_none()
+        self.inner.unready().is_none()
     }
 
     /// Waits until the node is [ready](Self::is_ready), for at most `limit`. The node has then had
@@ -40,7 +40,7 @@ impl ClusterKit {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), NodeError> {
-        let inner = self.inner();
+        let inner = &self.inner;
         let ready = inner.until_none(Inner::unready);
         let waited = inner.runtimes.timeout(limit, ready).await;
         waited.map_err(|_| timeout_error("the node to become ready", inner.unready(), limit))
@@ -56,7 +56,7 @@ impl ClusterKit {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn wait_settled(&self, limit: Duration) -> Result<(), NodeError> {
-        let inner = self.inner();
+        let inner = &self.inner;
         let settling = async {
             inner.until_none(Inner::unsettled).await;
             // This node may have been behind the Raft log.

@@ -109,7 +109,7 @@ impl ClusterKit {
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        while !self.inner().local.stopping.is_cancelled() {
+        while !self.inner.local.stopping.is_cancelled() {
             let run = self.run_while_owned(partition, |owned| run_logged(job, owned));
             let backoff = run.await;
             match backoff {
@@ -127,7 +127,7 @@ impl ClusterKit {
         let mut warned_at = warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = warned_at.is_none_or(|at| self.now() >= at + WARN_INTERVAL);
         // A node that stops ends its lease itself.
-        if is_due && !self.inner().local.stopping.is_cancelled() {
+        if is_due && !self.inner.local.stopping.is_cancelled() {
             *warned_at = Some(self.now());
             tracing::warn!(
                 %partition,

@@ -2,7 +2,7 @@
 //!
 //! The node learns of it from a member that knows a later incarnation, or from Raft (log reversion). If the cluster has
 //! a quorum without it, it joins as a new member. Otherwise it keeps its data and waits: most nodes may have been
-//! restored, and after `clusterkit recover` it returns as the same member. `start/membership.rs` acts on the decision.
+//! restored, and after `clusterkit recover` it returns as the same member. `lifecycle/start/` acts on the decision.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -18,8 +18,8 @@ use clusterkit_raft::{
 };
 
 use crate::config::environment::WallOf;
+use crate::discovery::Discovery;
 use crate::error::{JoinError, StartError};
-use crate::lifecycle::discovery::Discovery;
 use crate::member::local::{LocalNode, Phase};
 
 /// How long a node waits for a quorum before it logs a warning, and between two warnings.

@@ -2,6 +2,11 @@
 //!
 //! `Member` is a sans-IO state machine that decides everything: when to send a heartbeat, which node to admit, what to
 //! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
+//! The other files have the tasks that run beside it.
+
+mod deaths;
+pub(crate) mod hooks;
+pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -14,7 +19,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit_core::command::Command;
 use clusterkit_core::control::{ProposeError, View};
-use clusterkit_core::coordinator::PlanRequest;
 use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::lease::{LeadershipProof, Ownership};
@@ -23,7 +27,6 @@ use clusterkit_core::member::{
     Input, Member, MemberView, NoReply, Note, Output, Participation, PeerReply, PeerRequest,
     Receiver, RequestId, Ticket, Time,
 };
-use clusterkit_core::placement::Placement;
 use clusterkit_core::text::describe;
 use clusterkit_core::time::Instant;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
@@ -33,11 +36,10 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{Instrument as _, Span};
 
-use crate::error::NodeError;
 use crate::member::codec::{decode, encode};
 use crate::member::handle::Message;
-use crate::member::inner::Inner;
 use crate::member::local::Phase;
+use crate::node::inner::Inner;
 use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
 use crate::rt::tasks::{Ended, TaskSet};
 use crate::telemetry::metrics::LastHeartbeats;
@@ -658,39 +660,5 @@ impl Inner {
             }
             tokio::time::sleep(self.settings.timing.election.1).await;
         }
-    }
-
-    /// Runs the placement strategy on a thread of its own.
-    pub(crate) async fn compute(
-        &self,
-        request: PlanRequest,
-    ) -> Result<(PlanRequest, Placement), NodeError> {
-        let strategy = Arc::clone(&self.settings.strategy);
-        let computed = self.settings.environment.execution.run(move || {
-            let placement = request.compute(&*strategy);
-            (request, placement)
-        });
-        let (request, placement) = match computed.await {
-            Ok((request, Ok(placement))) => (request, placement),
-            Ok((_, Err(error))) => {
-                return Err(NodeError::Placement {
-                    reason: error.to_string(),
-                });
-            }
-            Err(panicked) => return Err(NodeError::Placement { reason: panicked }),
-        };
-        let (placement, refuted) = placement;
-        if let Some(error) = refuted {
-            tracing::error!(
-                %error,
-                "the certificate of a placement is wrong: using the systematic layout"
-            );
-        } else if placement.flags.fallback {
-            tracing::error!("the placement search gave up: using the systematic layout");
-        }
-        if placement.flags.fallback {
-            self.fallbacks.fetch_add(1, Ordering::Relaxed);
-        }
-        Ok((request, placement))
     }
 }

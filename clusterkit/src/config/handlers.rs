@@ -1,4 +1,4 @@
-//! The application's handlers for messages (`messaging.rs`) and HTTP requests (`tower.rs`).
+//! The application's handlers for messages (`service/messaging.rs`) and HTTP requests (`service/tower.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;

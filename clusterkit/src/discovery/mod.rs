@@ -1,8 +1,10 @@
 //! [`Discovery`]: greets the seeds, the members saved in the data directory, and the nodes that those name.
 //!
-//! `clusterkit_core::member::joining` evaluates the responses; `start/membership.rs` acts on its decisions. A running
+//! `clusterkit_core::member::joining` evaluates the responses; `lifecycle/start/` acts on its decisions. A running
 //! node repeats the search while it knows no leader, so that members find each other even if all their addresses have
 //! changed.
+
+mod rejoin;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -23,7 +25,7 @@ use futures_util::future::join_all;
 
 use crate::config::address::HostPort;
 use crate::config::options::Settings;
-use crate::lifecycle::rejoin::RejoinState;
+use crate::discovery::rejoin::RejoinState;
 use crate::member::codec::{decode, encode};
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
@@ -47,13 +49,13 @@ const NAMES_PER_TICK: usize = 4;
 /// Finds the other members, and tracks their addresses.
 pub(crate) struct Discovery {
     search: Mutex<ClusterSearch>,
-    pub(super) rejoin_state: Mutex<RejoinState>,
-    pub(super) settings: Arc<Settings>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) local: Arc<LocalNode>,
-    pub(super) raft: Arc<RaftHandle>,
+    rejoin_state: Mutex<RejoinState>,
+    settings: Arc<Settings>,
+    clock: Arc<dyn Clock>,
+    local: Arc<LocalNode>,
+    raft: Arc<RaftHandle>,
     member: Arc<MemberHandle>,
-    pub(super) transport: Arc<Routes>,
+    transport: Arc<Routes>,
     /// The keys of the members are saved together with their addresses.
     credentials: Option<Arc<Credentials>>,
 }

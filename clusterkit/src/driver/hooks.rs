@@ -1,6 +1,6 @@
 //! Connects the hooks to the control plane: passes every view to the runner, and proposes the results of the hooks.
 //!
-//! `runner.rs` calls the hooks. This file also persists the cursor: the last event that this node has handled.
+//! `hooks/runner.rs` calls the hooks. This file also persists the cursor: the last event that this node has handled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use clusterkit_raft::disk::Directory;
 use tokio_util::sync::CancellationToken;
 
 use crate::hooks::{HookRunner, Host};
-use crate::member::inner::Inner;
+use crate::node::inner::Inner;
 
 /// How often the cursor is saved. After a crash, the hooks since the last time may run again.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);

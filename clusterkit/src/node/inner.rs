@@ -16,11 +16,10 @@ use clusterkit_raft::storage::{Identity, Storage};
 use tokio::sync::watch;
 
 use crate::config::options::Settings;
+use crate::discovery::Discovery;
 use crate::hooks::{Copies, HookCounters};
-use crate::lifecycle::discovery::Discovery;
-use crate::lifecycle::health::OwnHealth;
-use crate::lifecycle::signals::SignalGate;
 use crate::member::handle::MemberHandle;
+use crate::member::health::OwnHealth;
 use crate::member::local::LocalNode;
 use crate::member::peer_addresses::Routes;
 use crate::member::raft::RaftHandle;
@@ -28,6 +27,7 @@ use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
 use crate::rt::run_queue::RunQueue;
 use crate::rt::runtime::Runtimes;
+use crate::rt::signals::SignalGate;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
 use crate::telemetry::metrics::Measured;
@@ -43,7 +43,7 @@ pub(crate) struct Inner {
     pub(crate) member: Arc<MemberHandle>,
     pub(crate) discovery: Arc<Discovery>,
     pub(crate) security: Arc<SecurityManager>,
-    pub(crate) ownership: OwnershipManager,
+    pub(crate) ownership: Arc<OwnershipManager>,
     pub(crate) hook_counters: Arc<HookCounters>,
     /// The progress of the partition copies to this node.
     pub(crate) copies: Arc<Copies>,
@@ -124,7 +124,7 @@ impl Inner {
             member,
             discovery: Arc::new(discovery),
             security: Arc::new(security),
-            ownership,
+            ownership: Arc::new(ownership),
             hook_counters: Arc::default(),
             copies: Arc::default(),
             health: watch::Sender::default(),
