@@ -122,7 +122,7 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start(options: Options, store: S) -> Result<Self, Error> {
-        let settings = options.validate().map_err(StartError::Config)?;
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
         let (directory, execution) = (settings.directory(), settings.execution());
         let path = directory.path();
         let storage_error = |source: StoreError| StartError::Storage { path, source };
@@ -173,7 +173,8 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// If the future is dropped, the node stops.
     pub async fn start_in_memory(options: Options, store: S) -> Result<Self, Error> {
-        let execution = options.validate().map_err(StartError::Config)?.execution();
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
+        let execution = settings.execution();
         let engine = Arc::new(Engine::new(store, None, execution));
         let node = engine.start_node(options.store(Volatile)).await?;
         engine

@@ -104,7 +104,7 @@ impl<T: DiskState> OnDisk<T> {
     /// # Cancel safety
     /// If the future is dropped, the file may stay in use for a moment.
     pub async fn open(options: &Options) -> Result<Self, Error> {
-        let settings = options.validate().map_err(StartError::Config)?;
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
         let directory = settings.directory();
         let path = directory.path();
         let opened = settings.execution().run(move || Self::open_in(&directory));

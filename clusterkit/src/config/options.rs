@@ -1,6 +1,6 @@
 //! The configuration of one node: two required options, defaults for the rest.
 //!
-//! [`Options`] collects the values. [`Options::validate`] checks them once and returns `Settings`
+//! [`Options`] collects the values. [`Options::validate`] checks them and returns `Settings`
 //! (`options/settings.rs`), before the node opens a file or a port. Settings that all nodes share are in [`ClusterConfig`].
 
 use std::collections::BTreeMap;

@@ -49,7 +49,7 @@ impl ClusterKit {
     }
 
     async fn start_node(options: Options) -> Result<Self, StartError> {
-        let settings = options.validate().map_err(StartError::Config)?;
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
         let started = Runtimes::start(settings.environment.execution);
         let (runtimes, runtime) = started.map_err(StartError::Runtime)?;
         let starting = Box::pin(start::start(settings, runtimes.clone()));

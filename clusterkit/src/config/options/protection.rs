@@ -121,8 +121,10 @@ impl Options {
     pub(super) fn effective_protection(
         &self,
         directory: &Arc<dyn Directory>,
+        reads_directory: bool,
     ) -> Result<(Protection, bool), ConfigError> {
         Ok(match self.protection()? {
+            Protection::Unset if !reads_directory => (Protection::Unset, true),
             Protection::Unset => match self.is_stored_as_secured(directory) {
                 Ok(true) => (Protection::Secured(None), true),
                 Ok(false) => (Protection::Unset, false),

@@ -28,6 +28,20 @@ impl Options {
     /// # Errors
     /// [`ConfigError`] with the first invalid field, its value and the limit.
     pub fn validate(&self) -> Result<Settings, ConfigError> {
+        self.to_settings(true)
+    }
+
+    /// Refuses the same options as [`Self::validate`], but reads the data directory only if a refusal depends on it: a
+    /// starting node finds its keys when it opens its storage. A directory that was not read counts as secured.
+    ///
+    /// # Errors
+    /// As [`Self::validate`].
+    #[doc(hidden)]
+    pub fn validate_for_start(&self) -> Result<Settings, ConfigError> {
+        self.to_settings(check_peer_transport(&self.peer_transport, true).is_err())
+    }
+
+    fn to_settings(&self, reads_directory: bool) -> Result<Settings, ConfigError> {
         let id = NodeId::new(clean(&self.id))?;
         let listen = HostPort::parse("http_addr", &self.address)?;
         let parse = |field: &str, text: &Option<String>| {
@@ -92,7 +106,7 @@ impl Options {
         timing.validate()?;
         let directory = self.directory.clone();
         let directory = directory.unwrap_or_else(|| Arc::new(OsDirectory::new(&self.data_dir)));
-        let (protection, is_secured) = self.effective_protection(&directory)?;
+        let (protection, is_secured) = self.effective_protection(&directory, reads_directory)?;
         check_peer_transport(
             &self.peer_transport,
             matches!(protection, Protection::Secured(_)),
