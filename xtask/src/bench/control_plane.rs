@@ -16,7 +16,7 @@ use tokio::task::block_in_place;
 use super::failover::{self, Subject, load};
 use super::figures::median;
 use super::measured::Measured;
-use super::usage::cpu_seconds;
+use super::usage::cores_during;
 use super::writes::record_writes;
 use crate::clock::{Stopwatch, human};
 use crate::harness::{Cluster, ControlPlane, Etcd, NodeArgs, PeerTransport};
@@ -246,19 +246,16 @@ async fn idle(binary: &Path, args: &ControlPlaneArgs) -> anyhow::Result<Idle> {
 
     let (etcd, nodes) = (cluster.etcd()?, cluster.pids());
     let before = etcd.counters().await?;
-    let cpu_before = [cpu_seconds(&etcd.pids())?, cpu_seconds(&nodes)?];
-    let watch = Stopwatch::start();
-    tokio::time::sleep(Duration::from_secs(args.idle_seconds.into())).await;
-    let cpu_after = [cpu_seconds(&etcd.pids())?, cpu_seconds(&nodes)?];
-    let seconds = watch.elapsed().as_secs_f64();
+    let (members, window) = (etcd.pids(), Duration::from_secs(args.idle_seconds.into()));
+    let (of_etcd, of_nodes) =
+        tokio::try_join!(cores_during(&members, window), cores_during(&nodes, window))?;
     let after = etcd.counters().await?;
     cluster.check_alive()?;
-    let percent = |of: usize| (cpu_after[of] - cpu_before[of]) / seconds * 100.0;
     Ok(Idle {
         nodes: args.idle_nodes,
         revisions: after.revision - before.revision,
-        requests_per_s: (after.requests - before.requests) / seconds,
-        etcd_cpu_percent: percent(0),
-        nodes_cpu_percent: percent(1),
+        requests_per_s: (after.requests - before.requests) / window.as_secs_f64(),
+        etcd_cpu_percent: of_etcd * 100.0,
+        nodes_cpu_percent: of_nodes * 100.0,
     })
 }

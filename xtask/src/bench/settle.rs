@@ -4,25 +4,19 @@
 //! All nodes start at once. With `--alone` the first node runs alone for a while, so its partitions
 //! may have data that must be copied to the other nodes.
 
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::Args;
 use serde_json::json;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 
-use super::failover::{check_health, load};
+use super::failover::load;
 use super::figures::{millis, percentile, rounded};
 use super::measured::Measured;
+use super::report::nodes::{FIRST, Nodes};
 use crate::clock::Stopwatch;
-use crate::harness::Cluster;
+use crate::harness::{Cluster, Member};
 use crate::{runtime, ui};
-
-/// Interval between two checks. Each check also costs the nodes time.
-const POLL_EVERY: Duration = Duration::from_millis(200);
-/// Timeout for a cluster to settle.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Options of `cargo xtask bench settle`.
 #[derive(Args)]
@@ -54,10 +48,12 @@ pub(crate) fn run(args: &SettleArgs) -> anyhow::Result<()> {
         load()
     ));
     let bar = ui::bar("forming clusters", u64::from(args.runs));
+    let alone = Duration::from_secs(args.alone.into());
     let mut times = Vec::new();
     let measuring = async {
         for _ in 0..args.runs {
-            times.push(settle(&binary, args).await?);
+            let cluster = Nodes::prepare(&binary, args.measured.node_args, args.nodes.into())?;
+            times.push(time_to_settle(cluster, alone).await?);
             bar.inc(1);
         }
         anyhow::Ok(())
@@ -86,47 +82,20 @@ pub(crate) fn run(args: &SettleArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Forms one cluster and returns the time until it has settled.
-async fn settle(binary: &Path, args: &SettleArgs) -> anyhow::Result<Duration> {
-    let mut cluster = Cluster::new(binary, args.measured.node_args)?;
-    let ids: Vec<String> = (1..=args.nodes).map(|n| format!("node-{n}")).collect();
-    for id in &ids {
-        cluster.add(id)?;
-    }
-    let seeds: Vec<String> = cluster.members().map(|member| member.address()).collect();
-    let (first, others) = ids.split_first().context("a cluster has nodes")?;
+async fn time_to_settle(mut cluster: Cluster, alone: Duration) -> anyhow::Result<Duration> {
+    let seeds = Vec::from_iter(cluster.members().map(Member::address));
     let mut watch = Stopwatch::start();
-    cluster.start(first, &seeds)?;
-    if args.alone > 0 {
-        wait(&mut cluster, &watch).await?;
-        sleep(Duration::from_secs(u64::from(args.alone))).await;
+    cluster.start(FIRST, &seeds)?;
+    if !alone.is_zero() {
+        cluster = Nodes::settle(cluster).await?.cluster;
+        sleep(alone).await;
         watch = Stopwatch::start();
     }
-    for id in others {
-        cluster.start(id, &seeds)?;
+    for number in 2..=seeds.len() {
+        cluster.start(&format!("node-{number}"), &seeds)?;
     }
-    wait(&mut cluster, &watch).await
-}
-
-/// Waits until the running nodes have settled, and returns the time on `watch`.
-async fn wait(cluster: &mut Cluster, watch: &Stopwatch) -> anyhow::Result<Duration> {
-    let mut looks = interval(POLL_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        looks.tick().await;
-        cluster.check_alive()?;
-        let missing = match check_health(cluster).await {
-            Ok(()) => return Ok(watch.elapsed()),
-            Err(missing) => missing,
-        };
-        if watch.elapsed() > SETTLE_TIMEOUT {
-            let kept = cluster.keep_directory();
-            return Err(missing).with_context(|| {
-                format!(
-                    "not settled in {SETTLE_TIMEOUT:?}, logs in {}",
-                    kept.display()
-                )
-            });
-        }
-    }
+    let nodes = Nodes::settle(cluster).await?;
+    let took = watch.elapsed();
+    nodes.check_replicated().await?;
+    Ok(took)
 }

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use nix::time::{ClockId, clock_getcpuclockid};
 use nix::unistd::Pid;
 
+use crate::clock::Stopwatch;
 use crate::harness::installed;
 use crate::skipped::Skipped;
 
@@ -15,6 +16,13 @@ use crate::skipped::Skipped;
 pub(super) fn cpu_seconds(pids: &[u32]) -> anyhow::Result<f64> {
     let of_process = |&pid: &u32| seconds(clock_getcpuclockid(Pid::from_raw(pid.try_into()?))?);
     pids.iter().map(of_process).sum()
+}
+
+/// Returns how many cores these processes use together during the next `window`.
+pub(super) async fn cores_during(pids: &[u32], window: Duration) -> anyhow::Result<f64> {
+    let (before, watch) = (cpu_seconds(pids)?, Stopwatch::start());
+    tokio::time::sleep(window).await;
+    Ok((cpu_seconds(pids)? - before) / watch.elapsed().as_secs_f64())
 }
 
 /// Returns the CPU time that the calling thread has used.

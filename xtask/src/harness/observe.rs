@@ -192,11 +192,16 @@ impl Cluster {
         })
     }
 
-    /// Returns the epoch of `id`, or an error with the pending work unless the cluster has settled.
-    pub(crate) async fn settled_epoch(&self, id: &str) -> anyhow::Result<u64> {
+    /// Returns the epoch of `id`, or an error with the pending work unless the cluster has settled. Returns `None`
+    /// for 0.1.0, which cannot tell.
+    pub(crate) async fn settled_epoch(&self, id: &str) -> anyhow::Result<Option<u64>> {
         let (status, document) = self.get_json(id, "/v1/settled").await?;
         let epoch = document["epoch"].as_u64().filter(|_| status == 200);
-        epoch.with_context(|| format!("{id} responded {status} to /v1/settled: {document}"))
+        ensure!(
+            epoch.is_some() || status == 404,
+            "{id} responded {status} to /v1/settled: {document}"
+        );
+        Ok(epoch)
     }
 
     /// Returns true if `id` reports itself as healthy.

@@ -1,13 +1,10 @@
 //! The section `formation`: from the start of empty nodes until their cluster has settled.
 
-use std::collections::BTreeSet;
-
 use super::nodes::{FIRST, Nodes};
 use super::programs::{Program, Programs};
 use super::row::{Outcome, Rounds, Row};
 use crate::bench::usage::cpu_seconds;
 use crate::clock::Stopwatch;
-use crate::convergence;
 use crate::harness::{NodeArgs, Profile};
 
 const FORMATIONS_OF_KV: usize = 10;
@@ -77,8 +74,7 @@ async fn start_together(programs: &Programs, count: usize) -> Outcome<Formation>
 async fn cost(nodes: &Nodes, watch: Stopwatch) -> anyhow::Result<Formation> {
     let (seconds, pids) = (watch.elapsed().as_secs_f64(), nodes.cluster.pids());
     let cpu_ms_per_node = cpu_seconds(&pids)? * 1e3 / pids.len() as f64;
-    let ids = BTreeSet::from_iter(nodes.cluster.members().map(|member| member.id.as_str()));
-    convergence::whole(&nodes.cluster.view_of(FIRST).await?, &ids)?;
+    nodes.check_replicated().await?;
     Ok(Formation {
         seconds,
         cpu_ms_per_node,

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::nodes::{self, Nodes};
 use super::programs::{Program, Programs};
 use super::row::{Missing, Outcome, Row};
-use crate::bench::usage::{Traffic, cpu_seconds, resident_memory};
+use crate::bench::usage::{Traffic, cores_during, resident_memory};
 use crate::clock::Stopwatch;
 use crate::harness::{Etcd, NodeArgs};
 
@@ -82,9 +82,7 @@ pub(super) async fn rows(programs: &Programs) -> Vec<Row> {
 async fn wait_until_quiet(pids: &[u32]) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     loop {
-        let before = cpu_seconds(pids)?;
-        sleep(QUIET_FOR).await;
-        let share = (cpu_seconds(pids)? - before) / QUIET_FOR.as_secs_f64() / pids.len() as f64;
+        let share = cores_during(pids, QUIET_FOR).await? / pids.len() as f64;
         if share < QUIET_SHARE {
             return Ok(());
         }
@@ -98,9 +96,7 @@ async fn wait_until_quiet(pids: &[u32]) -> anyhow::Result<()> {
 async fn observe(pids: Outcome<Vec<u32>>) -> Outcome<Usage> {
     let pids = pids?;
     let count = pids.len() as f64;
-    let (cpu_before, watch) = (cpu_seconds(&pids)?, Stopwatch::start());
-    sleep(CPU_WINDOW).await;
-    let cores = (cpu_seconds(&pids)? - cpu_before) / watch.elapsed().as_secs_f64();
+    let cores = cores_during(&pids, CPU_WINDOW).await?;
     let resident: anyhow::Result<u64> = pids.iter().map(|&pid| resident_memory(pid)).sum();
     let sent = bytes_per_second(&pids).await.map_err(Missing::from);
     Ok(Usage {

@@ -8,7 +8,7 @@ mod formation;
 mod idle;
 mod library;
 mod machine;
-mod nodes;
+pub(super) mod nodes;
 mod programs;
 mod row;
 mod throughput;

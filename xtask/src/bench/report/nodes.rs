@@ -1,24 +1,27 @@
-//! [`Nodes`]: a settled cluster for the report, and the start of its peers.
+//! [`Nodes`]: a settled cluster for the report and `bench settle`, and the start of the peers.
 //!
 //! The report waits for `/v1/settled`. Comparing the topologies of all nodes would cost them more than forming does.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
 use super::row::{Missing, Outcome};
+use crate::bench::failover::check_health;
+use crate::convergence;
 use crate::harness::{Cluster, Etcd, Member, NodeArgs, Valkey};
 
 /// The node that the others join, and that gets the requests of a load.
-pub(super) const FIRST: &str = "node-1";
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const FIRST: &str = "node-1";
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub(super) struct Nodes {
-    pub(super) cluster: Cluster,
+pub(crate) struct Nodes {
+    pub(crate) cluster: Cluster,
     pub(super) leader: String,
     /// The epoch at which the cluster has settled.
-    epoch: u64,
+    epoch: Option<u64>,
 }
 
 impl Nodes {
@@ -29,7 +32,7 @@ impl Nodes {
     }
 
     /// Returns a cluster of `count` nodes that do not run yet.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         program: &Path,
         node_args: NodeArgs,
         count: usize,
@@ -56,13 +59,16 @@ impl Nodes {
     }
 
     /// Waits until the cluster has settled with all its nodes, and they are ready.
-    pub(super) async fn settle(mut cluster: Cluster) -> anyhow::Result<Self> {
-        let (mut leader, mut epoch) = (String::new(), 0);
+    pub(crate) async fn settle(mut cluster: Cluster) -> anyhow::Result<Self> {
+        let (mut leader, mut epoch) = (String::new(), None);
         let is_settled = async |cluster: &Cluster| {
             let (known, all) = (cluster.readiness(FIRST).await?.nodes, cluster.up().len());
             ensure!(known == all as u64, "{known} of {all} nodes have joined");
             epoch = cluster.settled_epoch(FIRST).await?;
-            cluster.all_ready().await?;
+            match epoch {
+                Some(_) => cluster.all_ready().await?,
+                None => check_health(cluster).await?,
+            }
             leader = cluster.leader().await?;
             Ok(())
         };
@@ -74,6 +80,12 @@ impl Nodes {
             leader,
             epoch,
         })
+    }
+
+    /// Checks that every partition has all its replicas.
+    pub(crate) async fn check_replicated(&self) -> anyhow::Result<()> {
+        let ids = BTreeSet::from_iter(self.cluster.members().map(|member| member.id.as_str()));
+        convergence::whole(&self.cluster.view_of(FIRST).await?, &ids)
     }
 
     /// Checks that the leader, the primaries and the in-sync replicas are still the same. Otherwise a measurement has

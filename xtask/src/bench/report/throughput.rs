@@ -174,7 +174,6 @@ fn on_valkey(valkey: &Outcome<Valkey>, access: Access) -> Outcome<Workload<'_>> 
 }
 
 pub(super) async fn go_clients(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
-    // f3c2f78 has no `/v1/settled`, which `Nodes` needs.
     let start = async |program| -> Outcome<Subject> {
         let forming = Subject::form(programs.path(program)?, NodeArgs::default(), 3, false);
         let mut subject = forming.await?;
