@@ -7,6 +7,8 @@
 mod child_process;
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
+#[path = "../../../tests/wait.rs"]
+mod wait;
 
 use std::io::{BufRead, BufReader, Lines, Read as _};
 use std::os::unix::process::CommandExt;
@@ -27,6 +29,8 @@ use tempfile::TempDir;
 use crate::dev::program;
 use child_process::ChildProcess;
 use etcd_server::EtcdServer;
+
+use wait::wait_until;
 
 const LEASE: Duration = Duration::from_mins(10);
 const LIMIT: Duration = Duration::from_secs(60);
@@ -193,17 +197,6 @@ impl Cluster {
         wait_until("a survivor has a token", || self.survivors.iter().any(owns)).await;
         assert_eq!(self.victim.wait().unwrap().code(), Some(128 + 9));
     }
-}
-
-async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let polling = async {
-        let mut ticks = tokio::time::interval(Duration::from_millis(5));
-        while !condition() {
-            ticks.tick().await;
-        }
-    };
-    let waited = tokio::time::timeout(LIMIT, polling).await;
-    assert!(waited.is_ok(), "not within {LIMIT:?}: {what}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

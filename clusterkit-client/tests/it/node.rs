@@ -3,8 +3,10 @@
 //! The real server is tested in `clusterkit-http`; this one can also hang, refuse, and answer
 //! wrongly.
 
+#[path = "../../../tests/wait.rs"]
+mod wait;
+
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,15 +22,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+pub(crate) use wait::soon;
+
 /// The longest time that a test waits for anything.
 const LIMIT: Duration = Duration::from_secs(10);
-
-/// Waits for `future`, and fails the test if it takes too long.
-pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, future)
-        .await
-        .expect("waited too long")
-}
 
 /// Returns the time of the test's clock, which may be paused.
 #[allow(

@@ -651,3 +651,17 @@ impl Cluster {
         assert!(self.state.plan().is_none());
     }
 }
+
+pub(crate) fn drain(world: &mut Cluster, name: &str, leave: bool) -> RaftId {
+    let node = world.state.node_by_id(name).unwrap().raft_id;
+    let at = world.wall();
+    let command = Command::Drain {
+        node,
+        on: true,
+        leave,
+        at,
+        by: None,
+    };
+    world.apply(&command).unwrap();
+    node
+}

@@ -15,7 +15,7 @@ use clusterkit_core::operation::{
 use clusterkit_core::partition::Stage;
 use clusterkit_core::pause::Work;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, drain};
 use crate::world::World;
 
 /// Returns a settled cluster of four nodes whose copies may take 60 s and releases 20 s.
@@ -44,20 +44,6 @@ fn of_kind(world: &Cluster, kind: OperationKind) -> Vec<Operation> {
     let mut shown = shown(world);
     shown.retain(|operation| operation.kind == kind);
     shown
-}
-
-fn drain(world: &mut Cluster, name: &str, leave: bool) -> RaftId {
-    let node = world.state.node_by_id(name).unwrap().raft_id;
-    let at = world.wall();
-    let command = Command::Drain {
-        node,
-        on: true,
-        leave,
-        at,
-        by: None,
-    };
-    world.apply(&command).unwrap();
-    node
 }
 
 fn cancel(world: &mut Cluster, operation: &Operation) {

@@ -15,7 +15,7 @@ use clusterkit_core::pause::Work;
 use clusterkit_core::placement::MinimalMove;
 use clusterkit_core::state::ClusterState;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, drain};
 use crate::world::{AT, World};
 
 fn switch(work: Work, on: bool) -> Command {
@@ -41,18 +41,6 @@ fn settled(nodes: u32) -> Cluster {
     world.run(Duration::from_secs(1));
     world.check_settled();
     world
-}
-
-fn drain(world: &mut Cluster, name: &str) {
-    let (node, at) = (world.id(name), world.wall());
-    let command = Command::Drain {
-        node,
-        on: true,
-        leave: false,
-        at,
-        by: None,
-    };
-    world.apply(&command).unwrap();
 }
 
 fn kill(world: &mut Cluster, name: &str) -> RaftId {
@@ -122,7 +110,7 @@ fn while_balance_is_paused_lost_copies_are_replaced_and_drains_continue() {
     let two = world.id("node-2");
     let given = held(&world, two);
     let copies = world.copies;
-    drain(&mut world, "node-2");
+    drain(&mut world, "node-2", false);
     world.run(Duration::from_secs(2));
     assert_eq!(held(&world, two), 0, "it is drained");
     assert_eq!(world.copies - copies, given, "and nothing else is copied");
@@ -170,7 +158,7 @@ fn while_drain_is_paused_drains_are_recorded_and_nothing_moves() {
     let mut world = settled(5);
     world.apply(&switch(Work::Drain, true)).unwrap();
     let (before, plans) = (rows(&world.state), world.plans);
-    drain(&mut world, "node-2");
+    drain(&mut world, "node-2", false);
     let two = world.id("node-2");
     world.run(Duration::from_secs(20));
     assert_eq!(world.state.node(two).unwrap().status, NodeStatus::Draining);
@@ -195,7 +183,7 @@ fn moves_under_way_when_their_work_is_paused_complete_and_no_more_start() {
     world.run(Duration::from_secs(2));
     world.check_settled();
     world.slow = true;
-    drain(&mut world, "node-2");
+    drain(&mut world, "node-2", false);
     world.run(Duration::from_secs(1));
     let under_way = world.state.moves_in_flight();
     assert_eq!(under_way, 4);

@@ -1,6 +1,9 @@
 //! Helpers that publish a topology with `etcdctl`, and follow it. They spell out the format of `public/`, on which
 //! clients in other languages depend.
 
+#[path = "../../../tests/wait.rs"]
+pub(crate) mod wait;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,18 +18,13 @@ use clusterkit_http::api::TopologyDocument;
 use serde_json::json;
 
 use crate::etcd_server::EtcdServer;
+pub(crate) use wait::soon;
 
 /// The default prefix of the cluster `test`.
 pub(crate) const PREFIX: &str = "/clusterkit/test/";
 
 /// The longest time that a test waits for anything.
-const LIMIT: Duration = Duration::from_secs(90);
-
-/// Waits for `future`, and fails the test if it takes too long.
-pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    let result = tokio::time::timeout(LIMIT, future).await;
-    result.expect("waited too long")
-}
+const LIMIT: Duration = Duration::from_secs(60);
 
 /// Returns a topology with a node at each of `addresses`.
 pub(crate) fn topology(epoch: u64, addresses: &[&str]) -> Topology {

@@ -3,15 +3,10 @@
 use clusterkit_http::Method;
 use clusterkit_http::api::ProblemCode;
 use clusterkit_http::api::v1::{ChangedDocument, DataListDocument, NodeDetailDocument};
-use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use clusterkit_http::client::{HttpRequest, HttpResponse};
 
-use crate::fake::{Cluster, Served};
+use crate::fake::{Cluster, Served, send};
 use crate::raw::talk;
-
-async fn send(served: &Served, request: HttpRequest) -> HttpResponse {
-    let client = HttpClient::default();
-    client.send(&served.address, request).await.unwrap()
-}
 
 async fn check_problem(
     served: &Served,

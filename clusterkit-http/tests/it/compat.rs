@@ -10,14 +10,9 @@ use clusterkit_core::command::Command;
 use clusterkit_core::config::ConfigError;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_http::Method;
-use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use clusterkit_http::client::{HttpRequest, HttpResponse};
 
-use crate::fake::{Cluster, NOW, Served};
-
-async fn send(served: &Served, request: HttpRequest) -> HttpResponse {
-    let client = HttpClient::default();
-    client.send(&served.address, request).await.unwrap()
-}
+use crate::fake::{Cluster, NOW, Served, send};
 
 async fn get(served: &Served, target: &str) -> HttpResponse {
     send(served, HttpRequest::get(target)).await

@@ -32,6 +32,7 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::{Access, Backend, NodeInfo, PeerIdentity};
+use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use clusterkit_http::routes::{ApiLimits, ClusterApi};
 use clusterkit_http::server::{Handler, Request, RunningServer, Server, ServerLimits};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
@@ -596,4 +597,9 @@ fn place(control: &Memory, ids: &[RaftId], copies: u32) {
         .unwrap();
     let unplaced = |p: &clusterkit_core::partition::Partition| p.is_unplaced();
     assert!(!control.view().state.partitions().iter().any(unplaced));
+}
+
+pub(crate) async fn send(served: &Served, request: HttpRequest) -> HttpResponse {
+    let client = HttpClient::default();
+    client.send(&served.address, request).await.unwrap()
 }

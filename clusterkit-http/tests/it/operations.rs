@@ -10,14 +10,9 @@ use clusterkit_http::api::v1::{
     OperationsDocument, PausesDocument, RebalanceDocument, StatusDocument,
 };
 use clusterkit_http::api::{Problem, ProblemCode};
-use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use clusterkit_http::client::HttpRequest;
 
-use crate::fake::{Cluster, Served};
-
-async fn send(served: &Served, request: HttpRequest) -> HttpResponse {
-    let client = HttpClient::default();
-    client.send(&served.address, request).await.unwrap()
-}
+use crate::fake::{Cluster, Served, send};
 
 fn put(target: &str) -> HttpRequest {
     HttpRequest::new(Method::Put, target)

@@ -3,14 +3,9 @@
 use clusterkit_core::explain::{Limit, Reason};
 use clusterkit_http::api::v1::{ConfigDocument, ExplainDocument, PlansDocument, RebalanceDocument};
 use clusterkit_http::api::{MemberDocument, Problem, ProblemCode};
-use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use clusterkit_http::client::HttpRequest;
 
-use crate::fake::{Cluster, Served};
-
-async fn send(served: &Served, request: HttpRequest) -> HttpResponse {
-    let client = HttpClient::default();
-    client.send(&served.address, request).await.unwrap()
-}
+use crate::fake::{Cluster, Served, send};
 
 async fn refused(served: &Served, request: HttpRequest, code: ProblemCode) -> Problem {
     let answer = send(served, request).await;

@@ -2,6 +2,9 @@
 //!
 //! The crate `clusterkit-raft` tests Raft itself, and the crate `clusterkit` tests whole nodes.
 
+#[path = "../../../tests/wait.rs"]
+mod wait;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +33,7 @@ use clusterkit_raft::{RaftControlPlane, RaftOptions};
 use tokio::time::timeout;
 
 use crate::fake::{CLUSTER, NOW};
+use wait::until;
 
 const LIMIT: Duration = Duration::from_secs(20);
 
@@ -206,24 +210,6 @@ async fn start(server: Server, raft_id: RaftId, disk: DiskId) -> Member {
     }
 }
 
-/// Waits until `probe` returns a value. Calls it after each change of the view, and at regular intervals.
-async fn until<T>(member: &Member, what: &str, probe: impl Fn() -> Option<T>) -> T {
-    let looking = async {
-        loop {
-            let version = member.control.view().version;
-            if let Some(found) = probe() {
-                return found;
-            }
-            let changed = member.control.changed(version);
-            let _ = timeout(Duration::from_millis(20), changed).await;
-        }
-    };
-    match timeout(LIMIT, looking).await {
-        Ok(found) => found,
-        Err(_) => panic!("{what}: not within {LIMIT:?}"),
-    }
-}
-
 async fn three() -> Vec<Member> {
     let server = Server::bind("127.0.0.1:0").await.unwrap();
     let first = start(server, RaftId::BOOTSTRAP, disk(1)).await;
@@ -257,7 +243,7 @@ async fn three() -> Vec<Member> {
             .unwrap();
         members.push(start(server, raft_id, disk(n)).await);
     }
-    until(&members[2], "three voters", || {
+    until("three voters", || {
         let mut stats = members.iter().map(|member| member.control.stats());
         stats.all(|stats| stats.voters.len() == 3).then_some(())
     })
@@ -308,7 +294,7 @@ async fn members_replicate_forward_and_fail_over_over_http() {
     let dead = members.remove(0);
     drop(dead.server);
     dead.control.shutdown().await;
-    until(&members[0], "another leader", || {
+    until("another leader", || {
         let leader = members[0].control.view().leadership.leader?;
         (leader != RaftId::BOOTSTRAP).then_some(())
     })

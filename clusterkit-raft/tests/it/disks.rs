@@ -1,61 +1,21 @@
 //! Members with a disk that is slow, fills up, or was restored from a backup.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, io};
 
-use bytes::Bytes;
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_raft::disk::{Directory, DirectoryLock, DiskFile, OsDirectory};
-use clusterkit_raft::storage::{
-    DATABASE_FILE, LogRecord, MemoryStorage, RedbStorage, Storage, StorageError, WriteOp,
-};
+use clusterkit_raft::storage::{DATABASE_FILE, MemoryStorage, RedbStorage, Storage};
 use clusterkit_raft::{DATA_TOTAL_MAX_BYTES, is_reverted};
 use futures_util::future::join_all;
 
+use crate::faulty_storage::FaultyStorage;
 use crate::lab::{LIMIT, Lab, has, put, until};
-
-/// Needs one second for each write.
-#[derive(Debug)]
-struct Slow {
-    inner: RedbStorage,
-}
-
-impl Storage for Slow {
-    fn write(&self, batch: &[WriteOp]) -> Result<(), StorageError> {
-        let (_sender, never) = mpsc::channel::<()>();
-        let _ = never.recv_timeout(Duration::from_secs(1));
-        self.inner.write(batch)
-    }
-
-    fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
-        self.inner.log_bounds()
-    }
-
-    fn read_log(&self, from: u64, until: u64, max: usize) -> Result<Vec<LogRecord>, StorageError> {
-        self.inner.read_log(from, until, max)
-    }
-
-    fn meta(&self, key: &str) -> Result<Option<Bytes>, StorageError> {
-        self.inner.meta(key)
-    }
-
-    fn snapshot(&self) -> Result<Option<Bytes>, StorageError> {
-        self.inner.snapshot()
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
-
-    fn location(&self) -> PathBuf {
-        self.inner.location()
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_elected_and_commits_with_one_second_per_fsync() {
@@ -66,7 +26,8 @@ async fn a_leader_is_elected_and_commits_with_one_second_per_fsync() {
     }
     for id in ids {
         let inner = RedbStorage::open(lab.path(id)).unwrap();
-        lab.start_on(id, Arc::new(Slow { inner })).await;
+        let slow = FaultyStorage::slow(inner, Duration::from_secs(1));
+        lab.start_on(id, Arc::new(slow)).await;
     }
     let leader = lab.until_leader().await;
     put(&lab.members[&leader], "first").await;

@@ -1,71 +1,24 @@
 //! Members with a disk that fails, and links that lose replies.
 
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::control::{ControlPlane, ProposeError};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::channel::{ChannelNetwork, LinkFault};
-use clusterkit_raft::storage::{LogRecord, MemoryStorage, Storage, StorageError, WriteOp};
+use clusterkit_raft::storage::Storage;
 use clusterkit_raft::{RaftControlPlane, RaftOptions};
 
+use crate::faulty_storage::FaultyStorage;
 use crate::lab::{LIMIT, Lab, address, cluster_id, disk, has, put, put_result, spec, until};
-
-/// Refuses new log entries while `fails` is set. Other writes still succeed: a follower also stores the
-/// committed index, and if that failed, it would stop before the test sends it a request.
-#[derive(Debug, Default)]
-struct Failing {
-    inner: MemoryStorage,
-    fails: AtomicBool,
-}
-
-impl Storage for Failing {
-    fn write(&self, batch: &[WriteOp]) -> Result<(), StorageError> {
-        let appends = batch.iter().any(|op| matches!(op, WriteOp::Append(_)));
-        if appends && self.fails.load(Ordering::SeqCst) {
-            return Err(StorageError::Io {
-                path: self.location(),
-                source: std::io::Error::from(std::io::ErrorKind::StorageFull),
-            });
-        }
-        self.inner.write(batch)
-    }
-
-    fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
-        self.inner.log_bounds()
-    }
-
-    fn read_log(
-        &self,
-        from: u64,
-        until: u64,
-        max_bytes: usize,
-    ) -> Result<Vec<LogRecord>, StorageError> {
-        self.inner.read_log(from, until, max_bytes)
-    }
-
-    fn meta(&self, key: &str) -> Result<Option<Bytes>, StorageError> {
-        self.inner.meta(key)
-    }
-
-    fn snapshot(&self) -> Result<Option<Bytes>, StorageError> {
-        self.inner.snapshot()
-    }
-
-    fn location(&self) -> PathBuf {
-        PathBuf::from("failing")
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_fails_stops_and_reports_the_reason() {
     let network = ChannelNetwork::new();
-    let storage = Arc::new(Failing::default());
+    let storage = Arc::<FaultyStorage>::default();
     let options = RaftOptions::new(cluster_id(), RaftId(1), disk("n1"), address("n1"));
     let transport = Arc::new(network.transport(address("n1")));
     let opened = RaftControlPlane::open(storage.clone(), transport, options);
@@ -73,7 +26,7 @@ async fn a_member_whose_disk_fails_stops_and_reports_the_reason() {
     let formed = member.initialize(ClusterConfig::default(), spec("n1"), UnixMillis(1));
     formed.await.unwrap();
     put(&member, "before").await;
-    storage.fails.store(true, Ordering::SeqCst);
+    storage.is_full.store(true, Ordering::SeqCst);
     // The entry may have been written, so the outcome is unknown.
     let unknown = put_result(&member, "during").await;
     assert!(
@@ -81,7 +34,7 @@ async fn a_member_whose_disk_fails_stops_and_reports_the_reason() {
         "{unknown:?}"
     );
     let reason = tokio::time::timeout(LIMIT, member.failed()).await.unwrap();
-    assert!(reason.contains("storage in failing failed"), "{reason}");
+    assert!(reason.contains("storage in memory failed"), "{reason}");
     assert!(!member.view().leadership.is_leader);
     let stopped = put_result(&member, "after").await;
     assert!(
@@ -90,7 +43,7 @@ async fn a_member_whose_disk_fails_stops_and_reports_the_reason() {
     );
     member.shutdown().await;
     // The acknowledged write is still there.
-    storage.fails.store(false, Ordering::SeqCst);
+    storage.is_full.store(false, Ordering::SeqCst);
     let options = RaftOptions::new(cluster_id(), RaftId(1), disk("n1"), address("n1"));
     let transport = Arc::new(network.transport(address("n1")));
     let again = RaftControlPlane::open(storage, transport, options);
@@ -108,7 +61,7 @@ async fn a_leader_that_is_stopped_during_its_handover_remains_a_member() {
     .await;
     let leader = RaftId::BOOTSTRAP;
     let other = lab.admit("n2").await;
-    let storage = Arc::new(Failing::default());
+    let storage = Arc::<FaultyStorage>::default();
     lab.start_on(other, storage.clone()).await;
     until(
         "the other member has stored the whole log, including its own membership",
@@ -120,7 +73,7 @@ async fn a_leader_that_is_stopped_during_its_handover_remains_a_member() {
     )
     .await;
     // The other member answers, so the leader asks it to take over, but it cannot store the change.
-    storage.fails.store(true, Ordering::SeqCst);
+    storage.is_full.store(true, Ordering::SeqCst);
     let unfinished = lab.members[&leader].transfer_leadership().await;
     assert!(
         matches!(unfinished, Err(ProposeError::Unknown { .. })),
@@ -128,7 +81,7 @@ async fn a_leader_that_is_stopped_during_its_handover_remains_a_member() {
     );
     lab.stop(other).await;
     lab.stop(leader).await;
-    storage.fails.store(false, Ordering::SeqCst);
+    storage.is_full.store(false, Ordering::SeqCst);
     lab.start(leader).await;
     lab.start_on(other, storage).await;
     until("the other member leads, the first one is a learner", || {

@@ -4,6 +4,9 @@
 //! The tests are in the other files. Helpers do not sleep for a fixed time: they check a condition until
 //! it is true or [`LIMIT`] expires.
 
+#[path = "../../../tests/wait.rs"]
+mod wait;
+
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -21,6 +24,8 @@ use clusterkit_raft::channel::ChannelNetwork;
 use clusterkit_raft::storage::{RedbStorage, Storage};
 use clusterkit_raft::{OpenError, RaftControlPlane, RaftOptions};
 use tempfile::TempDir;
+
+pub(crate) use wait::until;
 
 pub(crate) const LIMIT: Duration = Duration::from_secs(20);
 
@@ -50,23 +55,6 @@ pub(crate) fn disk(name: &str) -> DiskId {
 
 pub(crate) fn spec(name: &str) -> NodeSpec {
     NodeSpec::new(NodeId::new(name).unwrap(), disk(name), &address(name))
-}
-
-/// Waits until `probe` returns a value, and returns that value.
-pub(crate) async fn until<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let mut looks = tokio::time::interval(Duration::from_millis(5));
-    let looking = async {
-        loop {
-            looks.tick().await;
-            if let Some(found) = probe() {
-                return found;
-            }
-        }
-    };
-    match tokio::time::timeout(LIMIT, looking).await {
-        Ok(found) => found,
-        Err(_) => panic!("{what}: not within {LIMIT:?}"),
-    }
 }
 
 impl Lab {

@@ -10,6 +10,8 @@ mod conformance;
 mod disks;
 mod elections;
 mod failing;
+#[path = "../../../tests/faulty_storage.rs"]
+mod faulty_storage;
 mod golden;
 mod lab;
 mod observers;

@@ -1,6 +1,5 @@
 //! Whole nodes on a real etcd. `cargo xtask cluster-test --control-plane etcd` has the faults of etcd and of processes.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use tempfile::tempdir;
 use crate::etcd_server::EtcdServer;
 use crate::rotation::metric;
 use crate::stores::Labelled;
-use crate::support::{LIMIT, Nodes, is_settled, options, wait_until};
+use crate::support::{LIMIT, Nodes, copy_files, is_settled, options, wait_until};
 
 fn etcd() -> (EtcdServer, Etcd) {
     let server = EtcdServer::start(1, &[]).unwrap();
@@ -302,9 +301,7 @@ async fn a_copied_directory_is_refused_while_the_original_runs_and_rejoins_after
     let [original, copy] = [(); 2].map(|()| tempdir().unwrap());
     let start = |dir| ClusterKit::start(on(&etcd, "node-1", dir));
     start(original.path()).await.unwrap().shutdown().await;
-    for file in fs::read_dir(original.path()).unwrap().map(Result::unwrap) {
-        fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
-    }
+    copy_files(original.path(), copy.path());
     let running = start(original.path()).await.unwrap();
     running.wait_ready(LIMIT).await.unwrap();
     running.set_data("later", &b"yes"[..]).await.unwrap();

@@ -8,7 +8,7 @@ use clusterkit::{ChangeStage, ClusterKit, Health, HealthStatus, Hooks, NodeStatu
 use clusterkit_http::api::v1::NodeDetailDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 
-use crate::support::{Nodes, wait_until};
+use crate::support::{Nodes, primaries, wait_until};
 
 fn counting(copies: &Arc<AtomicUsize>) -> Hooks {
     let copies = Arc::clone(copies);
@@ -31,16 +31,6 @@ async fn form(copies: &Arc<AtomicUsize>) -> Nodes {
     cluster
 }
 
-/// Returns of how many partitions `node` is primary, as `seen_by` knows it.
-fn primaries(seen_by: &ClusterKit, node: &ClusterKit) -> usize {
-    let topology = seen_by.topology();
-    let led = topology.partitions().filter(|&partition| {
-        let primary = topology.primary(partition);
-        primary.is_some_and(|primary| primary.id == *node.node_id())
-    });
-    led.count()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unhealthy_node_has_no_primaries_and_no_data_is_copied() {
     let copies = Arc::new(AtomicUsize::new(0));
@@ -52,7 +42,8 @@ async fn an_unhealthy_node_has_no_primaries_and_no_data_is_copied() {
             .unwrap();
         wait_until("every node knows that it has no primaries", || {
             let all = cluster.nodes.iter();
-            all.clone().all(|node| primaries(node, unfit) == 0)
+            all.clone()
+                .all(|node| primaries(node, unfit.node_id().as_str()) == 0)
                 && all
                     .clone()
                     .all(|node| node.health().status == HealthStatus::Degraded)
@@ -76,7 +67,7 @@ async fn an_unhealthy_node_has_no_primaries_and_no_data_is_copied() {
         wait_until("it has its share of the primaries again", || {
             let all = cluster.nodes.iter();
             all.clone().all(|node| {
-                primaries(node, unfit) == 4
+                primaries(node, unfit.node_id().as_str()) == 4
                     && node.admin().unhealthy_report(unfit.node_id()).is_none()
             })
         })

@@ -20,6 +20,8 @@ mod etcd;
 #[cfg(unix)]
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
+#[path = "../../../tests/faulty_storage.rs"]
+mod faulty_storage;
 mod fitness;
 mod forwarding;
 mod grpc;

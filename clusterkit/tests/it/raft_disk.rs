@@ -1,73 +1,20 @@
 //! Nodes whose Raft store hangs, fails, or was restored from a backup.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{fs, io};
 
 use bytes::Bytes;
 use clusterkit::{ClusterKit, NodeId, Options};
 use clusterkit_core::id::RaftId;
 use clusterkit_http::client::{HttpClient, HttpRequest};
-use clusterkit_raft::storage::{
-    DATABASE_FILE, LogRecord, MemoryStorage, Storage, StorageError, WriteOp,
-};
+use clusterkit_raft::storage::DATABASE_FILE;
 use futures_util::future::join_all;
 
+use crate::faulty_storage::FaultyStorage;
 use crate::support::{LIMIT, Nodes, wait_until};
-
-/// A store whose writes hang or fail on demand.
-#[derive(Debug, Default)]
-struct Faulty {
-    inner: MemoryStorage,
-    hangs: Mutex<bool>,
-    resumed: Condvar,
-    fails: AtomicBool,
-}
-
-impl Faulty {
-    fn hang(&self, hangs: bool) {
-        *self.hangs.lock().unwrap() = hangs;
-        self.resumed.notify_all();
-    }
-}
-
-impl Storage for Faulty {
-    fn write(&self, batch: &[WriteOp]) -> Result<(), StorageError> {
-        let hangs = self.hangs.lock().unwrap();
-        drop(self.resumed.wait_timeout_while(hangs, 2 * LIMIT, |it| *it));
-        if self.fails.load(Ordering::SeqCst) {
-            let source = io::ErrorKind::ReadOnlyFilesystem.into();
-            return Err(StorageError::of_file(&self.location(), source));
-        }
-        self.inner.write(batch)
-    }
-
-    fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
-        self.inner.log_bounds()
-    }
-
-    fn read_log(&self, from: u64, until: u64, max: usize) -> Result<Vec<LogRecord>, StorageError> {
-        self.inner.read_log(from, until, max)
-    }
-
-    fn meta(&self, key: &str) -> Result<Option<Bytes>, StorageError> {
-        self.inner.meta(key)
-    }
-
-    fn snapshot(&self) -> Result<Option<Bytes>, StorageError> {
-        self.inner.snapshot()
-    }
-
-    fn close(&self) {
-        self.inner.close();
-    }
-
-    fn location(&self) -> PathBuf {
-        self.inner.location()
-    }
-}
 
 fn leads(node: &ClusterKit) -> bool {
     node.log_view().leadership.is_leader
@@ -86,7 +33,7 @@ async fn until_three_voters(cluster: &Nodes) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() {
     let mut cluster = Nodes::none();
-    let disks: [Arc<Faulty>; 3] = Default::default();
+    let disks: [Arc<FaultyStorage>; 3] = Default::default();
     for (id, disk) in ["node-1", "node-2", "node-3"].into_iter().zip(&disks) {
         let options = |options: Options| options.partitions(8).storage(disk.clone());
         cluster.add(id, options).await.unwrap();
@@ -139,7 +86,7 @@ async fn a_leader_whose_disk_hangs_gives_up_its_roles_until_the_disk_recovers() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn run_until_signal_returns_the_error_of_a_failed_raft_store() {
-    let (mut cluster, disk) = (Nodes::none(), Arc::<Faulty>::default());
+    let (mut cluster, disk) = (Nodes::none(), Arc::<FaultyStorage>::default());
     let options = |options: Options| options.storage(disk.clone());
     cluster.add("node-1", options).await.unwrap();
     let node = &cluster.nodes[0];

@@ -6,7 +6,7 @@ use clusterkit::{ClusterKit, NodeId, Options, StopRisk};
 use clusterkit_http::api::v1::MayStopDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 
-use crate::support::{Nodes, is_settled, wait_until};
+use crate::support::{Nodes, is_settled, members, primaries, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_10_may_stop_says_what_would_be_lost() {
@@ -39,25 +39,6 @@ async fn rule_10_may_stop_says_what_would_be_lost() {
     cluster.stop().await;
 }
 
-/// Returns of how many partitions `node` is primary, as `seen_by` knows it.
-fn primaries(seen_by: &ClusterKit, node: &NodeId) -> usize {
-    let topology = seen_by.topology();
-    let primaries = topology.partitions().filter_map(|it| topology.primary(it));
-    primaries.filter(|primary| primary.id == *node).count()
-}
-
-/// Returns the holders of each partition, in any role.
-fn members(seen_by: &ClusterKit) -> Vec<Vec<NodeId>> {
-    let topology = seen_by.topology();
-    let rows = topology.partitions().map(|partition| {
-        let members = topology.members(partition);
-        let mut row: Vec<NodeId> = members.map(|node| node.id.clone()).collect();
-        row.sort_unstable();
-        row
-    });
-    rows.collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
     let mut cluster = Nodes::form(4, 16).await;
@@ -71,7 +52,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
                 let mut led = cluster
                     .nodes
                     .iter()
-                    .map(|it| primaries(seen_by, it.node_id()));
+                    .map(|it| primaries(seen_by, it.node_id().as_str()));
                 led.all(|led| led == share)
             })
         },
@@ -84,7 +65,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
         .handover(&two, false)
         .await
         .unwrap();
-    assert_eq!(primaries(&cluster.nodes[3], &two), 0);
+    assert_eq!(primaries(&cluster.nodes[3], two.as_str()), 0);
     wait_until("it has no tokens any more", || {
         let node = &cluster.nodes[1];
         let mut all = node.topology().partitions();
@@ -94,7 +75,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
     cluster.nodes[2].admin().cancel_intent(&two).await.unwrap();
     wait_until("it has its share of the primaries again", || {
         let mut nodes = cluster.nodes.iter();
-        nodes.all(|node| primaries(node, &two) == share)
+        nodes.all(|node| primaries(node, two.as_str()) == share)
     })
     .await;
 
@@ -104,7 +85,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
         .restart_intent(&two, ttl, false)
         .await
         .unwrap();
-    assert_eq!(primaries(&cluster.nodes[1], &two), 0);
+    assert_eq!(primaries(&cluster.nodes[1], two.as_str()), 0);
     let shown = cluster.nodes[1].admin().operations();
     let shown = shown.iter().find(|it| it.id == "restart-node-2").unwrap();
     assert_eq!((shown.progress.done, shown.cancellable), (4, true));
@@ -120,7 +101,7 @@ async fn rule_10_roles_move_away_before_a_restart_and_return_after_it() {
         nodes.all(|node| {
             is_settled(node, 4)
                 && node.admin().intent(&two).is_none()
-                && primaries(node, &two) == share
+                && primaries(node, two.as_str()) == share
         })
     })
     .await;
@@ -160,10 +141,13 @@ async fn rule_10_a_handover_transfers_raft_leadership_too() {
         })
     })
     .await;
-    assert_eq!(primaries(asked, &id), 0);
+    assert_eq!(primaries(asked, id.as_str()), 0);
     asked.admin().cancel_intent(&id).await.unwrap();
     wait_until("it has its share of the primaries again", || {
-        cluster.nodes.iter().all(|node| primaries(node, &id) == 4)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| primaries(node, id.as_str()) == 4)
     })
     .await;
     cluster.stop().await;

@@ -1,6 +1,5 @@
 //! Tests of a secured cluster: authentication and authorization of nodes and clients.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use clusterkit_tls::{
 };
 use futures_util::future::join_all;
 
-use crate::support::{LIMIT, Nodes, free_port, is_settled, options, wait_until};
+use crate::support::{LIMIT, Nodes, copy_files, free_port, is_settled, options, wait_until};
 
 async fn form(count: usize) -> (Nodes, Token) {
     let mut cluster = Nodes::none();
@@ -406,27 +405,19 @@ async fn a_member_that_returns_with_a_token_of_another_cluster_does_not_bring_it
     cluster.stop().await;
 }
 
-/// Copies the files of a data directory.
-fn copy(from: &Path, to: &Path) {
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_can_be_restored_twice_and_a_missing_token_is_named() {
     let (mut cluster, _) = form(3).await;
     let backup = tempfile::tempdir().unwrap();
     cluster.nodes.pop().unwrap().shutdown().await;
-    copy(cluster.dir(2), backup.path());
+    copy_files(cluster.dir(2), backup.path());
     let start = || {
         let again = options("node-3", cluster.dir(2)).partitions(8);
         ClusterKit::start(again.join(cluster.nodes[0].address()))
     };
     start().await.unwrap().shutdown().await;
     for time in ["first", "second"] {
-        copy(backup.path(), cluster.dir(2));
+        copy_files(backup.path(), cluster.dir(2));
         let restored = start().await;
         let restored = restored.unwrap_or_else(|error| panic!("the {time} time: {error}"));
         restored.wait_ready(LIMIT).await.unwrap();
@@ -438,7 +429,7 @@ async fn a_backup_can_be_restored_twice_and_a_missing_token_is_named() {
     let name = format!("join-{}", &token.id().to_string()[..8]);
     admin.revoke_token(&name).await.unwrap();
     cluster.nodes[1].read_barrier().await.unwrap();
-    copy(backup.path(), cluster.dir(2));
+    copy_files(backup.path(), cluster.dir(2));
     let again = options("node-3", cluster.dir(2)).partitions(8);
     let again = again.join(cluster.nodes[0].address());
     let refused = ClusterKit::start(again.join_timeout(Duration::from_secs(3))).await;

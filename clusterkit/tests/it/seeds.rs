@@ -3,7 +3,6 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use clusterkit_http::net::{BoxStream, Destination, Listener, Network, Proof, Tcp
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
-use crate::support::{LIMIT, Nodes, free_port, options, work_for};
+use crate::support::{LIMIT, Nodes, copy_files, free_port, options, work_for};
 
 /// Starts one node for each list of seeds, all at the same time, and expects one cluster.
 async fn form_one_cluster(addresses: &[String], seeds: &[Vec<String>], environment: &Environment) {
@@ -146,22 +145,14 @@ async fn all_nodes_that_return_with_other_addresses_find_each_other() {
     cluster.stop().await;
 }
 
-fn copy(from: &Path) -> TempDir {
-    let to = tempfile::tempdir().unwrap();
-    for file in std::fs::read_dir(from).unwrap() {
-        let file = file.unwrap();
-        std::fs::copy(file.path(), to.path().join(file.file_name())).unwrap();
-    }
-    to
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copied_directory_is_refused_while_the_original_runs_and_may_take_its_place() {
     let mut cluster = Nodes::form(3, 16).await;
     let stopped = cluster.nodes.remove(2);
     let address = stopped.address().to_owned();
     stopped.shutdown().await;
-    let copied = copy(cluster.dir(2));
+    let copied = tempfile::tempdir().unwrap();
+    copy_files(cluster.dir(2), copied.path());
     let original = Options::new("node-3", &address).data_dir(cluster.dir(2));
     cluster
         .nodes

@@ -14,7 +14,7 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::support::{LIMIT, Nodes, is_settled, options, wait_until};
+use crate::support::{LIMIT, Nodes, is_settled, members, options, primaries, wait_until};
 
 /// The options with which a node starts again: the same as before.
 struct Again {
@@ -48,24 +48,6 @@ async fn stop(node: &ClusterKit) -> Duration {
             _ = ticks.tick() => took += ticks.period(),
         }
     }
-}
-
-/// Returns the holders of each partition, in any role.
-fn members(node: &ClusterKit) -> Vec<Vec<String>> {
-    let topology = node.topology();
-    let rows = topology.partitions().map(|partition| {
-        let members = topology.members(partition);
-        let mut row: Vec<String> = members.map(|node| node.id.to_string()).collect();
-        row.sort_unstable();
-        row
-    });
-    rows.collect()
-}
-
-fn primaries(node: &ClusterKit, of: &str) -> usize {
-    let topology = node.topology();
-    let primaries = topology.partitions().filter_map(|it| topology.primary(it));
-    primaries.filter(|primary| primary.id == *of).count()
 }
 
 /// Waits until every node has its replicas, and `of` has its share of the primaries.

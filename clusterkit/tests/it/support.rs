@@ -1,5 +1,8 @@
 //! Starting nodes on free ports and waiting for conditions.
 
+#[path = "../../../tests/wait.rs"]
+mod wait;
+
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -9,6 +12,8 @@ use clusterkit::{ClusterKit, Options, Profile, StartError};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tracing_subscriber::EnvFilter;
+
+pub(crate) use wait::wait_until;
 
 /// How long a condition may take. Much longer than normal, so that only a hang fails.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
@@ -142,20 +147,6 @@ pub(crate) fn is_settled(node: &ClusterKit, nodes: usize) -> bool {
         })
 }
 
-/// Waits until `condition` holds.
-pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let polling = async {
-        let mut ticks = tokio::time::interval(Duration::from_millis(5));
-        while !condition() {
-            ticks.tick().await;
-        }
-    };
-    assert!(
-        tokio::time::timeout(LIMIT, polling).await.is_ok(),
-        "not within {LIMIT:?}: {what}"
-    );
-}
-
 /// Takes this long, like a job of an application.
 pub(crate) async fn work_for(duration: Duration) {
     let _ = tokio::time::timeout(duration, std::future::pending::<()>()).await;
@@ -168,4 +159,30 @@ pub(crate) fn free_port() -> u16 {
     let port = reserved.port();
     RESERVED.lock().unwrap().push(reserved);
     port
+}
+
+pub(crate) fn primaries(node: &ClusterKit, of: &str) -> usize {
+    let topology = node.topology();
+    let primaries = topology.partitions().filter_map(|it| topology.primary(it));
+    primaries.filter(|primary| primary.id == *of).count()
+}
+
+/// Returns the holders of each partition, in any role.
+pub(crate) fn members(node: &ClusterKit) -> Vec<Vec<String>> {
+    let topology = node.topology();
+    let rows = topology.partitions().map(|partition| {
+        let members = topology.members(partition);
+        let mut row: Vec<String> = members.map(|node| node.id.to_string()).collect();
+        row.sort_unstable();
+        row
+    });
+    rows.collect()
+}
+
+/// Copies the files of a data directory.
+pub(crate) fn copy_files(from: &Path, to: &Path) {
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
 }

@@ -15,6 +15,7 @@ use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, Externa
 use clusterkit_raft::storage::MemoryStorage;
 
 use crate::etcd_server::EtcdServer;
+pub(super) use crate::published::wait::{wait_until as until, within};
 
 pub(super) const PREFIX: &str = "/clusterkit/test/";
 
@@ -36,21 +37,6 @@ pub(super) fn keys(server: &EtcdServer, start: &str) -> Vec<String> {
     let keys = keys.unwrap();
     let keys = keys.lines().filter_map(|key| key.strip_prefix(&start));
     keys.map(str::to_owned).collect()
-}
-
-pub(super) async fn until(what: &str, mut is_met: impl FnMut() -> bool) {
-    let mut ticks = tokio::time::interval(Duration::from_millis(20));
-    within(what, async {
-        while !is_met() {
-            ticks.tick().await;
-        }
-    })
-    .await;
-}
-
-pub(super) async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    let done = tokio::time::timeout(LIMIT, work).await;
-    done.unwrap_or_else(|_| panic!("timed out: {what}"))
 }
 
 pub(super) fn set(key: &str, bytes: usize) -> Command {
