@@ -27,8 +27,6 @@ mod method;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod metrics;
-#[cfg(feature = "tower")]
-mod mux;
 pub mod net;
 pub mod query;
 #[cfg(feature = "server")]

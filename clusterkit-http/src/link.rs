@@ -1,75 +1,376 @@
-//! [`Link`]: an upgraded connection that repeats one request with different bodies, without per-request HTTP overhead.
+//! [`Link`]: the framed protocol between nodes, on an upgraded HTTP connection. docs/formats.md has the bytes.
 //!
-//! The client sends the request once, without a body and with the header `upgrade: clusterkit-link-1`. After the 101
-//! response, it sends one body at a time and waits for the response. Each frame has a six-byte header: the status (2
-//! bytes, 0 for a request) and the length (4 bytes), both big-endian.
+//! A frame holds a whole request or response. One write carries all frames that are ready, and responses come in any
+//! order. `server/service/session.rs` serves every link. There are two clients:
 //!
-//! `server/service/linked.rs` and `transport/linked.rs` are the two ends.
+//! - An RPC has a pooled link to itself, so nothing delays a heartbeat (`client/linked.rs`).
+//! - Forwarded requests share one (`tower/multiplexed.rs`). There is no flow control: a response that is large or a
+//!   stream is *parked*, and the forwarding node fetches it on a connection of its own.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::upgrade::Upgraded;
+use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::AsyncWrite;
+use tokio_util::io::poll_read_buf;
+
+use crate::server::EXEMPT_BODY_BYTES;
 
 /// The value of the header `upgrade`.
-pub(crate) const PROTOCOL: &str = "clusterkit-link-1";
+pub(crate) const PROTOCOL: &str = "clusterkit-link-2";
 
-/// Maximum memory reserved for a body before it arrives.
-const RESERVE_MAX_BYTES: usize = 16 << 10;
+/// The path that opens a shared link, and fetches a parked response. It is harmless on a node that knows neither.
+pub(crate) const PATH: &str = "/health";
+
+/// The header with the ticket of a parked response, on the fetch and on its response.
+pub(crate) const TICKET: &str = "x-clusterkit-parked";
+
+/// The largest payloads of requests and of responses on a shared link. Such a request needs no share of the body budget.
+pub(crate) const SHARED_REQUEST_BYTES: usize = EXEMPT_BODY_BYTES;
+pub(crate) const SHARED_RESPONSE_BYTES: usize = 64 << 10;
+
+/// The largest body of an RPC on a link. For larger ones the overhead of HTTP is negligible.
+pub(crate) const RPC_BODY_BYTES: usize = 4 << 20;
+
+/// The most bytes before the body of a payload. It keeps every length among them below 2^16.
+pub(crate) const HEAD_BYTES: usize = u16::MAX as usize;
+
+/// The id of every RPC, also of the one that has offered the upgrade.
+pub(crate) const RPC_ID: u64 = 1;
+
+/// The kind, the id and the length of the payload.
+const HEADER_BYTES: usize = 1 + 8 + 4;
+
+/// A buffer that has grown above this is freed after use.
+const KEPT_BYTES: usize = 128 << 10;
+
+/// The free space for one read.
+const READ_BYTES: usize = 16 << 10;
+
+/// Nothing is read while this much is unsent, so that a peer that does not read cannot make it grow.
+const UNSENT_MAX_BYTES: usize = 4 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Request = 1,
+    /// From the client: it waits no more. From the server: the response has failed, with an unknown outcome.
+    Cancel = 2,
+    Response = 3,
+    /// The payload is the ticket of the response.
+    Parked = 4,
+    /// No handler has seen the request, and the server takes no more. With the id 0, only the latter.
+    Refused = 5,
+    /// The server sends it back.
+    Ping = 6,
+}
+
+impl Kind {
+    const ALL: [Self; 6] = [
+        Self::Request,
+        Self::Cancel,
+        Self::Response,
+        Self::Parked,
+        Self::Refused,
+        Self::Ping,
+    ];
+}
 
 #[derive(Debug)]
-pub(crate) struct Link(BufReader<TokioIo<Upgraded>>);
+pub(crate) struct Frame {
+    pub(crate) kind: Kind,
+    /// Names the request among those in flight on its link.
+    pub(crate) id: u64,
+    pub(crate) payload: Bytes,
+}
+
+/// Encoded frames.
+#[derive(Debug, Default)]
+pub(crate) struct Frames(BytesMut);
+
+impl Frames {
+    /// Adds a frame without a payload.
+    pub(crate) fn signal(&mut self, kind: Kind, id: u64) {
+        self.begin(kind, id, 0);
+    }
+
+    pub(crate) fn parked(&mut self, id: u64, ticket: &str) {
+        self.begin(Kind::Parked, id, ticket.len());
+        self.0.put_slice(ticket.as_bytes());
+    }
+
+    /// Adds a request. Returns `false` if its payload would exceed `limit`.
+    pub(crate) fn request<F: Iterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>>(
+        &mut self,
+        id: u64,
+        (method, target): (&str, &str),
+        headers: impl Fn() -> F,
+        body: &[u8],
+        limit: usize,
+    ) -> bool {
+        let head = 4 + method.len() + target.len() + fields_bytes(headers());
+        let length = head + body.len();
+        if head > HEAD_BYTES || length > limit {
+            return false;
+        }
+        self.begin(Kind::Request, id, length);
+        self.put_text(method.as_bytes());
+        self.put_text(target.as_bytes());
+        self.put_fields(headers().count(), headers());
+        self.0.put_slice(body);
+        true
+    }
+
+    /// Adds a response that [`fits`].
+    pub(crate) fn response(&mut self, id: u64, response: &Response<Bytes>) {
+        let (headers, body) = (response.headers(), response.body());
+        self.begin(Kind::Response, id, 2 + fields_bytes(headers) + body.len());
+        self.0.put_u16(response.status().as_u16());
+        self.put_fields(headers.len(), headers);
+        self.0.put_slice(body);
+    }
+
+    /// Moves all frames of `other` here.
+    #[cfg(feature = "tower")]
+    pub(crate) fn append(&mut self, other: &mut Self) {
+        self.0.put_slice(&other.0);
+        other.0.clear();
+    }
+
+    fn begin(&mut self, kind: Kind, id: u64, length: usize) {
+        self.0.reserve(HEADER_BYTES + length);
+        self.0.put_u8(kind as u8);
+        self.0.put_u64(id);
+        self.0
+            .put_u32(u32::try_from(length).expect("invariant: the size of a payload was checked"));
+    }
+
+    fn put_fields(
+        &mut self,
+        count: usize,
+        headers: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) {
+        self.put_length(count);
+        for (name, value) in headers {
+            self.put_text(name.as_ref());
+            self.put_text(value.as_ref());
+        }
+    }
+
+    fn put_text(&mut self, text: &[u8]) {
+        self.put_length(text.len());
+        self.0.put_slice(text);
+    }
+
+    fn put_length(&mut self, length: usize) {
+        let length = u16::try_from(length).expect("invariant: the size of a payload was checked");
+        self.0.put_u16(length);
+    }
+}
+
+/// Returns whether the payload of a response with these headers and this length stays within `limit`.
+pub(crate) fn fits(headers: &HeaderMap, body_bytes: u64, limit: usize) -> bool {
+    let head = 2 + fields_bytes(headers);
+    head <= HEAD_BYTES && body_bytes.saturating_add(head as u64) <= limit as u64
+}
+
+fn fields_bytes(headers: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> usize {
+    let fields = headers.into_iter();
+    fields.fold(2, |sum, (name, value)| {
+        sum + 4 + name.as_ref().len() + value.as_ref().len()
+    })
+}
+
+pub(crate) fn decode_request(mut payload: Bytes) -> Option<Request<Bytes>> {
+    let method = Method::from_bytes(&take_text(&mut payload)?).ok()?;
+    let target = Uri::from_maybe_shared(take_text(&mut payload)?).ok()?;
+    let headers = take_fields(&mut payload)?;
+    let mut request = Request::new(payload);
+    *request.method_mut() = method;
+    *request.uri_mut() = target;
+    *request.headers_mut() = headers;
+    Some(request)
+}
+
+pub(crate) fn decode_response(mut payload: Bytes) -> Option<Response<Bytes>> {
+    let status = StatusCode::from_u16(payload.try_get_u16().ok()?).ok()?;
+    let headers = take_fields(&mut payload)?;
+    let mut response = Response::new(payload);
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+    Some(response)
+}
+
+fn take_fields(payload: &mut Bytes) -> Option<HeaderMap> {
+    let count = usize::from(payload.try_get_u16().ok()?);
+    let mut headers = HeaderMap::try_with_capacity(count.min(payload.len() / 4)).ok()?;
+    for _ in 0..count {
+        let name = HeaderName::from_bytes(&take_text(payload)?).ok()?;
+        let value = HeaderValue::from_maybe_shared(take_text(payload)?).ok()?;
+        headers.try_append(name, value).ok()?;
+    }
+    Some(headers)
+}
+
+fn take_text(payload: &mut Bytes) -> Option<Bytes> {
+    let length = usize::from(payload.try_get_u16().ok()?);
+    (length <= payload.len()).then(|| payload.split_to(length))
+}
+
+/// Returns the error for a frame that breaks the protocol.
+pub(crate) fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "an invalid frame")
+}
+
+/// One end of a link.
+pub(crate) struct Link {
+    stream: TokioIo<Upgraded>,
+    input: BytesMut,
+    /// Sent while [`Self::next`] waits.
+    pub(crate) output: Frames,
+}
 
 impl Link {
     pub(crate) fn new(upgraded: Upgraded) -> Self {
-        Self(BufReader::new(TokioIo::new(upgraded)))
+        Self {
+            stream: TokioIo::new(upgraded),
+            input: BytesMut::new(),
+            output: Frames::default(),
+        }
     }
 
-    pub(crate) async fn write(&mut self, status: u16, body: &[u8]) -> io::Result<()> {
-        let length = u32::try_from(body.len()).map_err(io::Error::other)?;
-        let mut head = [0; 6];
-        head[..2].copy_from_slice(&status.to_be_bytes());
-        head[2..].copy_from_slice(&length.to_be_bytes());
-        let mut all = Buf::chain(&head[..], body);
-        self.0.write_all_buf(&mut all).await?;
-        self.0.flush().await
-    }
-
-    /// Reads the status and the length of the next body.
-    pub(crate) async fn read_head(&mut self) -> io::Result<(u16, usize)> {
-        Ok((self.0.read_u16().await?, self.0.read_u32().await? as usize))
-    }
-
-    /// Reads a body of `length` bytes. Fails when `has_room` refuses the number of bytes that have arrived.
-    pub(crate) async fn read_body(
+    /// Returns the next frame, and sends the output while there is none. Fails if its payload exceeds `limit`, or if
+    /// `has_room` refuses the number of its bytes that have arrived.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub(crate) async fn next(
         &mut self,
-        length: usize,
+        limit: usize,
         mut has_room: impl FnMut(usize) -> bool,
-    ) -> io::Result<Bytes> {
-        let mut body = Vec::with_capacity(length.min(RESERVE_MAX_BYTES));
-        while body.len() < length {
-            let left = length - body.len();
-            if self.0.read_buf(&mut (&mut body).limit(left)).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+    ) -> io::Result<Frame> {
+        poll_fn(|cx| {
+            loop {
+                if let Some(frame) = self.take_frame(limit, &mut has_room)? {
+                    return Poll::Ready(Ok(frame));
+                }
+                if self.poll_flush(cx)?.is_pending() && self.output.0.len() > UNSENT_MAX_BYTES {
+                    return Poll::Pending;
+                }
+                self.input.reserve(READ_BYTES);
+                let stream = Pin::new(&mut self.stream);
+                if ready!(poll_read_buf(stream, cx, &mut self.input))? == 0 {
+                    return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+                }
             }
-            if !has_room(body.len()) {
-                return Err(io::ErrorKind::OutOfMemory.into());
+        })
+        .await
+    }
+
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        poll_fn(|cx| self.poll_flush(cx)).await
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.output.0.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output.0))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.output.0.advance(written),
+            }
+            if self.output.0.is_empty() && self.output.0.try_reclaim(KEPT_BYTES) {
+                self.output = Frames::default();
             }
         }
-        Ok(body.into())
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    /// Reads and drops `length` bytes.
-    pub(crate) async fn skip(&mut self, length: usize) -> io::Result<u64> {
-        let mut body = (&mut self.0).take(length as u64);
-        tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
+    fn take_frame(
+        &mut self,
+        limit: usize,
+        has_room: impl FnOnce(usize) -> bool,
+    ) -> io::Result<Option<Frame>> {
+        let Some((mut header, rest)) = self.input.split_at_checked(HEADER_BYTES) else {
+            return Ok(None);
+        };
+        let (code, id, length) = (header.get_u8(), header.get_u64(), header.get_u32() as usize);
+        let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
+        let kind = kind.ok_or_else(invalid)?;
+        if length > limit {
+            let message = format!("a frame has {length} bytes, must be at most {limit}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
+        if !has_room(length.min(rest.len())) {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        let Some((payload, later)) = rest.split_at_checked(length) else {
+            return Ok(None);
+        };
+        // A copy, so that a value that the application keeps does not hold the whole buffer.
+        let payload = Bytes::copy_from_slice(payload);
+        match length > KEPT_BYTES {
+            true => self.input = later.into(),
+            false => self.input.advance(HEADER_BYTES + length),
+        }
+        Ok(Some(Frame { kind, id, payload }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_raft::testing::damaged;
+
+    use super::*;
+
+    fn headers() -> HeaderMap {
+        let field = |value| {
+            (
+                HeaderName::from_static("a"),
+                HeaderValue::from_static(value),
+            )
+        };
+        HeaderMap::from_iter([field("1"), field("")])
     }
 
-    /// Waits until the other end closes the connection or sends out of turn.
-    pub(crate) async fn broken(&mut self) {
-        // An error means the same.
-        let _ = self.0.fill_buf().await;
+    /// Nodes of different releases exchange these frames.
+    #[test]
+    fn the_bytes_of_frames_do_not_change() {
+        let mut frames = Frames::default();
+        let fields = headers();
+        assert!(frames.request(7, ("PUT", "/k"), || fields.iter(), b"v", 23));
+        let payload = b"\0\x03PUT\0\x02/k\0\x02\0\x01a\0\x011\0\x01a\0\0v";
+        assert_eq!(
+            frames.0.split_to(13),
+            b"\x01\0\0\0\0\0\0\0\x07\0\0\0\x17"[..]
+        );
+        assert_eq!(frames.0.split(), payload[..]);
+        let request = decode_request(Bytes::from_static(payload)).unwrap();
+        assert_eq!(format!("{} {}", request.method(), request.uri()), "PUT /k");
+        assert_eq!(
+            (request.headers(), &request.body()[..]),
+            (&headers(), &b"v"[..])
+        );
+
+        frames.response(7, &Response::new(Bytes::from_static(b"v")));
+        assert_eq!(frames.0, b"\x03\0\0\0\0\0\0\0\x07\0\0\0\x05\0\xc8\0\0v"[..]);
+
+        for payload in damaged(payload).map(Bytes::from) {
+            let _ = (decode_request(payload.clone()), decode_response(payload));
+        }
+    }
+
+    #[test]
+    fn the_largest_response_that_fits_fills_its_frame() {
+        let largest =
+            (0..=u64::from(u16::MAX)).rfind(|it| fits(&headers(), *it, SHARED_RESPONSE_BYTES));
+        let mut response = Response::new(vec![0; largest.unwrap().try_into().unwrap()].into());
+        *response.headers_mut() = headers();
+        let mut frames = Frames::default();
+        frames.response(1, &response);
+        assert_eq!(frames.0.len(), HEADER_BYTES + SHARED_RESPONSE_BYTES);
     }
 }

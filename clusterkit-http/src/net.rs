@@ -10,6 +10,7 @@ mod dns;
 mod keep_alive;
 mod merged;
 mod peeked;
+mod socket;
 
 use std::fmt::{self, Debug};
 use std::future::ready;
@@ -29,6 +30,8 @@ pub use dns::DnsCache;
 pub use keep_alive::keep_alive;
 pub(crate) use merged::Merged;
 pub use peeked::Peeked;
+#[cfg(feature = "server")]
+pub(crate) use socket::move_socket_here;
 
 /// The listen backlog, if the system allows it. A client that overflows it retries only after a second. The default of
 /// 128 is too small for clients that open a connection for each request.
@@ -330,7 +333,7 @@ impl Listener for TcpListener {
         // if the connection was reset already. The first read then reports the error.
         let _ = stream.set_nodelay(true);
         let _ = keep_alive::incoming(&SockRef::from(&stream));
-        let stream: BoxStream = Box::new(stream);
+        let stream: BoxStream = Box::new(socket::Accepted(Some(stream)));
         Ok(Arrival {
             address,
             greet: Box::pin(ready(Ok((stream, Proof::Plain)))),

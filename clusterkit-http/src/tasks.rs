@@ -26,17 +26,12 @@ impl<T: Send + 'static> OwnedTask<T> {
     }
 
     /// Spawns `task` on another runtime.
-    #[cfg(feature = "tower")]
+    #[cfg(feature = "server")]
     pub(crate) fn spawn_on(
         runtime: &tokio::runtime::Handle,
         task: impl Future<Output = T> + Send + 'static,
     ) -> Self {
         Self(AbortOnDropHandle::new(runtime.spawn(task)))
-    }
-
-    #[cfg(feature = "server")]
-    pub(crate) fn is_finished(&self) -> bool {
-        self.0.is_finished()
     }
 
     /// Waits for the output. Returns `None` if the task has panicked, or its runtime has ended.

@@ -11,7 +11,6 @@ mod frame;
 mod grpc;
 mod http1;
 mod inbox;
-mod linked;
 mod rpc;
 
 use std::sync::Arc;
@@ -21,8 +20,8 @@ pub use custom::{CustomTransport, FramedTransport};
 #[cfg(feature = "grpc")]
 pub use grpc::GrpcTransport;
 pub use http1::HttpTransport;
+pub(crate) use http1::uses_link;
 pub use inbox::Inbox;
-pub(crate) use linked::uses_link;
 pub(crate) use rpc::{PEER_PATH, SNAPSHOT_MAX_BYTES};
 
 /// How a node sends RPCs to other nodes.

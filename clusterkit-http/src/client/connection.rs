@@ -89,8 +89,7 @@ impl Connection {
         })
     }
 
-    /// Returns whether another request can be sent. Returns `false` if the server has closed the connection.
-    pub(super) fn is_usable(&mut self) -> bool {
+    pub(super) fn is_ready(&mut self) -> bool {
         self.driver.step(&mut Context::from_waker(Waker::noop()));
         self.driver.0.is_some() && self.sender.is_ready()
     }
@@ -125,24 +124,20 @@ impl Connection {
         message: Message,
         limit: usize,
     ) -> Result<HttpResponse, SendFailure> {
-        let (head, mut body) = self.begin(address, message).await?.into_parts();
-        let collected = self
-            .read(address, &mut body, limit)
+        let head = self.begin(address, message).await?;
+        self.finish(address, head, limit)
             .await
-            .map_err(SendFailure::Failed)?;
-        Ok(HttpResponse::new(
-            head.status.as_u16(),
-            head.headers,
-            collected,
-        ))
+            .map_err(SendFailure::Failed)
     }
 
-    async fn read(
+    /// Reads the body of `response`, up to `limit` bytes.
+    pub(super) async fn finish(
         &mut self,
         address: &str,
-        body: &mut Incoming,
+        response: hyper::Response<Incoming>,
         limit: usize,
-    ) -> Result<Bytes, HttpError> {
+    ) -> Result<HttpResponse, HttpError> {
+        let (head, mut body) = response.into_parts();
         let too_large = || HttpError::BodyTooLarge {
             address: address.to_owned(),
             limit_bytes: limit,
@@ -181,18 +176,8 @@ impl Connection {
             }
             all.extend_from_slice(&data);
         }
-        Ok(first.unwrap_or_else(|| all.freeze()))
-    }
-
-    /// Sends the protocol upgrade request `message`. Returns the connection if the server accepts.
-    #[cfg(feature = "server")]
-    pub(super) async fn upgrade(
-        mut self,
-        address: &str,
-        message: Message,
-    ) -> Option<hyper::upgrade::Upgraded> {
-        let response = self.begin(address, message).await.ok()?;
-        self.driver.with(hyper::upgrade::on(response)).await.ok()
+        let body = first.unwrap_or_else(|| all.freeze());
+        Ok(HttpResponse::new(head.status.as_u16(), head.headers, body))
     }
 
     #[cfg(feature = "tower")]

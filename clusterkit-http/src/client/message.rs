@@ -115,6 +115,21 @@ impl HttpRequest {
         self.expect
     }
 
+    /// Adds this RPC to `frames`. Returns `false` if it is too large.
+    #[cfg(feature = "server")]
+    pub(super) fn frame(&self, frames: &mut crate::link::Frames) -> bool {
+        use crate::link::{HEAD_BYTES, RPC_BODY_BYTES, RPC_ID};
+        let fields = || self.headers.iter().map(|(name, value)| (name, value));
+        let line = (self.method.as_str(), self.target.as_str());
+        frames.request(
+            RPC_ID,
+            line,
+            fields,
+            &self.body,
+            HEAD_BYTES + RPC_BODY_BYTES,
+        )
+    }
+
     pub(super) fn build(self, address: &str) -> Result<Message, HttpError> {
         if self.method == Method::Other {
             return Err(HttpError::Invalid {

@@ -9,18 +9,20 @@
 mod connection;
 mod error;
 mod events;
+#[cfg(feature = "server")]
+mod linked;
 mod message;
+mod pool;
 #[cfg(feature = "tower")]
 mod streaming;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 pub use crate::Method;
@@ -32,6 +34,7 @@ use connection::{Connection, SendFailure};
 pub use error::HttpError;
 pub use events::{ServerEvent, ServerEvents};
 pub use message::{HttpRequest, HttpResponse};
+use pool::{Pool, PoolFlushGuard, lock};
 #[cfg(feature = "tower")]
 pub(crate) use streaming::Download;
 
@@ -90,17 +93,6 @@ struct Inner {
     limits: ClientLimits,
     /// A sorted map, so that pools are always dropped in the same order. Simulations need this.
     pools: Mutex<BTreeMap<(String, Expect), Arc<Pool>>>,
-}
-
-/// The connections to one address that were opened with the same expectation.
-struct Pool {
-    in_use: Arc<Semaphore>,
-    idle: Mutex<Vec<Idle>>,
-}
-
-struct Idle {
-    connection: Connection,
-    since: Instant,
 }
 
 impl fmt::Debug for HttpClient {
@@ -169,13 +161,13 @@ impl HttpClient {
         let deadline = clock::deadline(after);
         let expect = request.expect();
         let pool = self.pool(address, expect);
-        let _permit = acquire(&pool, address, deadline).await?;
+        let _permit = pool.acquire(address, deadline).await?;
 
         let limit = request
             .response_limit()
             .unwrap_or(self.inner.limits.response_bytes);
         let mut message = request.build(address)?;
-        if let Some(mut kept) = self.take_idle(&pool) {
+        if let Some(mut kept) = pool.connections.take() {
             let guard = PoolFlushGuard::new(&pool);
             is_sent.store(true, Ordering::Relaxed);
             match self
@@ -184,11 +176,11 @@ impl HttpClient {
             {
                 Ok(response) => {
                     guard.disarm();
-                    self.put_back(&pool, kept);
+                    pool.connections.put(kept);
                     return Ok(response);
                 }
-                Err(Exchange::Unsent(unsent)) => message = *unsent,
-                Err(Exchange::Failed(error)) => return Err(error),
+                Err(SendFailure::Unsent(unsent)) => message = *unsent,
+                Err(SendFailure::Failed(error)) => return Err(error),
             }
         }
 
@@ -200,14 +192,14 @@ impl HttpClient {
             .await
         {
             Ok(response) => {
-                self.put_back(&pool, fresh);
+                pool.connections.put(fresh);
                 Ok(response)
             }
-            Err(Exchange::Unsent(_)) => Err(HttpError::unreachable(
+            Err(SendFailure::Unsent(_)) => Err(HttpError::unreachable(
                 address,
                 "the connection closed before the request was sent",
             )),
-            Err(Exchange::Failed(error)) => Err(error),
+            Err(SendFailure::Failed(error)) => Err(error),
         }
     }
 
@@ -268,23 +260,7 @@ impl HttpClient {
         .await
     }
 
-    /// Opens a connection and upgrades it to `protocol` with `request`. Returns `None` unless the server accepts.
-    #[cfg(feature = "server")]
-    pub(crate) async fn upgrade(
-        &self,
-        address: &str,
-        request: HttpRequest,
-        protocol: &str,
-    ) -> Result<Option<hyper::upgrade::Upgraded>, HttpError> {
-        let (deadline, expect) = (clock::deadline(request.deadline()), request.expect());
-        let request = request.header("connection", "upgrade");
-        let message = request.header("upgrade", protocol).build(address)?;
-        let connection = self.connect(address, expect, deadline).await?;
-        let upgraded = timeout_at(deadline, connection.upgrade(address, message)).await;
-        Ok(upgraded.ok().flatten())
-    }
-
-    #[cfg(feature = "server")]
+    #[cfg(feature = "tower")]
     pub(crate) fn limits(&self) -> &ClientLimits {
         &self.inner.limits
     }
@@ -304,7 +280,7 @@ impl HttpClient {
     pub fn idle_connections(&self, address: &str) -> usize {
         let pools = lock(&self.inner.pools);
         let there = pools.iter().filter(|((at, _), _)| at == address);
-        there.map(|(_, pool)| lock(&pool.idle).len()).sum()
+        there.map(|(_, pool)| pool.idle()).sum()
     }
 
     async fn connect(
@@ -343,17 +319,12 @@ impl HttpClient {
         limit: usize,
         deadline: Instant,
         after: Duration,
-    ) -> Result<HttpResponse, Exchange> {
+    ) -> Result<HttpResponse, SendFailure> {
         let exchanged = timeout_at(deadline, connection.exchange(address, message, limit)).await;
-        match exchanged {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(SendFailure::Unsent(message))) => Err(Exchange::Unsent(message)),
-            Ok(Err(SendFailure::Failed(error))) => Err(Exchange::Failed(error)),
-            Err(_) => Err(Exchange::Failed(HttpError::Timeout {
-                address: address.to_owned(),
-                after,
-            })),
-        }
+        exchanged.unwrap_or_else(|_| {
+            let address = address.to_owned();
+            Err(SendFailure::Failed(HttpError::Timeout { address, after }))
+        })
     }
 
     fn pool(&self, address: &str, expect: Expect) -> Arc<Pool> {
@@ -363,103 +334,13 @@ impl HttpClient {
             return Arc::clone(pool);
         }
         // Drop the unused pools whenever a new one is created.
-        let oldest = clock::now().checked_sub(self.inner.limits.idle_timeout);
-        pools.retain(|_, pool| {
-            let mut idle = lock(&pool.idle);
-            idle.retain(|kept| oldest.is_none_or(|oldest| kept.since >= oldest));
-            !idle.is_empty() || Arc::strong_count(pool) > 1
-        });
-        let pool = Arc::new(Pool {
-            in_use: Arc::new(Semaphore::new(
-                self.inner.limits.connections_per_address.max(1),
-            )),
-            idle: Mutex::default(),
-        });
+        pools.retain(|_, pool| pool.idle() > 0 || Arc::strong_count(pool) > 1);
+        let limits = &self.inner.limits;
+        let pool = Arc::new(Pool::new(
+            limits.connections_per_address,
+            limits.idle_timeout,
+        ));
         pools.insert(key, Arc::clone(&pool));
         pool
     }
-
-    fn take_idle(&self, pool: &Pool) -> Option<Connection> {
-        let oldest = clock::now().checked_sub(self.inner.limits.idle_timeout);
-        loop {
-            let mut kept = lock(&pool.idle).pop()?;
-            let fresh = oldest.is_none_or(|oldest| kept.since >= oldest);
-            if fresh && kept.connection.is_usable() {
-                return Some(kept.connection);
-            }
-        }
-    }
-
-    fn put_back(&self, pool: &Pool, mut connection: Connection) {
-        if !connection.is_usable() {
-            return;
-        }
-        let since = clock::now();
-        let oldest = since.checked_sub(self.inner.limits.idle_timeout);
-        let mut idle = lock(&pool.idle);
-        // The oldest connections are at the front. Requests take the newest one, from the end.
-        let expired = idle
-            .iter()
-            .take_while(|kept| oldest.is_some_and(|oldest| kept.since < oldest))
-            .count();
-        idle.drain(..expired);
-        idle.push(Idle { connection, since });
-    }
-}
-
-enum Exchange {
-    Unsent(Box<connection::Message>),
-    Failed(HttpError),
-}
-
-/// Closes all idle connections of a pool if an exchange on a pooled connection fails or is dropped. If the host is
-/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
-struct PoolFlushGuard<'a> {
-    pool: Option<&'a Pool>,
-    since: Instant,
-}
-
-/// An exchange that ended sooner than this does not show that the other connections are broken.
-const FLUSH_AFTER: Duration = Duration::from_millis(50);
-
-impl<'a> PoolFlushGuard<'a> {
-    fn new(pool: &'a Pool) -> Self {
-        Self {
-            pool: Some(pool),
-            since: clock::now(),
-        }
-    }
-
-    fn disarm(mut self) {
-        self.pool = None;
-    }
-}
-
-impl Drop for PoolFlushGuard<'_> {
-    fn drop(&mut self) {
-        if let Some(pool) = self.pool
-            && clock::now().saturating_duration_since(self.since) >= FLUSH_AFTER
-        {
-            lock(&pool.idle).clear();
-        }
-    }
-}
-
-async fn acquire(
-    pool: &Pool,
-    address: &str,
-    deadline: Instant,
-) -> Result<OwnedSemaphorePermit, HttpError> {
-    match timeout_at(deadline, Arc::clone(&pool.in_use).acquire_owned()).await {
-        Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) | Err(_) => Err(HttpError::unreachable(
-            address,
-            "all allowed connections to it are in use",
-        )),
-    }
-}
-
-/// Locks `mutex`, even after a panic: it protects plain collections, which stay valid.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

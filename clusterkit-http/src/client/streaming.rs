@@ -16,7 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::{Connection, Message, SendFailure};
-use super::{HttpClient, HttpError, Pool, PoolFlushGuard, acquire};
+use super::pool::{Pool, PoolFlushGuard};
+use super::{HttpClient, HttpError};
 use crate::clock;
 use crate::net::{BoxStream, Expect};
 
@@ -28,7 +29,7 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<OwnedSemaphorePermit, HttpError> {
         let pool = self.pool(address, Expect::Any);
-        acquire(&pool, address, clock::deadline(limit)).await
+        pool.acquire(address, clock::deadline(limit)).await
     }
 
     /// Sends `message`, and returns when the head of the response has arrived. Only connecting has a timeout, and the
@@ -40,7 +41,7 @@ impl HttpClient {
         is_sent: &AtomicBool,
     ) -> Result<Response<Download>, HttpError> {
         let pool = self.pool(address, Expect::Any);
-        let mut kept = self.take_idle(&pool);
+        let mut kept = pool.connections.take();
         loop {
             let is_fresh = kept.is_none();
             let mut connection = match kept.take() {
@@ -61,7 +62,6 @@ impl HttpClient {
                     return Ok(response.map(|body| Download {
                         body,
                         connection: Some(connection),
-                        client: self.clone(),
                         pool: Arc::clone(&pool),
                         permit: None,
                     }));
@@ -83,7 +83,6 @@ impl HttpClient {
 pub(crate) struct Download {
     body: Incoming,
     connection: Option<Connection>,
-    client: HttpClient,
     pool: Arc<Pool>,
     /// What counts this exchange against a limit.
     pub(crate) permit: Option<OwnedSemaphorePermit>,
@@ -124,7 +123,7 @@ impl Body for Download {
             None => true,
         };
         if is_complete && let Some(connection) = self.connection.take() {
-            self.client.put_back(&self.pool, connection);
+            self.pool.connections.put(connection);
             self.permit = None;
         }
         Poll::Ready(frame.map(|frame| frame.map_err(io::Error::other)))

@@ -114,15 +114,20 @@ pub trait Handler: Send + Sync + 'static {
     /// Handles `request`. For `HEAD`, the server does not send the response body.
     async fn handle(&self, request: Request) -> Response;
 
-    /// Returns whether the caller may repeat the request `head` with other bodies, without sending its head again.
-    /// Nodes do that for frequent requests. Each repetition goes through [`Self::accept`]; its response loses its
-    /// headers.
+    /// Returns whether the request `head` may upgrade its connection to a link, on which nodes send their RPCs as
+    /// frames. Each later request goes through [`Self::accept`] too.
     fn takes_link(&self, head: &Request) -> bool {
         let _ = head;
         false
     }
 
-    /// Returns the runtime that serves the multiplexed connections of forwarding nodes, if this handler takes them.
+    /// Returns the runtime that serves the link which the RPC `head` offers, if this handler takes it.
+    #[doc(hidden)]
+    fn links_on(&self, head: &Request) -> Option<tokio::runtime::Handle> {
+        self.takes_link(head).then(tokio::runtime::Handle::current)
+    }
+
+    /// Returns the runtime that serves the shared links of forwarding nodes, if this handler takes them.
     #[doc(hidden)]
     fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
         None

@@ -1,10 +1,7 @@
 //! Serves connections: converts hyper's requests and responses, and enforces the limits.
 
-mod linked;
-#[cfg(feature = "tower")]
-mod multiplexed;
-#[cfg(feature = "tower")]
 mod parked;
+mod session;
 mod shared;
 
 use std::convert::Infallible;
@@ -19,7 +16,7 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use hyper::Version;
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
+use hyper::header::UPGRADE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -28,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::body::{self, ReadError, ResponseBody};
 use super::budget::Budget;
-use super::handler::{HEAD_BYTES, Handler, ServerLimits};
+use super::handler::{HEAD_BYTES, Handler, RequestClass, ServerLimits};
 #[cfg(feature = "tower")]
 use super::http2;
 #[cfg(feature = "tower")]
@@ -39,14 +36,15 @@ use super::stall::StallGuard;
 use super::tunnel::Tunnel;
 use super::usage::{InFlight, TrackedBody, Usage};
 use crate::Method;
-use crate::headers::{FORWARDED, UNSEEN};
+use crate::headers::FORWARDED;
 use crate::link;
 use crate::net::{Arrival, Caller};
-use linked::PendingLink;
+use crate::tasks::OwnedTask;
+use session::PendingLink;
 pub(crate) use shared::finish;
 #[cfg(feature = "tower")]
 pub(crate) use shared::mark_refusal;
-use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared};
+use shared::{BODY_TIMEOUT, REJECTED_BODY_TIMEOUT, Shared, overloaded};
 
 /// The response to a connection above the limit.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\nx-clusterkit-no-effect: 1\r\ncontent-length: 0\r\n\r\n";
@@ -73,9 +71,6 @@ enum Upgrade {
     Link(Box<PendingLink>),
     #[cfg(feature = "tower")]
     Tunnel(Tunnel),
-    /// With the runtime that serves it.
-    #[cfg(feature = "tower")]
-    Multiplexed(hyper::upgrade::OnUpgrade, tokio::runtime::Handle),
 }
 
 impl ConnectionState {
@@ -99,7 +94,6 @@ impl Service {
             shared: Arc::new(Shared {
                 handler,
                 budget: Budget::new(BODY_BUDGET_BYTES),
-                #[cfg(feature = "tower")]
                 parked: parked::Parked::new(limits.reserved_connections),
                 limits,
                 closing,
@@ -217,7 +211,9 @@ impl Service {
         let upgrade = state.upgrade().take();
         match upgrade {
             Some(Upgrade::Link(pending)) => {
-                if let Err(error) = Box::pin(self.shared.serve_link(*pending, &usage)).await {
+                let runtime = pending.runtime.clone();
+                let serving = session::serve(self.shared, pending, state.caller.clone(), usage);
+                if let Some(Err(error)) = OwnedTask::spawn_on(&runtime, serving).join().await {
                     tracing::trace!(%address, %error, "a link ended");
                 }
             }
@@ -230,14 +226,6 @@ impl Service {
                 tokio::select! {
                     () = Box::pin(tunnel.run()) => {}
                     () = ending.cancelled().then(goodbye) => {}
-                }
-            }
-            #[cfg(feature = "tower")]
-            Some(Upgrade::Multiplexed(upgrade, runtime)) => {
-                let serving = multiplexed::serve(self.shared, upgrade, state.caller.clone(), usage);
-                let task = crate::tasks::OwnedTask::spawn_on(&runtime, serving);
-                if let Some(Err(error)) = task.join().await {
-                    tracing::trace!(%address, %error, "a multiplexed connection ended");
                 }
             }
             None => {}
@@ -267,7 +255,6 @@ impl Shared {
         state: &ConnectionState,
         in_flight: &mut InFlight,
     ) -> hyper::Response<ResponseBody> {
-        #[cfg(feature = "tower")]
         if let Some(parked) = self.parked.take(&request, &state.caller, in_flight) {
             in_flight.begin();
             return parked.unwrap_or_else(|()| finish(Method::Get, *overloaded(), &self.closing));
@@ -293,29 +280,24 @@ impl Shared {
         finish(method, response, &self.closing)
     }
 
-    /// Accepts the upgrade to one of the protocols between nodes, if `head` asks for it.
-    #[cfg_attr(
-        not(feature = "tower"),
-        allow(unused_variables, reason = "only forwarding needs it")
-    )]
-    fn upgrade(&self, head: &mut Request, in_flight: &InFlight) -> Option<(Upgrade, &'static str)> {
-        let protocol = head.headers.get(UPGRADE)?;
+    /// Accepts the upgrade to a link, if `request` offers it.
+    fn link(&self, request: &mut Request, in_flight: &InFlight) -> Option<PendingLink> {
         // Through a forwarding node, a client would send requests of its own choice with that node's key.
-        if head.headers.contains_key(FORWARDED) {
+        if request.headers.get(UPGRADE)? != link::PROTOCOL
+            || request.headers.contains_key(FORWARDED)
+        {
             return None;
         }
-        if protocol == link::PROTOCOL && self.handler.takes_link(head) {
-            let (upgrade, head) = (head.upgrade.take()?, head.clone());
-            let pending = Box::new(PendingLink { head, upgrade });
-            return Some((Upgrade::Link(pending), link::PROTOCOL));
-        }
-        #[cfg(feature = "tower")]
-        if protocol == crate::mux::PROTOCOL && in_flight.admit(super::RequestClass::Client) {
-            let runtime = self.handler.multiplexes_on()?;
-            let upgrade = Upgrade::Multiplexed(head.upgrade.take()?, runtime);
-            return Some((upgrade, crate::mux::PROTOCOL));
-        }
-        None
+        let is_shared = request.path() == link::PATH && in_flight.may_serve(RequestClass::Client);
+        let runtime = match is_shared {
+            true => self.handler.multiplexes_on()?,
+            false => self.handler.links_on(request)?,
+        };
+        Some(PendingLink {
+            upgrade: request.upgrade.take()?,
+            rpc: (!is_shared).then(|| request.clone()),
+            runtime,
+        })
     }
 
     async fn dispatch(
@@ -347,13 +329,6 @@ impl Shared {
                 return refusal.closing();
             }
         };
-        if incoming.is_end_stream()
-            && let Some((upgrade, protocol)) = self.upgrade(&mut request, in_flight)
-        {
-            *state.upgrade() = Some(upgrade);
-            let response = Response::empty(101).header("connection", "upgrade");
-            return response.header("upgrade", protocol);
-        }
         // A body that announces more than the limit is refused below, like any other.
         if is_streamed && incoming.size_hint().lower() <= limit as u64 {
             in_flight.begin();
@@ -373,7 +348,12 @@ impl Shared {
             Ok(Ok(body)) => {
                 in_flight.begin();
                 request.body = body;
-                return self.handler.handle(request).await;
+                let Some(link) = self.link(&mut request, in_flight) else {
+                    return self.handler.handle(request).await;
+                };
+                *state.upgrade() = Some(Upgrade::Link(Box::new(link)));
+                let response = Response::empty(101).header("connection", "upgrade");
+                return response.header("upgrade", link::PROTOCOL);
             }
             Ok(Err(ReadError::TooLarge)) => return self.too_large(&request, limit).closing(),
             Ok(Err(ReadError::Broken)) => {
@@ -392,25 +372,5 @@ impl Shared {
         self.handler
             .refuse_body(&request, status, &message)
             .closing()
-    }
-}
-
-/// Returns the response to a client whose connection has a reserved slot.
-fn overloaded() -> Box<Response> {
-    let response = Response::text(503, "this node is at its connection limit\n");
-    Box::new(
-        response
-            .header("retry-after", "1")
-            .header(UNSEEN, "1")
-            .closing(),
-    )
-}
-
-impl Response {
-    /// Closes the connection after this response, because the rest of the request was not read.
-    fn closing(mut self) -> Self {
-        self.headers
-            .insert(CONNECTION, HeaderValue::from_static("close"));
-        self
     }
 }

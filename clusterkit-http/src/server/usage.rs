@@ -43,7 +43,6 @@ pub(super) struct InFlight {
     /// Whether the request has fully arrived. Until then, the connection is treated as idle.
     has_arrived: bool,
     /// Released with the request.
-    #[cfg(feature = "tower")]
     pub(super) permit: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
@@ -72,7 +71,6 @@ impl Usage {
             usage: self.clone(),
             clock: Arc::clone(clock),
             has_arrived: false,
-            #[cfg(feature = "tower")]
             permit: None,
         }
     }
@@ -131,6 +129,11 @@ impl InFlight {
         if class == RequestClass::Peer {
             self.usage.0.is_peer.store(true, Ordering::Relaxed);
         }
+        self.may_serve(class)
+    }
+
+    /// Returns whether the slot of the connection may serve a request of `class`.
+    pub(super) fn may_serve(&self, class: RequestClass) -> bool {
         class != RequestClass::Client || !self.usage.0.is_reserved
     }
 

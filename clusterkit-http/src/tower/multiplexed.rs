@@ -1,7 +1,6 @@
-//! [`Muxes`]: at most one multiplexed connection ([`crate::mux`]) to each node, for the small requests of `proxy.rs`.
+//! [`Muxes`]: one shared link ([`crate::link`]) to each node, for the small requests of `proxy.rs`.
 //!
-//! It is only a fast path. It opens in the background, and requests have connections of their own until then, and if
-//! the node accepts none.
+//! The first request opens it. Requests have HTTP connections of their own if the node takes no link, or is silent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,16 +11,19 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Response};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::client::{HttpClient, HttpRequest};
+use crate::client::HttpClient;
 use crate::clock;
-use crate::mux::{self, Connection, Frame, Frames, Kind};
+use crate::link::{self, Frame, Frames, Kind};
 use crate::tasks::OwnedTask;
 
 /// Backoff after a node has refused the upgrade, and after its connection has closed.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
 const CLOSED_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How long requests wait for a link to open. A proxy may let the upgrade hang.
+const OPENING_MAX: Duration = Duration::from_millis(500);
 
 /// If no frame arrives this long after a request, the connection takes no more until one does. The node may have lost
 /// power, and a request that is sent to it cannot go to the next owner.
@@ -34,6 +36,7 @@ pub(super) struct Muxes(Mutex<BTreeMap<String, Arc<Mux>>>);
 #[derive(Debug)]
 pub(super) struct Mux {
     shared: Arc<Shared>,
+    opening_until: Instant,
     _task: OwnedTask,
 }
 
@@ -42,6 +45,8 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the task.
     changed: Notify,
+    /// Signals the end of [`Phase::Opening`].
+    opened: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -85,33 +90,36 @@ pub(super) enum Outcome {
 }
 
 impl Muxes {
-    /// Returns the open connection to `address`. If there is none and it `is_busy`, begins to open one.
-    pub(super) fn get(
-        &self,
-        client: &HttpClient,
-        address: &str,
-        is_busy: bool,
-    ) -> Option<Arc<Mux>> {
+    /// Returns the link to `address`. If there is none, begins to open one.
+    pub(super) fn get(&self, client: &HttpClient, address: &str) -> Arc<Mux> {
         let mut muxes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_spent = |phase| matches!(phase, Phase::Closed(at) if at <= clock::now());
-        if let Some(mux) = muxes.get(address) {
-            let phase = mux.shared.lock().phase;
-            if !is_spent(phase) {
-                return (phase == Phase::Open).then(|| Arc::clone(mux));
-            }
+        let is_spent =
+            |mux: &Mux| matches!(mux.shared.lock().phase, Phase::Closed(at) if at <= clock::now());
+        if let Some(mux) = muxes.get(address).filter(|it| !is_spent(it)) {
+            return Arc::clone(mux);
         }
-        if is_busy {
-            muxes.retain(|_, mux| !is_spent(mux.shared.lock().phase));
-            let shared = Arc::<Shared>::default();
-            let running = Driver(Arc::clone(&shared)).run(client.clone(), address.to_owned());
-            let _task = OwnedTask::spawn(running);
-            muxes.insert(address.to_owned(), Arc::new(Mux { shared, _task }));
-        }
-        None
+        muxes.retain(|_, mux| !is_spent(mux));
+        let shared = Arc::<Shared>::default();
+        let running = Driver(Arc::clone(&shared)).run(client.clone(), address.to_owned());
+        let mux = Arc::new(Mux {
+            shared,
+            opening_until: clock::deadline(OPENING_MAX),
+            _task: OwnedTask::spawn(running),
+        });
+        muxes.insert(address.to_owned(), Arc::clone(&mux));
+        mux
     }
 }
 
 impl Mux {
+    /// Waits while the link is opening.
+    pub(super) async fn opened(&self) {
+        let opened = self.shared.opened.notified();
+        if self.shared.lock().phase == Phase::Opening {
+            let _ = Box::pin(timeout_at(self.opening_until, opened)).await;
+        }
+    }
+
     /// Queues a request. Returns `None` if it is too large, or the connection takes no more.
     pub(super) fn send(
         self: Arc<Self>,
@@ -129,7 +137,8 @@ impl Mux {
             }
             return None;
         }
-        if state.phase != Phase::Open || !state.queued.request(id, line, headers, body) {
+        let (fields, limit) = (|| headers.iter(), link::SHARED_REQUEST_BYTES);
+        if state.phase != Phase::Open || !state.queued.request(id, line, fields, body, limit) {
             return None;
         }
         let (sender, response) = oneshot::channel();
@@ -152,7 +161,7 @@ impl Call {
         let closed = |_| io::Error::other("the connection has closed");
         let frame = (&mut self.response).await.map_err(closed)?;
         let outcome = match frame.kind {
-            Kind::Response => mux::decode_response(frame.payload).map(Outcome::Whole),
+            Kind::Response => link::decode_response(frame.payload).map(Outcome::Whole),
             Kind::Parked => HeaderValue::from_maybe_shared(frame.payload)
                 .ok()
                 .map(Outcome::Parked),
@@ -160,7 +169,7 @@ impl Call {
             Kind::Cancel => return Err(io::Error::other("the response has failed")),
             Kind::Request | Kind::Ping => None,
         };
-        outcome.ok_or_else(mux::invalid)
+        outcome.ok_or_else(link::invalid)
     }
 }
 
@@ -215,27 +224,27 @@ struct Driver(Arc<Shared>);
 impl Driver {
     async fn run(self, client: HttpClient, address: String) {
         let shared = &self.0;
-        let upgrading = client.upgrade(&address, HttpRequest::get(mux::PATH), mux::PROTOCOL);
-        let mut connection = match upgrading.await {
-            Ok(Some(upgraded)) => Connection::new(upgraded),
+        let mut link = match client.shared_link(&address).await {
+            Ok(Some(link)) => link,
             Ok(None) => return shared.lock().close(REFUSED_BACKOFF),
             Err(_) => return,
         };
         shared.lock().phase = Phase::Open;
+        shared.opened.notify_waiters();
         while !shared.lock().is_done() {
             let idle = async { sleep(client.limits().idle_timeout).await };
             tokio::select! {
                 biased;
-                frame = connection.next() => match frame {
+                frame = link.next(link::SHARED_RESPONSE_BYTES, |_| true) => match frame {
                     Ok(frame) => shared.lock().receive(frame),
-                    Err(error) => return tracing::debug!(address, %error, "a multiplexed connection ended"),
+                    Err(error) => return tracing::debug!(address, %error, "a link ended"),
                 },
                 () = shared.changed.notified() => {
                     // Requests that have arrived already join this write.
                     tokio::task::yield_now().await;
                     let mut state = shared.lock();
                     state.written_id = state.last_id;
-                    connection.output.append(&mut state.queued);
+                    link.output.append(&mut state.queued);
                 }
                 () = idle => shared.lock().close(Duration::ZERO),
             }
@@ -252,5 +261,6 @@ impl Drop for Driver {
             state.receive(Frame { kind, id, payload });
         }
         state.waiting.clear();
+        self.0.opened.notify_waiters();
     }
 }

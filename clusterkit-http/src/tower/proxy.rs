@@ -2,7 +2,7 @@
 //! crate `clusterkit` chooses the node, and decides when a stream ends.
 //!
 //! A stream has a connection of its own, so TCP applies back-pressure and a stalled stream delays no other. Small
-//! exchanges share a bounded pool for each address, and under load one connection (`multiplexed.rs`). A stream takes a
+//! exchanges share a bounded pool for each address, and one link (`multiplexed.rs`). A stream takes a
 //! stream slot instead, so that it cannot starve them.
 
 use std::convert::Infallible;
@@ -41,16 +41,13 @@ use crate::server::mark_refusal;
 pub use crate::server::tunnel::Tunnel;
 use crate::server::tunnel::is_upgrade;
 use crate::throttle::Throttle;
-use crate::{clock, headers, mux, trace};
+use crate::{clock, headers, link, trace};
 
 /// The time from the end of a request to the head of its response, or to the end of a small response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum number of stream slots.
 const STREAMS_MAX: usize = 8_192;
-
-/// The number of concurrent small exchanges with one node from which on they are multiplexed. Fewer gain nothing.
-const MULTIPLEX_FROM: usize = 4;
 
 /// The delay before a parked response is fetched again from an owner without a free connection slot.
 const FETCH_BACKOFF: Duration = Duration::from_millis(200);
@@ -169,7 +166,7 @@ impl Proxy {
         }
     }
 
-    /// Multiplexes small requests under load. Only for requests to cluster ports.
+    /// Multiplexes small requests on a link. Only for requests to cluster ports.
     #[must_use]
     pub fn multiplexed(mut self) -> Self {
         self.muxes = Some(Arc::default());
@@ -301,7 +298,7 @@ impl Proxy {
         let since = std::mem::replace(&mut request.deducted_at, clock::now());
         fields::deduct_timeout(&mut request.headers, request.deducted_at - since);
         let mut fetched = None;
-        if let Some(mut call) = self.multiplex(address, request, permit.as_ref()) {
+        if let Some(mut call) = self.multiplex(address, request).await {
             is_sent.store(true, Ordering::Relaxed);
             let broken = |error| HttpError::interrupted(address, error);
             match call.outcome().await.map_err(broken)? {
@@ -330,35 +327,27 @@ impl Proxy {
         .await
     }
 
-    /// Sends `request` on the multiplexed connection, if there is one and the request is simple enough.
-    fn multiplex(
-        &self,
-        address: &str,
-        request: &Outgoing,
-        permit: Option<&OwnedSemaphorePermit>,
-    ) -> Option<Call> {
+    /// Sends `request` on the shared link, if there is one and the request is simple enough.
+    async fn multiplex(&self, address: &str, request: &mut Outgoing) -> Option<Call> {
         let (Upload::Whole(body), headers) = (&request.upload, &request.headers) else {
             return None;
         };
-        let (muxes, free) = (
-            self.muxes.as_ref()?,
-            permit?.semaphore().available_permits(),
-        );
+        let muxes = self.muxes.as_ref().filter(|_| request.slot.is_none())?;
         if request.method == Method::HEAD || headers.contains_key(TE) || !headers.contains_key(HOST)
         {
             return None;
         }
-        let is_busy = free + MULTIPLEX_FROM <= self.client.limits().connections_per_address;
         let target = request.target.path_and_query()?.as_str();
-        let mux = muxes.get(&self.client, address, is_busy)?;
+        let mux = muxes.get(&self.client, address);
+        mux.opened().await;
         mux.send((request.method.as_str(), target), headers, body)
     }
 
     /// Fetches a parked response. Its handler has run, so no error means that the request was not sent.
     async fn fetch(&self, address: &str, ticket: HeaderValue) -> io::Result<Response<Download>> {
         let attempt = || async {
-            let message = Request::get(mux::PATH).header(HOST, address);
-            let message = message.header(mux::TICKET, &ticket);
+            let message = Request::get(link::PATH).header(HOST, address);
+            let message = message.header(link::TICKET, &ticket);
             let message = message.body(StreamedBody::default());
             let (message, is_sent) = (message.map_err(io::Error::other)?, AtomicBool::new(false));
             let response = self.client.begin(address, message, &is_sent).await;
@@ -370,7 +359,7 @@ impl Proxy {
                 // The pooled connection may have been stale. A ticket works only once.
                 Err(_) => attempt().await?,
             };
-            if response.headers_mut().remove(mux::TICKET).as_ref() == Some(&ticket) {
+            if response.headers_mut().remove(link::TICKET).as_ref() == Some(&ticket) {
                 return Ok(response);
             }
             if response.status() != StatusCode::SERVICE_UNAVAILABLE {

@@ -1,4 +1,4 @@
-//! [`HttpTransport`]: sends RPCs to other nodes as `POST /peer/v1/<kind>` over HTTP/1.1.
+//! [`HttpTransport`]: sends RPCs to other nodes as `POST /peer/v1/<kind>`, on links or over HTTP/1.1.
 
 use std::sync::Arc;
 
@@ -6,11 +6,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit_core::id::{ClusterId, RaftId};
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
-use tokio::time::timeout;
 
-use super::linked::{Links, uses_link};
-use super::rpc::{self, Identity, REQUEST_TIMEOUT, failure, refusal};
+use super::rpc::{self, Identity, failure, refusal};
 use crate::client::{ClientLimits, HttpClient, HttpError, HttpRequest, HttpResponse};
+use crate::link::RPC_BODY_BYTES;
 use crate::net::{Network, TcpNetwork};
 
 /// The HTTP implementation of [`Transport`]. Clones share pools and identity.
@@ -23,8 +22,6 @@ pub struct HttpTransport {
     forwarded: HttpClient,
     /// For application messages, which may be large and frequent.
     application: HttpClient,
-    /// The fast path for the frequent kinds of requests.
-    links: Arc<Links>,
     identity: Identity,
 }
 
@@ -42,7 +39,6 @@ impl HttpTransport {
             consensus: HttpClient::over(Arc::clone(network), limits.clone()),
             forwarded: HttpClient::over(Arc::clone(network), limits.clone()),
             application: HttpClient::over(Arc::clone(network), limits.clone()),
-            links: Arc::default(),
             identity: Identity::default(),
         }
     }
@@ -51,7 +47,6 @@ impl HttpTransport {
     /// refuse these requests.
     pub fn identify(&self, cluster: ClusterId, raft_id: RaftId) {
         self.identity.set(cluster, raft_id);
-        self.links.forget(|_| true);
     }
 
     /// Closes the idle connections to `address`. Call this when the peer has stopped.
@@ -59,7 +54,6 @@ impl HttpTransport {
         self.consensus.forget(address);
         self.forwarded.forget(address);
         self.application.forget(address);
-        self.links.forget(|at| at == address);
     }
 
     /// Opens new connections from now on, because this node presents a new certificate.
@@ -67,7 +61,6 @@ impl HttpTransport {
         self.consensus.forget_all();
         self.forwarded.forget_all();
         self.application.forget_all();
-        self.links.forget(|_| true);
     }
 
     /// Returns the headers of a request to `to`.
@@ -100,20 +93,22 @@ impl HttpTransport {
         body: Bytes,
     ) -> Result<HttpResponse, HttpError> {
         let client = self.client(kind);
-        if uses_link(kind) {
-            let head = || self.request(to, kind, Bytes::new());
-            let sending = self.links.send(client, (to, kind), head, &body);
-            let sent = timeout(REQUEST_TIMEOUT, sending).await;
-            let timed_out = |_| HttpError::Timeout {
-                address: to.address.clone(),
-                after: REQUEST_TIMEOUT,
-            };
-            if let Some(response) = sent.map_err(timed_out)?? {
-                return Ok(response);
-            }
+        let is_linked = uses_link(kind) && body.len() <= RPC_BODY_BYTES;
+        let request = self.request(to, kind, body);
+        match is_linked {
+            true => client.send_linked(&to.address, request).await,
+            false => Box::pin(client.send(&to.address, request)).await,
         }
-        Box::pin(client.send(&to.address, self.request(to, kind, body))).await
     }
+}
+
+/// Returns whether RPCs of this kind travel on links: all but snapshots, and those that nodes outside the cluster send.
+pub(crate) const fn uses_link(kind: RpcKind) -> bool {
+    use RpcKind::{Certificate, FollowSnapshot, Identify, Join, Snapshot};
+    !matches!(
+        kind,
+        Snapshot | FollowSnapshot | Join | Identify | Certificate
+    )
 }
 
 #[async_trait]

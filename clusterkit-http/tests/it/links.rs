@@ -1,6 +1,5 @@
-//! Tests the links on which members send their frequent requests.
+//! Tests the links on which members send their RPCs.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,6 +25,8 @@ const LIMIT: Duration = Duration::from_secs(20);
 struct Member {
     is_old: bool,
     refuses: AtomicBool,
+    /// As a proxy that knows no such upgrade.
+    rejects_offers: AtomicBool,
     /// For each message: the port of its link, if it came on one.
     ways: Mutex<Vec<Option<u16>>>,
     /// The number of requests for a link.
@@ -36,8 +37,10 @@ struct Member {
 
 #[async_trait]
 impl Handler for Member {
-    fn accept(&self, _head: &Request) -> Result<usize, Box<Response>> {
-        match self.refuses.load(Ordering::SeqCst) {
+    fn accept(&self, head: &Request) -> Result<usize, Box<Response>> {
+        let is_rejected =
+            head.header("upgrade").is_some() && self.rejects_offers.load(Ordering::SeqCst);
+        match is_rejected || self.refuses.load(Ordering::SeqCst) {
             true => Err(Box::new(Response::empty(403))),
             false => Ok(8 << 20),
         }
@@ -50,10 +53,12 @@ impl Handler for Member {
 
     async fn handle(&self, request: Request) -> Response {
         let port = request.caller().address.port();
-        let way = request.header("upgrade").map(|_| port);
+        let is_framed = request.header("host").is_none();
+        let way =
+            (is_framed || (!self.is_old && request.header("upgrade").is_some())).then_some(port);
         self.ways.lock().unwrap().push(way);
         assert_ne!(request.body(), "panic", "the test asks for it");
-        if request.body() == "wait" || (request.body() == "wait on a link" && way.is_some()) {
+        if request.body() == "wait" {
             self.entered.notify_one();
             self.release.notified().await;
         }
@@ -93,17 +98,10 @@ impl Pair {
         Ok(())
     }
 
-    /// Sends messages until one travels on a link. Returns its port, and forgets the ways so far.
+    /// Sends a message, which must travel on a link. Returns its port.
     async fn open_link(&self, kind: RpcKind) -> u16 {
-        let opening = async {
-            loop {
-                self.send(kind, Bytes::from("hello")).await.unwrap();
-                if let Some(port) = self.member.ways.lock().unwrap().drain(..).flatten().last() {
-                    return port;
-                }
-            }
-        };
-        timeout(LIMIT, opening).await.unwrap()
+        self.send(kind, Bytes::from("hello")).await.unwrap();
+        self.member.ways.lock().unwrap().pop().unwrap().unwrap()
     }
 
     async fn give_up(&self) {
@@ -130,43 +128,25 @@ async fn messages_share_one_link_except_the_very_long() {
 }
 
 #[tokio::test]
-async fn each_frequent_kind_has_its_own_link_and_a_short_contact_has_none() {
+async fn a_vote_finds_the_link_of_the_probes_and_shares_none_with_load() {
     let (pair, _server) = Pair::start(false).await;
-    for kind in [RpcKind::Vote; 50].into_iter().chain([RpcKind::Probe; 5]) {
-        pair.send(kind, Bytes::new()).await.unwrap();
-    }
-    assert_eq!(pair.member.upgrades.load(Ordering::SeqCst), 0);
-    let mut ports = BTreeSet::new();
-    for kind in [RpcKind::Append, RpcKind::Heartbeat, RpcKind::Probe] {
-        assert!(ports.insert(pair.open_link(kind).await));
-    }
+    let probes = pair.open_link(RpcKind::Probe).await;
+    assert_eq!(pair.open_link(RpcKind::PreVote).await, probes);
+    assert_ne!(pair.open_link(RpcKind::Program).await, probes);
+    assert_ne!(pair.open_link(RpcKind::Propose).await, probes);
+    assert_eq!(pair.member.upgrades.load(Ordering::SeqCst), 3);
 }
 
 #[tokio::test]
-async fn a_link_keeps_a_pooled_connection_open_for_elections() {
-    let (mut pair, _server) = Pair::start(false).await;
-    let mut limits = ClientLimits::default();
-    limits.idle_timeout = Duration::from_secs(2);
-    pair.transport = HttpTransport::new(&limits);
-    pair.open_link(RpcKind::Probe).await;
-    let probing = async {
-        while pair.member.ways.lock().unwrap().pop() != Some(None) {
-            pair.send(RpcKind::Probe, Bytes::new()).await.unwrap();
+async fn an_older_member_and_one_behind_a_proxy_get_each_message_once_over_http() {
+    for is_old in [true, false] {
+        let (pair, _server) = Pair::start(is_old).await;
+        pair.member.rejects_offers.store(!is_old, Ordering::SeqCst);
+        for _ in 0..3 {
+            pair.echo("hello").await.unwrap();
         }
-    };
-    timeout(LIMIT, probing).await.unwrap();
-}
-
-#[tokio::test]
-async fn a_member_that_refuses_a_link_is_asked_once_and_gets_requests() {
-    let (pair, _server) = Pair::start(true).await;
-    while pair.member.upgrades.load(Ordering::SeqCst) == 0 {
-        pair.echo("before").await.unwrap();
+        assert_eq!(pair.ways(), [None; 3]);
     }
-    for _ in 0..50 {
-        pair.echo("after").await.unwrap();
-    }
-    assert_eq!(pair.ways().into_iter().flatten().count(), 1);
 }
 
 #[tokio::test]
@@ -180,7 +160,7 @@ async fn a_slow_message_delays_no_other_and_is_answered_while_the_server_stops()
         assert!(tokio::join!(biased; server.shutdown(LIMIT), release).0);
     };
     tokio::join!(pair.echo("wait"), beside).0.unwrap();
-    assert!(matches!(pair.ways()[..], [Some(_), None]));
+    assert!(matches!(pair.ways()[..], [Some(slow), Some(quick)] if slow != quick));
 }
 
 #[tokio::test]
@@ -196,10 +176,7 @@ async fn a_cancelled_message_ends_its_link_and_its_handler() {
 #[tokio::test]
 async fn messages_go_as_requests_after_a_link_that_never_answered() {
     let (pair, _server) = Pair::start(false).await;
-    tokio::select! {
-        () = async { loop { pair.echo("wait on a link").await.unwrap() } } => {}
-        () = pair.member.entered.notified() => {}
-    }
+    pair.give_up().await;
     for _ in 0..50 {
         pair.echo("next").await.unwrap();
     }
@@ -225,8 +202,8 @@ async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit(
     let served = Cluster::default().serve().await;
     let mut stream = TcpStream::connect(&served.address).await.unwrap();
     let head = format!(
-        "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-1\r\n\
-         x-clusterkit-wire: 1\r\nx-clusterkit-cluster: {CLUSTER}\r\nx-clusterkit-from: 2\r\n\r\n"
+        "POST /peer/v1/program HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-2\r\ncontent-length: 2\r\n\
+         x-clusterkit-wire: 1\r\nx-clusterkit-cluster: {CLUSTER}\r\nx-clusterkit-from: 2\r\n\r\nhi"
     );
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
@@ -234,10 +211,14 @@ async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit(
         answer.push(stream.read_u8().await.unwrap());
     }
     assert!(answer.starts_with(b"HTTP/1.1 101"));
-    stream.write_all(b"\0\0\0\0\0\x02hi").await.unwrap();
-    let mut answer = [0; 8];
-    stream.read_exact(&mut answer).await.unwrap();
-    assert_eq!(&answer, b"\0\xc8\0\0\0\x02hi");
-    stream.write_all(b"\0\0\xff\xff\xff\xff").await.unwrap();
-    assert_eq!(stream.read_u16().await.unwrap(), 413);
+    assert_eq!(stream.read_u8().await.unwrap(), 3);
+    assert_eq!(stream.read_u64().await.unwrap(), 1);
+    let mut payload = vec![0; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut payload).await.unwrap();
+    assert!(payload.starts_with(b"\0\xc8") && payload.ends_with(b"hi"));
+    stream
+        .write_all(b"\x01\0\0\0\0\0\0\0\x01\0\x41\0\0")
+        .await
+        .unwrap();
+    timeout(LIMIT, stream.read_u8()).await.unwrap().unwrap_err();
 }

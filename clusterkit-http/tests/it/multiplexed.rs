@@ -1,4 +1,4 @@
-//! Tests the multiplexed connection on which a node forwards small requests under load.
+//! Tests the shared link on which a node forwards small requests.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -135,7 +135,7 @@ impl Pair {
     async fn upgrade(&self, headers: &str) -> (TcpStream, String) {
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
         let head = format!(
-            "GET /health HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-mux-1\r\n{headers}\r\n"
+            "GET /health HTTP/1.1\r\nconnection: upgrade\r\nupgrade: clusterkit-link-2\r\n{headers}\r\n"
         );
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut head = Vec::new();
@@ -163,7 +163,7 @@ async fn whole(response: hyper::Response<Reply>) -> Bytes {
 async fn write_frame(stream: &mut TcpStream, kind: u8, id: u8, target: &str) {
     let length = u8::try_from(target.len()).unwrap();
     let payload = [b"\0\x03GET\0", &[length][..], target.as_bytes(), b"\0\0"].concat();
-    let header = [kind, 0, 0, 0, 0, 0, 0, 0, id, 0, length + 9];
+    let header = [kind, 0, 0, 0, 0, 0, 0, 0, id, 0, 0, 0, length + 9];
     let frame = [&header[..], &payload].concat();
     stream.write_all(&frame).await.unwrap();
 }
@@ -171,19 +171,16 @@ async fn write_frame(stream: &mut TcpStream, kind: u8, id: u8, target: &str) {
 async fn read_frame(stream: &mut TcpStream) -> (u8, u64, Vec<u8>) {
     let kind = stream.read_u8().await.unwrap();
     let id = stream.read_u64().await.unwrap();
-    let mut payload = vec![0; stream.read_u16().await.unwrap().into()];
+    let mut payload = vec![0; stream.read_u32().await.unwrap() as usize];
     stream.read_exact(&mut payload).await.unwrap();
     (kind, id, payload)
 }
 
 #[tokio::test]
-async fn only_concurrent_small_requests_share_a_connection_and_a_slow_one_delays_no_other() {
+async fn small_requests_share_a_link_from_the_first_on_and_a_slow_one_delays_no_other() {
     let (pair, server) = Pair::start(false).await;
-    for _ in 0..50 {
-        pair.echo("/", b"alone").await;
-    }
-    assert_eq!(pair.owner.upgrades.load(Ordering::SeqCst), 0);
-    let shared = pair.multiplex().await;
+    let shared = pair.echo("/", b"alone").await;
+    assert_eq!(pair.multiplex().await, shared);
     assert_eq!(pair.echo("/", &[1; 16_000]).await, shared);
     assert_ne!(pair.echo("/", &[1; 17_000]).await, shared);
     let beside = async {

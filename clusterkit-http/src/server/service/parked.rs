@@ -1,4 +1,4 @@
-//! Responses that do not fit on a multiplexed connection, until the forwarding node fetches them.
+//! Responses that do not fit on a shared link, until the forwarding node fetches them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use hyper::header::{CONNECTION, HeaderValue};
 use tokio::sync::Semaphore;
 
 use crate::headers::FORWARDED;
-use crate::mux;
+use crate::link;
 use crate::net::{Caller, Proof};
 use crate::server::RequestClass;
 use crate::server::body::ResponseBody;
@@ -42,10 +42,10 @@ impl Parked {
         in_flight: &mut InFlight,
     ) -> Option<Result<Response<ResponseBody>, ()>> {
         // A client must not fetch through a node, with the node's key.
-        if request.uri().path() != mux::PATH || request.headers().contains_key(FORWARDED) {
+        if request.uri().path() != link::PATH || request.headers().contains_key(FORWARDED) {
             return None;
         }
-        let ticket = request.headers().get(mux::TICKET)?.to_str().ok()?;
+        let ticket = request.headers().get(link::TICKET)?.to_str().ok()?;
         let (key, mut responses) = ((ticket.to_owned(), key_of(caller)), self.lock());
         let response = responses.get_mut(&key)?;
         if !in_flight.admit(RequestClass::Client) {
@@ -61,7 +61,7 @@ impl Parked {
         }
         let mut response = responses.remove(&key)?;
         let ticket = HeaderValue::from_str(ticket).ok()?;
-        response.headers_mut().insert(mux::TICKET, ticket);
+        response.headers_mut().insert(link::TICKET, ticket);
         Some(Ok(response))
     }
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use hyper::header::{CONTENT_LENGTH, HeaderValue};
+use hyper::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::{HeaderMap, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use crate::Method;
-use crate::headers::NO_EFFECT;
+use crate::headers::{NO_EFFECT, UNSEEN};
 use crate::server::body::{ApplicationBody, ResponseBody};
 use crate::server::budget::Budget;
 use crate::server::handler::{Handler, ServerLimits};
@@ -33,7 +33,6 @@ pub(super) struct Shared {
     pub(super) budget: Budget,
     /// A logical clock that counts requests, to find the longest-idle connection.
     pub(super) clock: Arc<AtomicU64>,
-    #[cfg(feature = "tower")]
     pub(super) parked: super::parked::Parked,
 }
 
@@ -92,5 +91,25 @@ pub(crate) fn mark_refusal(status: u16, headers: &mut HeaderMap, is_own: bool) {
     if matches!(status, 429 | 503) {
         let value = HeaderValue::from_static(if is_own { "1" } else { "0" });
         headers.entry(NO_EFFECT).or_insert(value);
+    }
+}
+
+/// Returns the response to a client whose connection has a reserved slot.
+pub(super) fn overloaded() -> Box<Response> {
+    let response = Response::text(503, "this node is at its connection limit\n");
+    Box::new(
+        response
+            .header("retry-after", "1")
+            .header(UNSEEN, "1")
+            .closing(),
+    )
+}
+
+impl Response {
+    /// Closes the connection after this response, because the rest of the request was not read.
+    pub(super) fn closing(mut self) -> Self {
+        self.headers
+            .insert(CONNECTION, HeaderValue::from_static("close"));
+        self
     }
 }

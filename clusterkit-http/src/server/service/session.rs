@@ -1,4 +1,4 @@
-//! Serves a multiplexed connection ([`crate::mux`]). The handler authorises and handles each request as any other.
+//! Serves a [`Link`]. The handler authorises and handles each request as any other.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,21 +12,32 @@ use http_body_util::{BodyExt, Collected, Limited};
 use hyper::Response;
 use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 use super::parked::{Parked, Ticket, key_of};
-use super::shared::{Shared, finish};
+use super::shared::{Shared, finish, overloaded};
 use crate::Method;
-use crate::mux::{self, Connection, Frame, Kind};
-use crate::net::Caller;
+use crate::link::{self, Frame, Kind, Link};
+use crate::net::{Caller, move_socket_here};
 use crate::server::body::{ResponseBody, SHUTDOWN_IDLE_TIMEOUT};
+use crate::server::budget::Share;
 use crate::server::message::{Closing, Request};
 use crate::server::usage::{InFlight, Usage};
 use crate::tasks::OwnedTask;
 
 /// The most requests in flight on one connection. A node sends at most half as many.
 const REQUESTS_MAX: usize = 256;
+
+/// An upgrade that the server has accepted. The link starts once hyper has sent the status 101.
+pub(super) struct PendingLink {
+    pub(super) upgrade: OnUpgrade,
+    /// The RPC that has offered it. `None`: forwarded requests share the link.
+    pub(super) rpc: Option<Request>,
+    /// The runtime that serves it.
+    pub(super) runtime: Handle,
+}
 
 /// What a handler has made of a request.
 enum Outcome {
@@ -41,6 +52,7 @@ struct Running<'a> {
     ticket: Option<Ticket>,
     _task: OwnedTask,
     _in_flight: InFlight,
+    _share: Share<'a>,
 }
 
 impl Drop for Running<'_> {
@@ -56,52 +68,76 @@ struct Session<'a> {
     shared: &'a Arc<Shared>,
     caller: Caller,
     usage: Usage,
-    connection: Connection,
+    link: Link,
+    /// The share of the body budget for the request that is arriving.
+    arriving: Share<'a>,
+    /// A larger response is parked.
+    response_limit: usize,
     running: BTreeMap<u64, Running<'a>>,
     outcomes: UnboundedSender<(u64, Outcome)>,
     is_closing: bool,
 }
 
-/// Serves the requests on the connection until it closes.
+/// Serves the requests on the link until it closes.
 pub(super) async fn serve(
     shared: Arc<Shared>,
-    upgrade: OnUpgrade,
+    pending: Box<PendingLink>,
     caller: Caller,
     usage: Usage,
 ) -> io::Result<()> {
     let mut ending = pin!(usage.ending().clone().cancelled_owned());
     let (outcomes, mut finished) = unbounded_channel();
+    let is_shared = pending.rpc.is_none();
+    let (limit, response_limit) = match is_shared {
+        true => (link::SHARED_REQUEST_BYTES, link::SHARED_RESPONSE_BYTES),
+        false => (link::HEAD_BYTES + link::RPC_BODY_BYTES, u32::MAX as usize),
+    };
     let mut session = Session {
         shared: &shared,
+        arriving: shared.budget.share(caller.address.ip()),
         caller,
         usage,
-        connection: Connection::new(upgrade.await.map_err(io::Error::other)?),
+        link: Link::new(pending.upgrade.await.map_err(io::Error::other)?),
+        response_limit,
         running: BTreeMap::new(),
         outcomes,
         is_closing: false,
     };
+    move_socket_here(session.link.flush()).await?;
+    if let Some(mut rpc) = pending.rpc {
+        let body = std::mem::take(&mut rpc.body);
+        // The budget had room for it when it arrived.
+        session.arriving.grow(body.len());
+        session.start(link::RPC_ID, rpc, body);
+    }
     while !(session.is_closing && session.running.is_empty()) {
         let idle = async { sleep(shared.limits.header_read_timeout).await };
         tokio::select! {
             biased;
             () = &mut ending, if !session.is_closing => session.refuse(0),
             Some(first) = finished.recv() => {
-                // Handlers that are about to finish add their responses to this write.
-                tokio::task::yield_now().await;
+                if session.running.len() > 1 {
+                    // Handlers that are about to finish add their responses to this write.
+                    tokio::task::yield_now().await;
+                }
                 session.respond(first);
                 while let Ok(next) = finished.try_recv() {
                     session.respond(next);
                 }
             }
-            frame = session.connection.next() => session.receive(frame?)?,
+            frame = session.link.next(limit, |bytes| session.arriving.grow(bytes)) => session.receive(frame?)?,
             () = idle, if session.running.is_empty() => session.refuse(0),
         }
     }
-    session.connection.flush().await?;
+    session.link.flush().await?;
+    if !is_shared {
+        // Nothing reads a pooled link.
+        return Ok(());
+    }
     // The client closes the connection. Until then, requests that were on their way are refused.
     let refusing = async {
         loop {
-            let frame = session.connection.next().await?;
+            let frame = session.link.next(limit, |_| true).await?;
             session.receive(frame)?;
         }
     };
@@ -111,7 +147,7 @@ pub(super) async fn serve(
 impl Session<'_> {
     fn refuse(&mut self, id: u64) {
         self.is_closing = true;
-        self.connection.output.signal(Kind::Refused, id);
+        self.link.output.signal(Kind::Refused, id);
     }
 
     fn receive(&mut self, Frame { kind, id, payload }: Frame) -> io::Result<()> {
@@ -119,24 +155,29 @@ impl Session<'_> {
             Kind::Request if self.is_closing || self.running.len() >= REQUESTS_MAX => {
                 self.refuse(id);
             }
-            Kind::Request if payload.len() <= mux::REQUEST_MAX_BYTES => {
-                self.start(id, mux::decode_request(payload).ok_or_else(mux::invalid)?);
+            Kind::Request => {
+                let request = link::decode_request(payload).ok_or_else(link::invalid)?;
+                let (head, body) = request.into_parts();
+                let method = Method::from_hyper(&head.method);
+                let closing = Closing(self.shared.closing.clone());
+                let head = Request::begin(method, head, self.caller.clone(), closing);
+                self.start(id, head, body);
             }
-            Kind::Ping => self.connection.output.signal(Kind::Ping, id),
+            Kind::Ping => self.link.output.signal(Kind::Ping, id),
             Kind::Cancel => drop(self.running.remove(&id)),
-            _ => return Err(mux::invalid()),
+            _ => return Err(link::invalid()),
         }
         Ok(())
     }
 
-    fn start(&mut self, id: u64, request: hyper::Request<Bytes>) {
-        let (head, body) = request.into_parts();
-        let method = Method::from_hyper(&head.method);
-        let closing = Closing(self.shared.closing.clone());
-        let request = Request::begin(method, head, self.caller.clone(), closing);
+    fn start(&mut self, id: u64, head: Request, body: Bytes) {
+        let mut in_flight = self.usage.request(&self.shared.clock);
+        in_flight.begin();
+        let is_admitted = in_flight.may_serve(self.shared.handler.classify(&head));
+        let limit = self.response_limit;
         let (shared, outcomes) = (Arc::clone(self.shared), self.outcomes.clone());
         let task = OwnedTask::spawn(async move {
-            let handling = AssertUnwindSafe(shared.handle_small(request, body));
+            let handling = AssertUnwindSafe(shared.handle_framed(head, body, is_admitted, limit));
             let outcome = handling.catch_unwind().await.unwrap_or(Outcome::Failed);
             let is_parked = matches!(outcome, Outcome::Stream(_));
             // The connection may have closed.
@@ -147,20 +188,19 @@ impl Session<'_> {
                 let _ = outcomes.send((id, Outcome::Failed));
             }
         });
-        let mut in_flight = self.usage.request(&self.shared.clock);
-        in_flight.begin();
+        let next = self.shared.budget.share(self.caller.address.ip());
         let running = Running {
             parked: &self.shared.parked,
             ticket: None,
             _task: task,
             _in_flight: in_flight,
+            _share: std::mem::replace(&mut self.arriving, next),
         };
         self.running.insert(id, running);
     }
 
     fn respond(&mut self, (id, outcome): (u64, Outcome)) {
-        let (Some(running), output) = (self.running.get_mut(&id), &mut self.connection.output)
-        else {
+        let (Some(running), output) = (self.running.get_mut(&id), &mut self.link.output) else {
             return;
         };
         match outcome {
@@ -180,9 +220,16 @@ impl Session<'_> {
 }
 
 impl Shared {
-    async fn handle_small(&self, mut request: Request, body: Bytes) -> Outcome {
+    async fn handle_framed(
+        &self,
+        mut request: Request,
+        body: Bytes,
+        is_admitted: bool,
+        response_limit: usize,
+    ) -> Outcome {
         let (address, method) = (request.caller.address, request.method);
         let response = match self.handler.accept(&request) {
+            Ok(_) if !is_admitted => *overloaded(),
             Ok(limit) if body.len() > limit => self.too_large(&request, limit),
             Ok(_) => {
                 request.body = body;
@@ -194,7 +241,9 @@ impl Shared {
         };
         let response = finish(method, response, &self.closing);
         let length = response.body().size_hint().exact();
-        let Some(length) = length.filter(|length| mux::fits(response.headers(), *length)) else {
+        let Some(length) =
+            length.filter(|length| link::fits(response.headers(), *length, response_limit))
+        else {
             return Outcome::Stream(response);
         };
         let (head, body) = response.into_parts();

@@ -1,0 +1,179 @@
+//! RPCs on pooled [`Link`]s, one at a time on each.
+//!
+//! An RPC on an HTTP connection offers the upgrade along with its body, so a link costs no round trip. An older node
+//! ignores the offer. A proxy may reject it, or let it hang; offers then pause.
+
+use std::io;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::{Instant, timeout_at};
+
+use super::connection::{Connection, SendFailure};
+use super::pool::{Pool, PoolFlushGuard, Reusable, lock};
+use super::{HttpClient, HttpError, HttpRequest, HttpResponse};
+use crate::clock;
+use crate::link::{self, Kind, Link, RPC_ID};
+
+/// Backoff after an offer that no node has responded to.
+const OFFER_BACKOFF: Duration = Duration::from_secs(10);
+
+impl HttpClient {
+    /// As [`Self::send`], but on a link if the server takes one.
+    pub(crate) async fn send_linked(
+        &self,
+        address: &str,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
+        let after = request.deadline();
+        let (deadline, pool) = (clock::deadline(after), self.pool(address, request.expect()));
+        let permit = pool.acquire(address, deadline).await?;
+        let sending = async {
+            let Some(mut link) = pool.links.take() else {
+                return Box::pin(self.offer(&pool, address, request.clone(), deadline)).await;
+            };
+            if !request.frame(&mut link.output) {
+                return Ok(None);
+            }
+            let guard = PoolFlushGuard::new(&pool);
+            self.receive(&pool, address, link)
+                .await
+                .inspect(|_| guard.disarm())
+        };
+        let timed_out = |_| HttpError::Timeout {
+            address: address.to_owned(),
+            after,
+        };
+        if let Some(response) = timeout_at(deadline, sending).await.map_err(timed_out)?? {
+            return Ok(response);
+        }
+        drop(permit);
+        Box::pin(self.send(address, request)).await
+    }
+
+    /// Sends `request` with the offer. Returns `None` if no handler has seen it.
+    async fn offer(
+        &self,
+        pool: &Pool,
+        address: &str,
+        request: HttpRequest,
+        deadline: Instant,
+    ) -> Result<Option<HttpResponse>, HttpError> {
+        if lock(&pool.no_offer_until).is_some_and(|until| clock::now() < until) {
+            return Ok(None);
+        }
+        let mut connection = match pool.connections.take() {
+            Some(kept) => kept,
+            None => self.connect(address, request.expect(), deadline).await?,
+        };
+        let (guard, mut backoff) = (
+            PoolFlushGuard::new(pool),
+            Backoff(Some(&pool.no_offer_until)),
+        );
+        let head = match connection
+            .begin(address, offering(request).build(address)?)
+            .await
+        {
+            Ok(head) => head,
+            Err(SendFailure::Unsent(_)) => return Ok(None),
+            Err(SendFailure::Failed(error)) => return Err(error),
+        };
+        guard.disarm();
+        if head.status() == 101 {
+            let link = upgrade(connection, head).await;
+            let link = link.map_err(|error| HttpError::interrupted(address, error))?;
+            return self
+                .receive(pool, address, link)
+                .await
+                .inspect(|_| backoff.0 = None);
+        }
+        let response = connection
+            .finish(address, head, self.inner.limits.response_bytes)
+            .await?;
+        pool.connections.put(connection);
+        if response.is_success() || response.problem().is_some() {
+            backoff.0 = None;
+        } else if matches!(response.status(), 400..=499 | 501) {
+            return Ok(None);
+        }
+        Ok(Some(response))
+    }
+
+    /// Waits for the response on `link`, which then returns to `pool`. Returns `None` if no handler has seen the request.
+    async fn receive(
+        &self,
+        pool: &Pool,
+        address: &str,
+        mut link: Link,
+    ) -> Result<Option<HttpResponse>, HttpError> {
+        let broken = |error| HttpError::interrupted(address, error);
+        let mut is_closing = false;
+        let response = loop {
+            let frame = link
+                .next(self.inner.limits.response_bytes, |_| true)
+                .await
+                .map_err(broken)?;
+            match (frame.kind, frame.id) {
+                (Kind::Response, RPC_ID) => break link::decode_response(frame.payload),
+                (Kind::Refused, RPC_ID) => return Ok(None),
+                (Kind::Refused, _) => is_closing = true,
+                _ => break None,
+            }
+        };
+        let (head, body) = response
+            .ok_or_else(|| broken(link::invalid()))?
+            .into_parts();
+        if !is_closing {
+            pool.links.put(link);
+        }
+        Ok(Some(HttpResponse::new(
+            head.status.as_u16(),
+            head.headers,
+            body,
+        )))
+    }
+
+    /// Opens a link for forwarded requests. Returns `None` unless the server accepts.
+    #[cfg(feature = "tower")]
+    pub(crate) async fn shared_link(&self, address: &str) -> Result<Option<Link>, HttpError> {
+        let request = offering(HttpRequest::get(link::PATH));
+        let (deadline, expect) = (clock::deadline(request.deadline()), request.expect());
+        let message = request.build(address)?;
+        let mut connection = self.connect(address, expect, deadline).await?;
+        let upgrading = async {
+            let head = connection.begin(address, message).await.ok()?;
+            upgrade(connection, head).await.ok()
+        };
+        Ok(timeout_at(deadline, upgrading).await.ok().flatten())
+    }
+}
+
+fn offering(request: HttpRequest) -> HttpRequest {
+    request
+        .header("connection", "upgrade")
+        .header("upgrade", link::PROTOCOL)
+}
+
+async fn upgrade<B>(connection: Connection, head: hyper::Response<B>) -> io::Result<Link> {
+    let upgrading = hyper::upgrade::on(head);
+    let upgraded = connection.into_driver().with(upgrading).await;
+    upgraded.map(Link::new).map_err(io::Error::other)
+}
+
+impl Reusable for Link {
+    fn is_usable(&mut self) -> bool {
+        self.next(0, |_| true).now_or_never().is_none()
+    }
+}
+
+/// Pauses the offers when it is dropped, unless it was emptied.
+struct Backoff<'a>(Option<&'a Mutex<Option<Instant>>>);
+
+impl Drop for Backoff<'_> {
+    fn drop(&mut self) {
+        if let Some(until) = self.0 {
+            *lock(until) = Some(clock::deadline(OFFER_BACKOFF));
+        }
+    }
+}

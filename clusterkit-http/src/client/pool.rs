@@ -1,0 +1,138 @@
+//! [`Pool`]: the connections to one address that were opened with the same expectation.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::connection::Connection;
+use super::error::HttpError;
+use crate::clock;
+
+pub(super) struct Pool {
+    in_use: Arc<Semaphore>,
+    pub(super) connections: Idle<Connection>,
+    #[cfg(feature = "server")]
+    pub(super) links: Idle<crate::link::Link>,
+    #[cfg(feature = "server")]
+    pub(super) no_offer_until: Mutex<Option<Instant>>,
+}
+
+impl Pool {
+    pub(super) fn new(connections: usize, idle_timeout: Duration) -> Self {
+        Self {
+            in_use: Arc::new(Semaphore::new(connections.max(1))),
+            connections: Idle::new(idle_timeout),
+            #[cfg(feature = "server")]
+            links: Idle::new(idle_timeout),
+            #[cfg(feature = "server")]
+            no_offer_until: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn acquire(
+        &self,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<OwnedSemaphorePermit, HttpError> {
+        let permit = timeout_at(deadline, Arc::clone(&self.in_use).acquire_owned()).await;
+        let busy = || HttpError::unreachable(address, "all allowed connections to it are in use");
+        permit.ok().and_then(Result::ok).ok_or_else(busy)
+    }
+
+    /// Closes the connections that have expired, and returns how many are still idle.
+    pub(super) fn idle(&self) -> usize {
+        let idle = self.connections.unexpired().len();
+        #[cfg(feature = "server")]
+        let idle = idle + self.links.unexpired().len();
+        idle
+    }
+}
+
+pub(super) trait Reusable {
+    /// Returns whether another request can be sent. Returns `false` if the server has closed the connection.
+    fn is_usable(&mut self) -> bool;
+}
+
+impl Reusable for Connection {
+    fn is_usable(&mut self) -> bool {
+        self.is_ready()
+    }
+}
+
+/// Idle connections with their expiry, the oldest first.
+pub(super) struct Idle<T> {
+    kept: Mutex<Vec<(T, Instant)>>,
+    timeout: Duration,
+}
+
+impl<T: Reusable> Idle<T> {
+    fn new(timeout: Duration) -> Self {
+        let kept = Mutex::default();
+        Self { kept, timeout }
+    }
+
+    /// Takes the newest usable connection.
+    pub(super) fn take(&self) -> Option<T> {
+        loop {
+            let (mut connection, _) = self.unexpired().pop()?;
+            if connection.is_usable() {
+                return Some(connection);
+            }
+        }
+    }
+
+    pub(super) fn put(&self, mut connection: T) {
+        if connection.is_usable() {
+            lock(&self.kept).push((connection, clock::deadline(self.timeout)));
+        }
+    }
+
+    fn unexpired(&self) -> MutexGuard<'_, Vec<(T, Instant)>> {
+        let (mut kept, now) = (lock(&self.kept), clock::now());
+        let expired = kept.partition_point(|(_, expiry)| *expiry < now);
+        kept.drain(..expired);
+        kept
+    }
+}
+
+/// Closes all idle connections of a pool if an exchange on a pooled connection fails or is dropped. If the host is
+/// unreachable, the other connections are broken too, and each would cost a request its whole deadline.
+pub(super) struct PoolFlushGuard<'a> {
+    pool: Option<&'a Pool>,
+    since: Instant,
+}
+
+/// An exchange that ended sooner than this does not show that the other connections are broken.
+const FLUSH_AFTER: Duration = Duration::from_millis(50);
+
+impl<'a> PoolFlushGuard<'a> {
+    pub(super) fn new(pool: &'a Pool) -> Self {
+        Self {
+            pool: Some(pool),
+            since: clock::now(),
+        }
+    }
+
+    pub(super) fn disarm(mut self) {
+        self.pool = None;
+    }
+}
+
+impl Drop for PoolFlushGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(pool) = self.pool
+            && clock::now().saturating_duration_since(self.since) >= FLUSH_AFTER
+        {
+            lock(&pool.connections.kept).clear();
+            #[cfg(feature = "server")]
+            lock(&pool.links.kept).clear();
+        }
+    }
+}
+
+/// Locks `mutex`, even after a panic: it protects plain collections, which stay valid.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
