@@ -26,7 +26,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         5,
         "the newest replica replaces a lost one, also if it is down; eligible replicas; broken links; reserved stops; batched activations; a large newest event is condensed",
     ),
-    (6, "an event tells why a node is unhealthy"),
+    (
+        6,
+        "an event tells why a node is unhealthy; the Raft log has a WAL",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -58,6 +61,10 @@ pub(crate) const EVENTS_CONDENSED: u32 = 5;
 
 /// From this level on, the report of an unhealthy node emits an event.
 pub(crate) const UNHEALTHY_EVENTS: u32 = 6;
+
+/// From this level on, the end of the Raft log may be in a file that earlier builds do not read.
+#[doc(hidden)]
+pub const RAFT_WAL: u32 = 6;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

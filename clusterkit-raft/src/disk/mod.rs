@@ -40,6 +40,8 @@
 #[cfg(unix)]
 mod claim;
 mod os;
+#[doc(hidden)]
+pub mod wal;
 
 use std::fmt::Debug;
 use std::io;

@@ -166,6 +166,9 @@ impl StateMachine {
 
     async fn set(&self, applied: AppliedState) -> io::Result<()> {
         let index = applied.last.as_ref().map_or(0, LogId::index);
+        self.shared
+            .storage
+            .set_feature_level(applied.state.feature_level());
         let view = Arc::clone(&self.shared.view);
         let publishing = self.execution_for(&applied.state).run(move || {
             view.publish_state(&applied.state, &applied.plans, index);

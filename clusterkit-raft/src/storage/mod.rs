@@ -1,14 +1,16 @@
 //! The storage of the control plane: the [`Storage`] trait and its obligations.
 //!
-//! This crate has two implementations: [`RedbStorage`], one file in the data directory, and
+//! This crate has two implementations: [`RedbStorage`], in the data directory, and
 //! [`MemoryStorage`], for tests and for clusters that may lose their state. A storage only handles bytes
 //! and positions; the log store and the state machine of this crate define the content.
 //! Check your own implementation with [`crate::testing::check_storage`].
 
+mod file;
 mod identity;
 mod memory;
 mod redb;
 mod verify;
+mod wal;
 
 use std::fmt;
 use std::io;
@@ -112,6 +114,12 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// The disk counts as stalled while a [`write`](Self::write) runs and this number stays the same for about 2.5 s.
     fn progress(&self) -> u64 {
         0
+    }
+
+    /// Reports the feature level of the cluster. No build of a lower level needs to read the storage any more. Must not
+    /// block.
+    fn set_feature_level(&self, level: u32) {
+        let _ = level;
     }
 
     /// Returns the [identity](DirectoryLock::id) of the lock that the storage holds until it is closed. The default is

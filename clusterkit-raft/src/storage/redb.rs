@@ -1,4 +1,4 @@
-//! The durable [`Storage`]: one redb file in the data directory.
+//! The durable [`Storage`]: a redb file in the data directory, behind the WAL of `wal.rs`.
 //!
 //! The file has three tables: log, meta and snapshot. Opening the file compares all checksums of redb. As redb
 //! does not do this for later reads, every value also has its own checksum over its key and content. A
@@ -7,24 +7,27 @@
 //! A lock file in the same directory shows that the directory is in use. A new database is created under
 //! another name and then renamed. So a process that is killed meanwhile does not leave an incomplete database.
 
+use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clusterkit_core::lease::ProcessRecord;
-use clusterkit_core::planted;
+use clusterkit_core::level::RAFT_WAL;
 use redb::{
-    Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, StorageBackend,
-    TableDefinition,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
+    TableDefinition, TableHandle,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::file::{BALLAST_BYTES, BALLAST_FILE, Backend};
 use super::identity::{IDENTITY_KEY, refuse_format_1};
 use super::verify::open_if_intact;
+use super::wal::{self, Recent, Wal};
 use super::{LogRecord, Storage, StorageError, WriteOp, lock};
 use crate::disk::{Directory, DirectoryLock, DiskFile, LockId, OsDirectory};
 use crate::rt::panics::panic_text;
@@ -35,13 +38,11 @@ pub const DATABASE_FILE: &str = "clusterkit.redb";
 /// The name of a new file until its database is complete.
 const NEW_FILE: &str = "clusterkit.redb.new";
 
-/// The name and size of a file that only holds space. It is deleted when the disk is full, so that the node can still
-/// start and commit. The next start with enough space creates it again.
-const BALLAST_FILE: &str = "clusterkit.ballast";
-const BALLAST_BYTES: usize = 1 << 20;
-
-/// The newest layout of the file that this build reads and writes.
+/// The format mark of a file that is complete by itself, as it is after [`Storage::close`].
 const FORMAT: u8 = 1;
+
+/// The mark of one that the WAL continues. Builds without the WAL refuse it.
+const FORMAT_WITH_WAL: u8 = 2;
 
 /// Size of the cache of redb, in bytes. The log store has its own cache for the last entries of the log.
 const CACHE_BYTES: usize = 16 << 20;
@@ -51,12 +52,14 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const SNAPSHOT: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("snapshot");
 
 const FORMAT_KEY: &str = "format";
+const CHECKPOINT_KEY: &str = "wal.checkpoint";
 const SNAPSHOT_KEY: &str = "current";
 
 /// Length of the checksum in front of every value, in bytes.
 const SUM_BYTES: usize = 8;
 
-/// Keeps the Raft log, metadata and snapshot in one redb file, with one fsync per batch.
+/// Keeps the Raft log, metadata and snapshot in a redb file. From feature level 6 on, the latest writes are in a WAL
+/// beside it, until the storage is closed.
 #[derive(Debug)]
 pub struct RedbStorage {
     directory: Arc<dyn Directory>,
@@ -64,6 +67,17 @@ pub struct RedbStorage {
     open: RwLock<Option<Open>>,
     /// Counts the completed writes and fsyncs of the file.
     progress: Arc<AtomicU64>,
+    /// Locked during a write, before the other locks.
+    writing: Mutex<Writing>,
+    recent: RwLock<Recent>,
+    may_use_wal: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Writing {
+    /// Present if the database has the mark [`FORMAT_WITH_WAL`].
+    wal: Option<Wal>,
+    has_failed: bool,
 }
 
 #[derive(Debug)]
@@ -121,15 +135,9 @@ impl RedbStorage {
             Ok(database)
         })?;
         // If a later step fails, dropping `storage` closes the database, even if its file is damaged.
-        let storage = Self {
-            directory,
-            path: path.clone(),
-            open: RwLock::new(Some(Open {
-                database,
-                lock: Some(lock),
-            })),
-            progress,
-        };
+        let (storage, wal) = Self::load(directory, database, Some(lock), progress)?;
+        wal.iter().try_for_each(Wal::recover).map_err(unusable)?;
+        storage.writing().wal = wal;
         if !made {
             let renamed = storage.directory.rename(NEW_FILE, DATABASE_FILE);
             renamed.map_err(unusable)?;
@@ -156,16 +164,139 @@ impl RedbStorage {
             return Ok(None);
         };
         let database = guarded(&path, || inspect(&path, file.into()))?;
-        let open = RwLock::new(Some(Open {
-            database,
-            lock: None,
-        }));
-        Ok(Some(Self {
+        Ok(Some(
+            Self::load(directory, database, None, Arc::default())?.0,
+        ))
+    }
+
+    /// Returns the storage for `database`, with the content of its WAL.
+    fn load(
+        directory: Arc<dyn Directory>,
+        database: Database,
+        lock: Option<Box<dyn DirectoryLock>>,
+        progress: Arc<AtomicU64>,
+    ) -> Result<(Self, Option<Wal>), StorageError> {
+        let mut storage = Self {
+            path: directory.path().join(DATABASE_FILE),
             directory,
-            path,
-            open,
-            progress: Arc::default(),
-        }))
+            open: RwLock::new(Some(Open { database, lock })),
+            progress,
+            writing: Mutex::default(),
+            recent: RwLock::default(),
+            may_use_wal: AtomicBool::new(false),
+        };
+        let mut recent = Recent::after(storage.with(|it| checkpoint_of(&it.begin_read()?))?);
+        let has_wal = recent.checkpoint > 0
+            && storage.meta(FORMAT_KEY)?.as_deref() == Some(&[FORMAT_WITH_WAL]);
+        let wal = has_wal.then(|| Wal::read(&storage.directory, &storage.progress, &mut recent));
+        storage.recent = RwLock::new(recent);
+        Ok((storage, wal.transpose()?))
+    }
+
+    fn writing(&self) -> MutexGuard<'_, Writing> {
+        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn recent(&self) -> RwLockReadGuard<'_, Recent> {
+        self.recent.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs `work` on a checkpoint and the writes after it.
+    fn read<T>(
+        &self,
+        work: impl FnOnce(&ReadTransaction, &Recent) -> Result<T, redb::Error>,
+    ) -> Result<T, StorageError> {
+        let recent = self.recent();
+        self.with(|database| {
+            let transaction = database.begin_read()?;
+            // The writer may have committed the next checkpoint, and wait for the lock.
+            let (is_current, none) = (
+                checkpoint_of(&transaction)? == recent.checkpoint,
+                Recent::default(),
+            );
+            work(&transaction, if is_current { &recent } else { &none })
+        })
+    }
+
+    fn write_with(&self, wal: &mut Option<Wal>, batch: &[WriteOp]) -> Result<(), StorageError> {
+        let failed = |source| StorageError::of_file(&self.directory.path().join(wal::FILE), source);
+        let create = || Wal::create(&self.directory, &self.progress).map_err(failed);
+        let Some(wal) = wal else {
+            if self.may_use_wal.load(Ordering::Relaxed) && self.is_locked() {
+                *wal = create()?;
+            }
+            return self.commit(batch, wal.is_some().then_some(FORMAT_WITH_WAL));
+        };
+        let checkpoint = self.recent().checkpoint;
+        if let Some(record) = Recent::of(checkpoint, batch)
+            && wal.append(&record).map_err(failed)?
+        {
+            self.recent
+                .write()
+                .unwrap_or_else(PoisonError::into_inner)
+                .add(record);
+            return Ok(());
+        }
+        self.commit(batch, Some(FORMAT_WITH_WAL))?;
+        if wal.is_nearly_full()
+            && let Some(empty) = create()?
+        {
+            *wal = empty;
+        }
+        Ok(())
+    }
+
+    fn is_locked(&self) -> bool {
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        open.as_ref().is_some_and(|it| it.lock.is_some())
+    }
+
+    /// Writes the recent changes and `batch` in one transaction. With a `format` mark, that is a new checkpoint.
+    fn commit(&self, batch: &[WriteOp], format: Option<u8>) -> Result<(), StorageError> {
+        let recent = self.recent();
+        let checkpoint = recent.checkpoint + u64::from(format.is_some());
+        self.with(|database| {
+            let transaction = database.begin_write()?;
+            {
+                let mut log = transaction.open_table(LOG)?;
+                let mut meta = transaction.open_table(META)?;
+                let mut set = |key: &str, value: &[u8]| {
+                    meta.insert(key, seal(text_seed(key), value).as_slice())
+                        .map(drop)
+                };
+                if let Some(format) = format {
+                    set(FORMAT_KEY, &[format])?;
+                    set(CHECKPOINT_KEY, &checkpoint.to_le_bytes())?;
+                }
+                for (key, value) in &recent.meta {
+                    set(key, value)?;
+                }
+                for (index, bytes) in &recent.log {
+                    log.insert(index, seal(*index, bytes).as_slice())?;
+                }
+                for op in batch {
+                    match op {
+                        WriteOp::Append(record) => {
+                            let sealed = seal(record.index, &record.bytes);
+                            log.insert(record.index, sealed.as_slice())?;
+                        }
+                        WriteOp::TruncateFrom(index) => log.retain_in(*index.., |_, _| false)?,
+                        WriteOp::PurgeThrough(index) => log.retain_in(..=*index, |_, _| false)?,
+                        WriteOp::SetMeta { key, value } => set(key, value)?,
+                        WriteOp::SaveSnapshot(bytes) => {
+                            let sealed = seal(text_seed(SNAPSHOT_KEY), bytes);
+                            let mut snapshot = transaction.open_table(SNAPSHOT)?;
+                            snapshot.insert(SNAPSHOT_KEY, sealed.as_slice())?;
+                        }
+                    }
+                }
+            }
+            transaction.commit()?;
+            Ok(())
+        })?;
+        drop(recent);
+        *self.recent.write().unwrap_or_else(PoisonError::into_inner) = Recent::after(checkpoint);
+        Ok(())
     }
 
     /// Runs `work` on the open database. A panic within redb is returned as an error.
@@ -190,51 +321,32 @@ impl RedbStorage {
             detail,
         }
     }
-
-    fn checked(&self, what: &str, seed: u64, sealed: &[u8]) -> Result<Bytes, StorageError> {
-        unseal(seed, sealed)
-            .map(Bytes::copy_from_slice)
-            .ok_or_else(|| self.damaged(format!("checksum of {what} does not match")))
-    }
 }
 
 impl Storage for RedbStorage {
     fn write(&self, batch: &[WriteOp]) -> Result<(), StorageError> {
-        self.with(|database| {
-            let transaction = database.begin_write()?;
-            {
-                let mut log = transaction.open_table(LOG)?;
-                let mut meta = transaction.open_table(META)?;
-                for op in batch {
-                    match op {
-                        WriteOp::Append(record) => {
-                            let sealed = seal(record.index, &record.bytes);
-                            log.insert(record.index, sealed.as_slice())?;
-                        }
-                        WriteOp::TruncateFrom(index) => log.retain_in(*index.., |_, _| false)?,
-                        WriteOp::PurgeThrough(index) => log.retain_in(..=*index, |_, _| false)?,
-                        WriteOp::SetMeta { key, value } => {
-                            meta.insert(*key, seal(text_seed(key), value).as_slice())?;
-                        }
-                        WriteOp::SaveSnapshot(bytes) => {
-                            let sealed = seal(text_seed(SNAPSHOT_KEY), bytes);
-                            let mut snapshot = transaction.open_table(SNAPSHOT)?;
-                            snapshot.insert(SNAPSHOT_KEY, sealed.as_slice())?;
-                        }
-                    }
-                }
-            }
-            transaction.commit()?;
-            Ok(())
-        })
+        let mut writing = self.writing();
+        if writing.has_failed {
+            return self.with(|_| Err(redb::Error::PreviousIo));
+        }
+        let written = self.write_with(&mut writing.wal, batch);
+        writing.has_failed = written.is_err();
+        written
+    }
+
+    fn set_feature_level(&self, level: u32) {
+        self.may_use_wal.store(level >= RAFT_WAL, Ordering::Relaxed);
     }
 
     fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
-        let (bounds, count) = self.with(|database| {
-            let log = database.begin_read()?.open_table(LOG)?;
+        let (bounds, count) = self.read(|transaction, recent| {
+            let log = transaction.open_table(LOG)?;
             let first = log.first()?.map(|(index, _)| index.value());
             let last = log.last()?.map(|(index, _)| index.value());
-            Ok((first.zip(last), log.len()?))
+            let mut later = recent.log.keys().copied().filter(|it| Some(*it) > last);
+            let count = log.len()? + later.clone().count() as u64;
+            let first = first.or_else(|| later.clone().next());
+            Ok((first.zip(later.next_back().or(last)), count))
         })?;
         if let Some((first, last)) = bounds
             && last.wrapping_sub(first).wrapping_add(1) != count
@@ -253,55 +365,52 @@ impl Storage for RedbStorage {
         if from >= until {
             return Ok(Vec::new());
         }
-        let sealed = self.with(|database| {
-            let log = database.begin_read()?.open_table(LOG)?;
-            let mut records = Vec::new();
-            let mut total = 0;
-            for item in log.range(from..until)? {
+        self.read(|transaction, recent| {
+            let log = transaction.open_table(LOG)?;
+            let last = log.last()?.map(|(index, _)| index.value());
+            let stored = log.range(from..until)?.map(|item| {
+                let (index, sealed) = item?;
+                let index = index.value();
+                let bytes = checked(format_args!("log record {index}"), index, sealed.value())?;
+                Ok::<_, redb::Error>((index, recent.log.get(&index).cloned().unwrap_or(bytes)))
+            });
+            let later = recent
+                .log
+                .range(from..until)
+                .filter(|(index, _)| Some(**index) > last);
+            let (mut records, mut total) = (Vec::new(), 0);
+            for item in stored.chain(later.map(|(index, bytes)| Ok((*index, bytes.clone())))) {
                 let (index, bytes) = item?;
-                let bytes = Bytes::copy_from_slice(bytes.value());
-                total += bytes.len();
-                records.push((index.value(), bytes));
+                total += SUM_BYTES + bytes.len();
+                records.push(LogRecord { index, bytes });
                 if total > max_bytes {
                     break;
                 }
             }
             Ok(records)
-        })?;
-        let mut records = Vec::with_capacity(sealed.len());
-        for (index, bytes) in sealed {
-            if unseal(index, &bytes).is_none() {
-                return Err(self.damaged(format!("checksum of log record {index} does not match")));
-            }
-            records.push(LogRecord {
-                index,
-                bytes: bytes.slice(SUM_BYTES..),
-            });
-        }
-        Ok(records)
+        })
     }
 
     fn meta(&self, key: &str) -> Result<Option<Bytes>, StorageError> {
-        let sealed = self.with(|database| {
-            let meta = database.begin_read()?.open_table(META)?;
-            Ok(meta.get(key)?.map(|value| value.value().to_vec()))
-        })?;
-        sealed
-            .map(|sealed| self.checked(key, text_seed(key), &sealed))
-            .transpose()
+        self.read(|transaction, recent| match recent.meta.get(key) {
+            Some(value) => Ok(Some(value.clone())),
+            None => value_of(transaction, META, key),
+        })
     }
 
     fn snapshot(&self) -> Result<Option<Bytes>, StorageError> {
-        let sealed = self.with(|database| {
-            let table = database.begin_read()?.open_table(SNAPSHOT)?;
-            Ok(table.get(SNAPSHOT_KEY)?.map(|value| value.value().to_vec()))
-        })?;
-        sealed
-            .map(|sealed| self.checked("snapshot", text_seed(SNAPSHOT_KEY), &sealed))
-            .transpose()
+        self.with(|database| value_of(&database.begin_read()?, SNAPSHOT, SNAPSHOT_KEY))
     }
 
     fn close(&self) {
+        let mut writing = self.writing();
+        // After an error the WAL stays, as after a crash.
+        if writing.wal.take().is_some()
+            && !writing.has_failed
+            && self.commit(&[], Some(FORMAT)).is_ok()
+        {
+            let _ = self.directory.remove(wal::FILE);
+        }
         let open = self
             .open
             .write()
@@ -335,58 +444,36 @@ impl Drop for RedbStorage {
     }
 }
 
-/// Gives redb access to a file. It needs no locks, because the directory is locked.
-#[derive(Debug)]
-struct Backend {
-    file: Arc<dyn DiskFile>,
-    directory: Arc<dyn Directory>,
-    progress: Arc<AtomicU64>,
+fn checked(what: fmt::Arguments<'_>, seed: u64, sealed: &[u8]) -> Result<Bytes, redb::Error> {
+    let bytes = unseal(seed, sealed).map(Bytes::copy_from_slice);
+    bytes.ok_or_else(|| redb::Error::Corrupted(format!("checksum of {what} does not match")))
 }
 
-impl Backend {
-    /// Runs `change`. If the disk is full, deletes the ballast and runs it again.
-    fn with_space(&self, change: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        use io::ErrorKind::{QuotaExceeded, StorageFull};
-        let error = match change() {
-            Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => error,
-            changed => return changed,
-        };
-        if !self.directory.remove(BALLAST_FILE).unwrap_or(false) {
-            return Err(error);
-        }
-        tracing::warn!(
-            path = %self.directory.path().display(),
-            "the disk is full: the Raft log uses its reserve, free some space"
-        );
-        change()
-    }
+fn value_of(
+    transaction: &ReadTransaction,
+    table: TableDefinition<'_, &str, &[u8]>,
+    key: &str,
+) -> Result<Option<Bytes>, redb::Error> {
+    let sealed = match transaction.open_table(table) {
+        Err(redb::TableError::TableDoesNotExist(_)) => None,
+        opened => opened?.get(key)?,
+    };
+    let value = sealed.map(|it| {
+        checked(
+            format_args!("{} `{key}`", table.name()),
+            text_seed(key),
+            it.value(),
+        )
+    });
+    value.transpose()
 }
 
-impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.file.len()
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read(offset, out)
-    }
-
-    fn set_len(&self, length: u64) -> io::Result<()> {
-        self.with_space(|| self.file.set_len(length))
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        planted!(SkipFsync => return Ok(()));
-        self.file.sync()?;
-        self.progress.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.with_space(|| self.file.write(offset, data))?;
-        self.progress.fetch_add(1, Ordering::Relaxed);
-        Ok(())
-    }
+/// Returns the number of the last checkpoint, 0 if the database never had a WAL.
+fn checkpoint_of(transaction: &ReadTransaction) -> Result<u64, redb::Error> {
+    let number = value_of(transaction, META, CHECKPOINT_KEY)?;
+    Ok(number
+        .and_then(|it| it.first_chunk().copied())
+        .map_or(0, u64::from_le_bytes))
 }
 
 /// Opens `file` without writing to it. Refuses a file that is damaged or needs a migration.
@@ -396,19 +483,9 @@ fn inspect(path: &Path, file: Arc<dyn DiskFile>) -> Result<Database, StorageErro
         path: path.to_path_buf(),
         detail: String::from("checksums do not match"),
     })?;
-    let read = || -> Result<Option<Vec<u8>>, redb::Error> {
-        let meta = match database.begin_read()?.open_table(META) {
-            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
-            meta => meta?,
-        };
-        Ok(meta.get(IDENTITY_KEY)?.map(|value| value.value().to_vec()))
-    };
-    let sealed = read().map_err(|error| failed(path, error))?;
-    let identity = unseal(
-        text_seed(IDENTITY_KEY),
-        sealed.as_deref().unwrap_or_default(),
-    );
-    refuse_format_1(path, identity.unwrap_or_default())?;
+    let read = || value_of(&database.begin_read()?, META, IDENTITY_KEY);
+    let identity = read().map_err(|error| failed(path, error))?;
+    refuse_format_1(path, &identity.unwrap_or_default())?;
     Ok(database)
 }
 
@@ -441,11 +518,11 @@ fn prepare(path: &Path, database: &Database) -> Result<(), StorageError> {
         return Ok(());
     };
     match unseal(text_seed(FORMAT_KEY), &sealed) {
-        Some([FORMAT]) => Ok(()),
+        Some([FORMAT | FORMAT_WITH_WAL]) => Ok(()),
         Some([found]) if *found > FORMAT => Err(StorageError::NewerFormat {
             path: path.to_path_buf(),
             found: *found,
-            known: FORMAT,
+            known: FORMAT_WITH_WAL,
         }),
         _ => Err(StorageError::Corrupted {
             path: path.to_path_buf(),
@@ -503,6 +580,7 @@ fn failed(path: &Path, error: redb::Error) -> StorageError {
     let path = path.to_path_buf();
     match error {
         redb::Error::DatabaseAlreadyOpen => StorageError::Locked { path },
+        redb::Error::Corrupted(detail) => StorageError::Corrupted { path, detail },
         redb::Error::DatabaseClosed => StorageError::Closed { path },
         redb::Error::Io(source) => match source.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => StorageError::Corrupted {

@@ -12,8 +12,8 @@ use clusterkit::{PartitionId, describe};
 
 use crate::engine::tasks::run_on_thread;
 use crate::engine::{Engine, LocalPartition};
-use crate::persist::framing::SYNC_BYTES;
 use crate::persist::record::{Change, encode};
+use crate::persist::wal::SYNC_BYTES;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};

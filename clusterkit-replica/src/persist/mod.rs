@@ -3,7 +3,6 @@
 pub(crate) mod checkpoints;
 mod compaction;
 mod damage;
-mod framing;
 pub(crate) mod index;
 pub(crate) mod record;
 pub(crate) mod restore;

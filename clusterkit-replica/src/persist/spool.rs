@@ -12,9 +12,10 @@ use bytes::Bytes;
 use clusterkit::PartitionId;
 use clusterkit::disk::Directory;
 use clusterkit_raft::codec;
+use clusterkit_raft::disk::wal::Tail;
 
-use crate::persist::framing::{SYNC_BYTES, Tail};
 use crate::persist::record::encode_whole;
+use crate::persist::wal::SYNC_BYTES;
 use crate::position::Position;
 
 /// The number of file names. A directory cannot be listed, so a start looks for each of them.

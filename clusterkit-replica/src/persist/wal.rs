@@ -1,5 +1,5 @@
 //! [`Wal`]: the write-ahead log, an append-only file of checksummed records. A record is durable when [`Wal::append`]
-//! returns. `framing` has the layout of a record, and `record` its content.
+//! returns. [`Tail`] has the layout of a record, and `record` its content.
 //!
 //! For a compaction, the caller writes what is still needed to a second file, which then replaces the first. Until
 //! then, new records go to both.
@@ -21,9 +21,8 @@ use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit_raft::disk::DirectoryLock;
+use clusterkit_raft::disk::wal::{FORMAT, MAGIC, Tail, Unwritten};
 use clusterkit_raft::storage::{RedbStorage, lock};
-
-use crate::persist::framing::{FORMAT, Frame, MAGIC, Tail};
 
 /// The name of the file.
 pub(crate) const FILE: &str = "replica.log";
@@ -42,6 +41,9 @@ const BALLAST_BYTES: u32 = 4 << 20;
 
 /// With fewer available bytes, the ballast is deleted and nothing is preallocated.
 const SCARCE_BYTES: u64 = 1 << 20;
+
+/// A large file gets an fsync after this many bytes. One long fsync at its end would delay those of the WAL.
+pub(super) const SYNC_BYTES: usize = 4 << 20;
 
 /// The name of the lock that the process holds.
 const LOCK: &str = "replica.lock";
@@ -249,7 +251,7 @@ impl Wal {
 
     /// Makes `record` the next one of the compacted file only. The caller writes it while appends continue behind it,
     /// and must cancel the compaction if it does not. Returns `None` if the compaction was cancelled.
-    pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<Frame>, StorageError> {
+    pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<Unwritten>, StorageError> {
         let place = self.with(|files| {
             Ok(files.next.as_mut().map(|next| {
                 let place = next.place();
@@ -257,7 +259,7 @@ impl Wal {
                 place
             }))
         })?;
-        Ok(place.map(|place| Frame::new(place, record)))
+        Ok(place.map(|place| Unwritten::new(place, record)))
     }
 
     /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the compaction.
@@ -357,7 +359,7 @@ mod tests {
     use clusterkit::disk::OsDirectory;
 
     use super::*;
-    use crate::persist::framing::{HEADER_BYTES, SECTOR_BYTES};
+    use clusterkit_raft::disk::wal::{HEADER_BYTES, SECTOR_BYTES};
 
     struct Fixture(tempfile::TempDir, Arc<dyn Directory>);
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clusterkit::Options;
 use clusterkit_core::id::{DiskId, NodeId};
+use clusterkit_core::level::RAFT_WAL;
 use clusterkit_examples::kv::{KvNode, Medium};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use clusterkit_raft::storage::{
@@ -20,6 +21,7 @@ use clusterkit_sim::{Rng, Unsynced};
 
 /// Timeout for every step, much longer than any of them needs.
 const LIMIT: Duration = Duration::from_secs(30);
+const WAL_FILE: &str = "clusterkit.wal";
 const KEYS: [&str; 3] = ["vote", "committed", "purged"];
 /// Longer than a page, so that records extend over several pages.
 const RECORD_MAX_BYTES: u64 = 6_000;
@@ -32,16 +34,22 @@ fn open(disk: &SimDisk) -> Result<RedbStorage, StorageError> {
     RedbStorage::open_in(disk.directory())
 }
 
+fn open_at(disk: &SimDisk, level: u32) -> Result<RedbStorage, StorageError> {
+    open(disk).inspect(|storage| storage.set_feature_level(level))
+}
+
 #[test]
 fn redb_on_a_simulated_disk_keeps_the_contract() {
-    let disk = disk(1);
-    check_storage(|| open(&disk)).unwrap();
+    for level in [0, RAFT_WAL] {
+        let disk = disk(1);
+        check_storage(|| open_at(&disk, level)).unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_raft_library_s_suite_passes_on_a_simulated_disk() {
     let count = AtomicU64::new(0);
-    check_raft_storage(|| open(&disk(count.fetch_add(1, Ordering::Relaxed))))
+    check_raft_storage(|| open_at(&disk(count.fetch_add(1, Ordering::Relaxed)), RAFT_WAL))
         .await
         .unwrap();
     assert!(count.into_inner() > 40);
@@ -193,6 +201,8 @@ struct Life {
     /// Content if the last write, which was not acknowledged, took effect.
     perhaps: Content,
     starts: u64,
+    /// The feature level. With an odd seed, it allows the WAL.
+    level: u32,
 }
 
 impl Life {
@@ -203,12 +213,13 @@ impl Life {
             sure: Content::default(),
             perhaps: Content::default(),
             starts: 0,
+            level: RAFT_WAL - u32::from(seed.is_multiple_of(2)),
         }
     }
 
     /// Starts like a node: opens the storage, reads it and counts the start.
     fn start(&mut self) -> Result<RedbStorage, StorageError> {
-        let storage = open(&self.disk)?;
+        let storage = open_at(&self.disk, self.level)?;
         let found = Content::read(&storage)?;
         assert!(
             found == self.sure || found == self.perhaps,
@@ -232,8 +243,7 @@ impl Life {
         Ok(storage)
     }
 
-    fn run(&mut self, writes: u64) -> Result<(), StorageError> {
-        let storage = self.start()?;
+    fn write(&mut self, storage: &RedbStorage, writes: u64) -> Result<(), StorageError> {
         for _ in 0..writes {
             let batch = self.sure.batch(&mut self.rng);
             self.perhaps = self.sure.clone();
@@ -241,6 +251,12 @@ impl Life {
             storage.write(&batch)?;
             self.sure = self.perhaps.clone();
         }
+        Ok(())
+    }
+
+    fn run(&mut self, writes: u64) -> Result<(), StorageError> {
+        let storage = self.start()?;
+        self.write(&storage, writes)?;
         if self.rng.chance(300) {
             storage.close();
         }
@@ -250,7 +266,7 @@ impl Life {
 
 #[test]
 fn acknowledged_data_survives_a_crash_at_any_operation() {
-    let (mut died, seeds) = (0, seeds(60));
+    let (mut died, seeds) = (0, seeds(120));
     for seed in 0..seeds {
         let mut life = Life::new(seed);
         for _ in 0..8 {
@@ -303,7 +319,7 @@ fn a_full_disk_gives_a_clear_error_and_no_partial_write() {
 
 #[test]
 fn a_failed_storage_refuses_writes_and_a_restart_finds_the_acknowledged_data() {
-    let (mut felt, seeds) = (0, seeds(60));
+    let (mut felt, seeds) = (0, seeds(120));
     for seed in 0..seeds {
         let mut life = Life::new(seed);
         let storage = life.start().unwrap();
@@ -379,4 +395,90 @@ fn a_damaged_key_does_not_make_a_value_disappear() {
 #[test]
 fn dropping_a_damaged_storage_that_was_not_closed_does_not_panic() {
     rot(68);
+}
+
+#[test]
+fn a_crash_at_any_operation_around_the_replacement_of_the_wal_loses_nothing() {
+    let mut replaced = false;
+    for operations in 0.. {
+        let mut life = Life::new(1);
+        let storage = life.start().unwrap();
+        let used = |life: &Life| {
+            wal(life)
+                .unwrap()
+                .iter()
+                .rposition(|byte| *byte != 0)
+                .unwrap()
+        };
+        while used(&life) < 180 << 10 {
+            life.write(&storage, 1).unwrap();
+        }
+        life.disk.crash_after(operations);
+        while !replaced && life.write(&storage, 1).is_ok() {
+            let head = life.disk.directory().read(WAL_FILE).ok().flatten();
+            replaced = head.is_some_and(|it| it[32..].iter().all(|byte| *byte == 0));
+        }
+        life.disk.crash(Unsynced::Torn);
+        life.start().unwrap();
+        if replaced {
+            return assert!(operations > 8, "{operations}");
+        }
+    }
+}
+
+fn wal(life: &Life) -> Option<Vec<u8>> {
+    life.disk.directory().read(WAL_FILE).unwrap()
+}
+
+#[test]
+fn the_wal_exists_only_from_its_feature_level_on_and_until_the_storage_is_closed() {
+    for (seed, has_wal) in [(0, false), (1, true)] {
+        let mut life = Life::new(seed);
+        let storage = life.start().unwrap();
+        life.write(&storage, 10).unwrap();
+        assert_eq!(wal(&life).is_some(), has_wal);
+        assert!(Content::read(&storage).unwrap() == life.sure);
+        // Earlier releases read only the mark 1.
+        let mark = |it: &RedbStorage| it.meta("format").unwrap().unwrap()[0];
+        assert_eq!(mark(&storage), 1 + u8::from(has_wal));
+        storage.close();
+        assert_eq!((wal(&life), mark(&open(&life.disk).unwrap())), (None, 1));
+        life.start().unwrap();
+    }
+}
+
+#[test]
+fn a_wal_that_is_missing_damaged_or_newer_than_the_database_is_refused_by_name() {
+    for defect in [
+        "is missing",
+        "has 4096 bytes",
+        "checksum of record 1",
+        "checksum",
+        "newer than",
+    ] {
+        let mut life = Life::new(1);
+        let storage = life.start().unwrap();
+        let older = life.disk.directory().read(DATABASE_FILE).unwrap().unwrap();
+        life.write(&storage, 20).unwrap();
+        life.disk.crash(Unsynced::Kept);
+        let directory = life.disk.directory();
+        let peeked = RedbStorage::peek(directory.clone()).unwrap().unwrap();
+        assert!(Content::read(&peeked).unwrap() == life.sure);
+        let file = directory.open(WAL_FILE).unwrap().unwrap();
+        match defect {
+            "is missing" => assert!(directory.remove(WAL_FILE).unwrap()),
+            "has 4096 bytes" => file.set_len(4096).unwrap(),
+            "newer than" => directory.publish(DATABASE_FILE, &older).unwrap(),
+            "checksum" => {
+                let last = wal(&life).unwrap().iter().rposition(|byte| *byte != 0);
+                file.write(last.unwrap() as u64, b"!").unwrap();
+            }
+            _ => file.write(64, b"rot").unwrap(),
+        }
+        let error = open(&life.disk).unwrap_err().to_string();
+        assert!(
+            error.contains(WAL_FILE) && error.contains(defect),
+            "{error}"
+        );
+    }
 }

@@ -122,16 +122,21 @@ async fn a_follower_restored_from_a_volume_snapshot_rejoins_as_a_new_member() {
     );
     let before = raft_id(&other, follower.node_id());
     // A copy that no write has overlapped is as good as a snapshot.
-    let file = cluster.dir(at).join(DATABASE_FILE);
-    let mut snapshot = Vec::new();
-    wait_until("the file is at rest", || {
-        let earlier = std::mem::replace(&mut snapshot, fs::read(&file).unwrap());
+    let files = [DATABASE_FILE, "clusterkit.wal"].map(|name| cluster.dir(at).join(name));
+    let mut snapshot = Default::default();
+    wait_until("the files are at rest", || {
+        let earlier = std::mem::replace(
+            &mut snapshot,
+            files.each_ref().map(|it| fs::read(it).unwrap()),
+        );
         earlier == snapshot
     })
     .await;
     follower.set_data("key", &b"value"[..]).await.unwrap();
     follower.shutdown().await;
-    fs::write(file, snapshot).unwrap();
+    for (file, content) in files.iter().zip(snapshot) {
+        fs::write(file, content).unwrap();
+    }
 
     cluster.nodes[at] = restart(&cluster, at, |it| it.profile(clusterkit::Profile::Wan)).await;
     cluster.settled().await;

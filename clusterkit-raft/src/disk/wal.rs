@@ -1,4 +1,5 @@
-//! [`Tail`]: a file of numbered, checksummed records. `wal` and `spool` are such files.
+//! [`Tail`]: a file of numbered, checksummed records. The WAL of the Raft log is one, and so are the WAL and the spools
+//! of `clusterkit-replica`.
 //!
 //! A record is given in pieces, and written in chunks, so that a large one is never copied as a whole.
 
@@ -8,20 +9,21 @@ use std::iter;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clusterkit::disk::{Directory, DiskFile};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
+use super::{Directory, DiskFile};
+
 /// The first bytes of a file, before the format version.
-pub(super) const MAGIC: &[u8; 31] = b"records of clusterkit-replica\n\0";
+pub const MAGIC: &[u8; 31] = b"records of clusterkit-replica\n\0";
 
 /// The newest format that this build reads and writes.
-pub(super) const FORMAT: u8 = 1;
+pub const FORMAT: u8 = 1;
 
 /// The size of a [`Header`]. Records are aligned to it, so a header never spans two sectors.
-pub(super) const HEADER_BYTES: usize = 32;
+pub const HEADER_BYTES: usize = 32;
 
 /// The size of the smallest piece that a disk writes.
-pub(super) const SECTOR_BYTES: usize = 512;
+pub const SECTOR_BYTES: usize = 512;
 
 /// How much is preallocated at once, in bytes.
 const PREALLOCATE_BYTES: usize = 256 << 10;
@@ -29,22 +31,19 @@ const PREALLOCATE_BYTES: usize = 256 << 10;
 /// The most bytes of one write.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A large file gets an fsync after this many bytes. One long fsync at its end would delay those of the WAL.
-pub(super) const SYNC_BYTES: usize = 4 << 20;
-
 /// The place in a file where the next record is written or read.
 #[derive(Debug)]
-pub(super) struct Tail {
-    pub(super) file: Arc<dyn DiskFile>,
-    pub(super) number: u64,
-    pub(super) end: u64,
+pub struct Tail {
+    pub file: Arc<dyn DiskFile>,
+    pub number: u64,
+    pub end: u64,
     /// Where the preallocated zeros end.
     length: u64,
 }
 
 impl Tail {
     /// Creates the file `name`, without records.
-    pub(super) fn create(directory: &dyn Directory, name: &str) -> io::Result<Self> {
+    pub fn create(directory: &dyn Directory, name: &str) -> io::Result<Self> {
         let file = directory.create(name)?;
         let mut magic = MAGIC.to_vec();
         magic.push(FORMAT);
@@ -53,7 +52,7 @@ impl Tail {
     }
 
     /// Returns the place of the first record of `file`, which has `length` bytes.
-    pub(super) fn at_start(file: Arc<dyn DiskFile>, length: u64) -> Self {
+    pub fn at_start(file: Arc<dyn DiskFile>, length: u64) -> Self {
         Self {
             file,
             number: 1,
@@ -63,24 +62,24 @@ impl Tail {
     }
 
     /// Returns the place of the first record of this file.
-    pub(super) fn rewound(&self) -> Self {
+    pub fn rewound(&self) -> Self {
         Self::at_start(Arc::clone(&self.file), self.length)
     }
 
-    pub(super) fn append(&mut self, record: &[Bytes], preallocate: bool) -> io::Result<()> {
+    pub fn append(&mut self, record: &[Bytes], preallocate: bool) -> io::Result<()> {
         let end = self.end + framed(length_of(record));
         if end > self.length && preallocate {
             self.file.write(end, &vec![0; PREALLOCATE_BYTES])?;
             self.length = end + PREALLOCATE_BYTES as u64;
         }
-        let mut frame = Frame::new(self.place(), record);
+        let mut frame = Unwritten::new(self.place(), record);
         while frame.write_chunk()? > 0 {}
         self.skip(record);
         Ok(())
     }
 
     /// Returns where the next record goes.
-    pub(super) fn place(&self) -> Place {
+    pub fn place(&self) -> Place {
         Place {
             file: Arc::clone(&self.file),
             number: self.number,
@@ -89,21 +88,21 @@ impl Tail {
     }
 
     /// Moves behind `record`, whether or not it is written yet.
-    pub(super) fn skip(&mut self, record: &[Bytes]) {
+    pub fn skip(&mut self, record: &[Bytes]) {
         self.number += 1;
         self.end += framed(length_of(record));
         self.length = self.length.max(self.end);
     }
 
     /// Removes everything after the last whole record, durably.
-    pub(super) fn truncate(&mut self) -> io::Result<()> {
+    pub fn truncate(&mut self) -> io::Result<()> {
         self.file.set_len(self.end)?;
         self.length = self.end;
         self.file.sync()
     }
 
     /// Returns the next record, or `None` if there is no whole one.
-    pub(super) fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
+    pub fn read(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut header = [0; HEADER_BYTES];
         let Some(left) = self.length.checked_sub(self.end + HEADER_BYTES as u64) else {
             return Ok(None);
@@ -125,7 +124,7 @@ impl Tail {
     }
 
     /// Returns whether the bytes after the last whole record can be a torn write of the next one.
-    pub(super) fn has_torn_tail(&self) -> io::Result<bool> {
+    pub fn has_torn_tail(&self) -> io::Result<bool> {
         let read = |at: u64, max: u64| {
             let length = max.min(self.length.saturating_sub(at));
             let mut bytes = vec![0; usize::try_from(length).map_err(io::Error::other)?];
@@ -158,7 +157,7 @@ impl Tail {
 
 /// The place of one record.
 #[derive(Debug)]
-pub(super) struct Place {
+pub struct Place {
     file: Arc<dyn DiskFile>,
     number: u64,
     at: u64,
@@ -166,13 +165,13 @@ pub(super) struct Place {
 
 /// What is still to be written of a record, with its header and its padding.
 #[derive(Debug)]
-pub(super) struct Frame {
+pub struct Unwritten {
     place: Place,
     pieces: VecDeque<Bytes>,
 }
 
-impl Frame {
-    pub(super) fn new(place: Place, record: &[Bytes]) -> Self {
+impl Unwritten {
+    pub fn new(place: Place, record: &[Bytes]) -> Self {
         let header = Header::of(place.number, record);
         let length: usize = record.iter().map(Bytes::len).sum();
         let padding = length.next_multiple_of(HEADER_BYTES) - length;
@@ -183,7 +182,7 @@ impl Frame {
     }
 
     /// Writes the next chunk. Returns its size, which is 0 after the last one.
-    pub(super) fn write_chunk(&mut self) -> io::Result<usize> {
+    pub fn write_chunk(&mut self) -> io::Result<usize> {
         // A chunk ends with a sector: after a crash, a half-filled one would look like corruption.
         let offset = usize::try_from(self.place.at % SECTOR_BYTES as u64);
         let size = CHUNK_BYTES - offset.map_err(io::Error::other)?;

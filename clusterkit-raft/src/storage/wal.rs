@@ -1,0 +1,195 @@
+//! The WAL in front of the database of `redb.rs`: an append costs a fraction of a transaction.
+//!
+//! It has the entries and metadata that were written since the last transaction, which [`Recent`] keeps in memory too.
+//! Each transaction is a checkpoint: it includes them all, and has a number. A record names the checkpoint that it
+//! follows, so the next one makes it void.
+//!
+//! The file has a fixed length. So an append needs no space, and a truncated file is not taken for a torn write.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use bytes::Bytes;
+use redb::StorageBackend;
+use serde::{Deserialize, Serialize};
+
+use super::file::{Backend, is_full};
+use super::{StorageError, WriteOp};
+use crate::codec;
+use crate::disk::Directory;
+use crate::disk::wal::{HEADER_BYTES, Tail};
+
+pub(super) const FILE: &str = "clusterkit.wal";
+const NEW_FILE: &str = "clusterkit.wal.new";
+
+/// The length of the file. Its checkpoint must fit into the space of the ballast.
+const FILE_BYTES: usize = 256 << 10;
+
+/// A larger batch goes to the database at once.
+const BATCH_MAX_BYTES: usize = FILE_BYTES / 4;
+
+/// The last bytes of every record. They tell a write that has failed half way from a damaged one.
+const END: &[u8] = b"\xfe\xfd\xfb\xf7";
+
+/// Writes after a checkpoint: one record, or all of them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Recent {
+    pub(super) checkpoint: u64,
+    pub(super) log: BTreeMap<u64, Bytes>,
+    pub(super) meta: BTreeMap<String, Bytes>,
+}
+
+impl Recent {
+    pub(super) const fn after(checkpoint: u64) -> Self {
+        Self {
+            checkpoint,
+            log: BTreeMap::new(),
+            meta: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the record for `batch`, unless that needs a transaction.
+    pub(super) fn of(checkpoint: u64, batch: &[WriteOp]) -> Option<Self> {
+        let mut record = Self::after(checkpoint);
+        for op in batch {
+            match op {
+                WriteOp::Append(entry) => record.log.insert(entry.index, entry.bytes.clone()),
+                WriteOp::SetMeta { key, value } => record.meta.insert((*key).into(), value.clone()),
+                _ => return None,
+            };
+        }
+        (batch.iter().map(WriteOp::size).sum::<usize>() <= BATCH_MAX_BYTES).then_some(record)
+    }
+
+    pub(super) fn add(&mut self, record: Self) {
+        self.log.extend(record.log);
+        self.meta.extend(record.meta);
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Wal {
+    tail: Tail,
+    backend: Backend,
+}
+
+impl Wal {
+    fn new(tail: Tail, directory: &Arc<dyn Directory>, progress: &Arc<AtomicU64>) -> Self {
+        let backend = Backend {
+            file: Arc::clone(&tail.file),
+            directory: Arc::clone(directory),
+            progress: Arc::clone(progress),
+        };
+        Self { tail, backend }
+    }
+
+    /// Replaces the file by an empty one, durably. Returns `None`, and changes nothing, if the disk is full.
+    pub(super) fn create(
+        directory: &Arc<dyn Directory>,
+        progress: &Arc<AtomicU64>,
+    ) -> io::Result<Option<Self>> {
+        let created = Tail::create(&**directory, NEW_FILE).and_then(|tail| {
+            let wal = Self::new(tail, directory, progress);
+            wal.tail
+                .file
+                .write(wal.tail.end, &vec![0; room(&wal.tail)])?;
+            wal.backend.sync_data().map(|()| wal)
+        });
+        let wal = match created {
+            Err(error) if is_full(&error) => return directory.remove(NEW_FILE).map(|_| None),
+            created => created?,
+        };
+        directory.rename(NEW_FILE, FILE)?;
+        directory.sync().map(|()| Some(wal))
+    }
+
+    /// Opens the file without changing it, and adds the records after its checkpoint to `recent`.
+    pub(super) fn read(
+        directory: &Arc<dyn Directory>,
+        progress: &Arc<AtomicU64>,
+        recent: &mut Recent,
+    ) -> Result<Self, StorageError> {
+        let path = directory.path().join(FILE);
+        let failed = |source| StorageError::of_file(&path, source);
+        let damaged = |detail: &str| StorageError::Corrupted {
+            path: path.clone(),
+            detail: detail.into(),
+        };
+        let file = directory.open(FILE).map_err(failed)?;
+        let file = file.ok_or_else(|| damaged("the file is missing"))?;
+        let length = file.len().map_err(failed)?;
+        if length != FILE_BYTES as u64 {
+            return Err(damaged(&format!(
+                "it has {length} bytes, must have {FILE_BYTES}"
+            )));
+        }
+        let mut tail = Tail::at_start(file.into(), length);
+        while let Some(bytes) = tail.read().map_err(failed)? {
+            let record =
+                codec::decode_frame("WAL record", bytes.strip_suffix(END).unwrap_or_default());
+            let record: Recent = record.map_err(|error| damaged(&error.to_string()))?;
+            if record.checkpoint > recent.checkpoint {
+                return Err(damaged("it is newer than the database beside it"));
+            }
+            if record.checkpoint == recent.checkpoint {
+                recent.add(record);
+            }
+        }
+        if !tail.has_torn_tail().map_err(failed)? && !is_cut_short(&tail).map_err(failed)? {
+            return Err(damaged(&format!(
+                "checksum of record {} does not match",
+                tail.number
+            )));
+        }
+        Ok(Self::new(tail, directory, progress))
+    }
+
+    /// Erases a torn write, and makes the records durable that a killed process has not synced.
+    pub(super) fn recover(&self) -> io::Result<()> {
+        self.backend
+            .write(self.tail.end, &vec![0; room(&self.tail)])?;
+        self.backend.sync_data()
+    }
+
+    /// Appends `record` durably. Returns `false` if the file has no room for it.
+    pub(super) fn append(&mut self, record: &Recent) -> io::Result<bool> {
+        let mut bytes = codec::encode_frame("WAL record", record).map_err(io::Error::other)?;
+        bytes.extend(END);
+        if HEADER_BYTES + bytes.len() > room(&self.tail) {
+            return Ok(false);
+        }
+        let pieces = [bytes.into()];
+        // A file system with copy-on-write needs space even for that.
+        self.backend
+            .with_space(|| self.tail.append(&pieces, false))?;
+        self.backend.sync_data().map(|()| true)
+    }
+
+    pub(super) fn is_nearly_full(&self) -> bool {
+        room(&self.tail) < BATCH_MAX_BYTES
+    }
+}
+
+fn room(tail: &Tail) -> usize {
+    usize::try_from(tail.end).map_or(0, |end| FILE_BYTES - end)
+}
+
+/// Returns whether only the beginning of a record follows `tail`. Unlike a crash, an IO error can cut it at any byte.
+fn is_cut_short(tail: &Tail) -> io::Result<bool> {
+    let mut rest = vec![0; room(tail)];
+    tail.file.read(tail.end, &mut rest)?;
+    let length = rest
+        .as_chunks()
+        .0
+        .get(1)
+        .copied()
+        .map_or(0, u64::from_le_bytes);
+    let written = rest
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |at| at + 1);
+    Ok(!rest[..written].ends_with(END)
+        && (written as u64) < length.saturating_add(HEADER_BYTES as u64))
+}
