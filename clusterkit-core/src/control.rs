@@ -188,6 +188,13 @@ pub trait ControlPlane: Send + Sync + core::fmt::Debug + 'static {
     /// Dropping the future loses nothing.
     async fn changed(&self, after: u64) -> Arc<View>;
 
+    /// As [`Self::changed`], but may sleep through changes of custom data, except those of `key`.
+    #[doc(hidden)]
+    async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        let _ = key;
+        self.changed(after).await
+    }
+
     /// Waits until this node has applied every command that was committed before the call. A read after it is
     /// linearizable.
     ///

@@ -18,6 +18,11 @@ use crate::codec;
 use crate::options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES};
 use crate::rt::panics::panic_text;
 
+/// A sleeping task holds its view, and so the values that have been replaced since. These limits keep them below 1 MiB:
+/// all tasks wake after this many entries, and when a larger value is replaced.
+const QUIET_ENTRIES: u64 = 256;
+const QUIET_VALUE_BYTES: usize = 4 << 10;
+
 /// Encodes `command`, if every member knows it and it fits in an entry.
 pub(crate) fn encode(command: &Command, state: &ClusterState) -> Result<Bytes, ProposeError> {
     // The feature level never falls, so a command that an old state allows is allowed.
@@ -57,12 +62,14 @@ pub(crate) fn check_quota(
     Ok(DATA_TOTAL_MAX_BYTES.saturating_sub(before))
 }
 
-/// Applies the entry at `index`. After an error, `state` must not be used any more.
+/// Applies the entry at `index`. After an error, `state` must not be used any more. Calls `concerns_all` unless the
+/// entry changes only custom data.
 pub(crate) fn apply(
     state: &mut Arc<ClusterState>,
     plans: &mut PlanHistory,
     index: LogIndex,
     entry: &[u8],
+    concerns_all: &dyn Fn(),
 ) -> io::Result<Result<Applied, Rejected>> {
     let stop = |detail: String| {
         let index = index.0;
@@ -75,6 +82,15 @@ pub(crate) fn apply(
     };
     let command: Command =
         codec::decode("command", entry).map_err(|error| stop(error.to_string()))?;
+    let is_quiet = match &command {
+        Command::SetData { key, .. } | Command::DeleteData { key, .. } => state
+            .data(key)
+            .is_none_or(|it| it.value.len() <= QUIET_VALUE_BYTES),
+        _ => false,
+    };
+    if !is_quiet || index.0.is_multiple_of(QUIET_ENTRIES) {
+        concerns_all();
+    }
     let state = Arc::make_mut(state);
     let apply = || plans.apply(state, index, &command);
     catch_unwind(AssertUnwindSafe(apply)).map_err(|panic| stop(panic_text(&*panic)))

@@ -1,6 +1,6 @@
 //! The embedded control plane: [`RaftControlPlane`], core's `ControlPlane` on Raft.
 //!
-//! This file opens and stops a member, bootstraps a cluster and handles peer requests. `member/propose.rs` has
+//! This file opens and stops a member, and bootstraps a cluster. `member/propose.rs` has
 //! proposals and linearizable reads; `membership` reconciles the Raft membership with the nodes of the cluster.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,6 @@ use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::control::{Confirmation, ControlPlane, ControlStats, ProposeError, View};
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::node::NodeSpec;
-use clusterkit_core::planted;
 use clusterkit_core::security::Proof;
 use clusterkit_core::time::UnixMillis;
 use futures_util::FutureExt;
@@ -24,7 +23,6 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError as RaftInitializeError, RaftError};
 use openraft::impls::BasicNode;
-use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -42,11 +40,10 @@ use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
 use crate::observer::serve::Relay;
-use crate::options::{REQUEST_TIMEOUT, RaftOptions};
+use crate::options::RaftOptions;
 use crate::recovery::divergence;
 use crate::recovery::quorum_loss::ORDER_KEY;
 use crate::recovery::reversion::REVERTED_KEY;
-use crate::rpc::messages::{FollowRequest, SnapshotMessage};
 use crate::rpc::network::Network;
 use crate::rpc::peers::Peers;
 use crate::rpc::piggyback::Piggyback;
@@ -54,7 +51,7 @@ use crate::rt::clock;
 use crate::rt::tasks::{self, Tasks};
 use crate::storage::{Storage, StorageError, WriteOp};
 use crate::transport::{PeerError, PeerHandler, RpcKind, Transport};
-use crate::types::{CommandBytes, LogId, TypeConfig};
+use crate::types::TypeConfig;
 
 /// The storage key of the [`MemberRecord`].
 const MEMBER_KEY: &str = "member";
@@ -412,119 +409,6 @@ impl RaftControlPlane {
     pub async fn suspect_leader(&self, leader: RaftId) {
         self.inner.node.campaign_early(leader).await;
     }
-
-    /// Handles a request from a peer. Only kinds for which [`RpcKind::is_raft`] returns `true` are accepted.
-    ///
-    /// # Errors
-    /// - [`PeerError::Refused`] if the sender belongs to another cluster, has left or has lost its disk,
-    ///   or if the request is for another member;
-    /// - [`PeerError::Malformed`] if this member cannot read the kind or the body;
-    /// - [`PeerError::Unavailable`] if this member has stopped.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the request may still have been carried out.
-    async fn handle_peer(
-        &self,
-        proof: &Proof,
-        kind: RpcKind,
-        body: Bytes,
-    ) -> Result<Bytes, PeerError> {
-        let message = (proof, &body[..]);
-        let local = &self.inner.node;
-        let (raft, peers) = (&local.raft, &local.peers);
-        // A node that was removed from the cluster state remains a Raft member until the leader
-        // removes it there. Until then this member accepts its requests: the removed node may be that
-        // leader, or its vote may be needed to commit the change.
-        let takes_part = |id: RaftId| {
-            let metrics = raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let membership = metrics.membership_config.membership();
-            membership.get_node(&id.0).is_some()
-        };
-        if let Some(detail) = local.reverted.borrow().clone() {
-            return Err(PeerError::Unavailable { detail });
-        }
-        match kind {
-            RpcKind::Append => {
-                let (_, request) =
-                    peers.receive::<AppendEntriesRequest<TypeConfig>>(kind, message, takes_part)?;
-                planted!(ApplyUncommitted => let request = AppendEntriesRequest {
-                    leader_commit: request.entries.last().map(|it| it.log_id).or(request.leader_commit),
-                    ..request
-                });
-                Peers::respond(kind, &local.append(request).await?)
-            }
-            RpcKind::Reverted => {
-                let (_, acked): (_, LogId) = peers.receive(kind, message, takes_part)?;
-                local.report_reversion(format!(
-                    "this node's Raft log has reverted: it lost entry {}, which it had acknowledged",
-                    acked.index()
-                ));
-                Peers::respond(kind, &())
-            }
-            RpcKind::Vote => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
-                let answer = raft.vote(request).await.map_err(unavailable)?;
-                Peers::respond(kind, &answer)
-            }
-            RpcKind::PreVote => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
-                local.check_pre_vote()?;
-                let answer = raft.pre_vote(request).await.map_err(unavailable)?;
-                Peers::respond(kind, &answer)
-            }
-            RpcKind::Snapshot => {
-                let (_, message): (_, SnapshotMessage) =
-                    peers.receive(kind, message, takes_part)?;
-                local.check_leader(message.vote, message.snapshot.meta.last_log_id.into_iter())?;
-                let answer = raft
-                    .install_full_snapshot(message.vote, message.snapshot)
-                    .await
-                    .map_err(unavailable)?;
-                local.hear();
-                Peers::respond(kind, &answer)
-            }
-            RpcKind::TransferLeader => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
-                let answer = raft
-                    .handle_transfer_leader(request)
-                    .await
-                    .map_err(unavailable)?;
-                Peers::respond(kind, &answer)
-            }
-            RpcKind::Propose => {
-                let (_, command): (_, CommandBytes) = peers.receive(kind, message, |_| false)?;
-                let limit = local.options.propose_timeout;
-                local.piggyback.note_forwarded();
-                Peers::respond(kind, &local.propose_here(command, None, limit).await)
-            }
-            RpcKind::ReadBarrier => {
-                let (_, ()) = peers.receive(kind, message, |_| false)?;
-                local.piggyback.note_forwarded();
-                Peers::respond(kind, &local.read_index_within(REQUEST_TIMEOUT).await)
-            }
-            // In an unsecured cluster a removed node may follow too, and so learns that it was removed. A secured
-            // cluster rejects it earlier, and tells it in the responses to its heartbeats.
-            RpcKind::Follow => {
-                let (from, request): (_, FollowRequest) = peers.receive(kind, message, |_| true)?;
-                Peers::respond(kind, &local.relay(from, request).await?)
-            }
-            RpcKind::FollowSnapshot => {
-                let (_, ()) = peers.receive(kind, message, |_| true)?;
-                Peers::respond(kind, &local.relay_snapshot().await?)
-            }
-            RpcKind::Heartbeat
-            | RpcKind::Probe
-            | RpcKind::Join
-            | RpcKind::Identify
-            | RpcKind::Program
-            | RpcKind::Certificate
-            | RpcKind::Authority => Err(PeerError::Malformed {
-                kind,
-                detail: String::from("the control plane does not handle this kind of request"),
-            }),
-        }
-    }
 }
 
 impl fmt::Debug for RaftControlPlane {
@@ -539,7 +423,7 @@ impl fmt::Debug for RaftControlPlane {
 #[async_trait]
 impl PeerHandler for RaftControlPlane {
     async fn handle(&self, proof: &Proof, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
-        self.handle_peer(proof, kind, body).await
+        self.inner.node.handle_peer(proof, kind, body).await
     }
 }
 
@@ -570,6 +454,10 @@ impl ControlPlane for RaftControlPlane {
 
     async fn changed(&self, after: u64) -> Arc<View> {
         self.inner.node.view.changed(after).await
+    }
+
+    async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        self.inner.node.view.changed_for(after, key).await
     }
 
     async fn read_barrier(&self) -> Result<(), ProposeError> {
@@ -767,12 +655,6 @@ fn claim(storage: &dyn Storage, options: &RaftOptions) -> Result<(), StorageErro
         ));
     }
     Ok(())
-}
-
-fn unavailable(error: impl std::error::Error) -> PeerError {
-    PeerError::Unavailable {
-        detail: error.to_string(),
-    }
 }
 
 #[cfg(test)]

@@ -92,6 +92,10 @@ impl ControlPlane for EtcdLog {
         self.shared.context.state.changed(after).await
     }
 
+    async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        self.shared.context.state.changed_for(after, key).await
+    }
+
     async fn read_barrier(&self) -> Result<(), ProposeError> {
         let passed = self.call(|shared| async move { append::read_barrier(&shared).await });
         passed.await.map_err(|error| match error {

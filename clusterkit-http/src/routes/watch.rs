@@ -103,7 +103,7 @@ impl ClusterApi {
         while view.topology.epoch() <= after {
             let newer = async {
                 tokio::select! {
-                    newer = formed.control.changed(view.version) => Some(newer),
+                    newer = formed.control.changed_for(view.version, None) => Some(newer),
                     () = closing.closed() => None,
                 }
             };
@@ -295,7 +295,7 @@ async fn wait_for_view(
     let deadline = clock::deadline(limit);
     let mut view = control.view();
     while !is_wanted(&view) {
-        let newer = timeout_at(deadline, control.changed(view.version));
+        let newer = timeout_at(deadline, control.changed_for(view.version, None));
         view = newer.await.ok()?;
     }
     Some(view)

@@ -59,7 +59,8 @@ impl LocalState {
         entry: &[u8],
     ) -> Result<Result<Applied, Rejected>, EngineError> {
         let (state, plans) = &mut *self.lock();
-        command::apply(state, plans, index, entry).map_err(|it| EngineError::Fatal(Box::new(it)))
+        command::apply(state, plans, index, entry, &|| self.views.wake_all_next())
+            .map_err(|it| EngineError::Fatal(Box::new(it)))
     }
 
     /// Returns the state after the last applied entry, published or not. A snapshot is its encoding by [`crate::codec`].
@@ -70,7 +71,9 @@ impl LocalState {
     /// Replaces the state by that of a snapshot. No view shows it before [`publish`](Self::publish).
     pub fn restore(&self, state: ClusterState) {
         let plans = PlanHistory::starting_after(state.applied());
-        *self.lock() = (Arc::new(state), plans);
+        let mut applied = self.lock();
+        *applied = (Arc::new(state), plans);
+        self.views.wake_all_next();
     }
 
     /// Publishes the applied state and the leader of `term` in one view, unless neither has changed. `is_leader` is
@@ -113,7 +116,64 @@ impl LocalState {
         self.views.changed(after).await
     }
 
+    /// See `ControlPlane::changed_for`.
+    #[doc(hidden)]
+    pub async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        self.views.changed_for(after, key).await
+    }
+
     fn lock(&self) -> MutexGuard<'_, (Arc<ClusterState>, PlanHistory)> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit_core::command::Expected;
+    use clusterkit_core::id::{ClusterId, DiskId, NodeId};
+    use clusterkit_core::node::NodeSpec;
+    use clusterkit_core::time::UnixMillis;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::rt::clock::SystemWallClock;
+
+    #[test]
+    fn custom_data_wakes_only_those_who_watch_its_key() {
+        let local = LocalState::new(Arc::new(SystemWallClock));
+        let wakes = |index, command: Command| {
+            let mut waits =
+                [None, Some("a")].map(|key| Box::pin(local.changed_for(local.view().version, key)));
+            assert!(waits.iter_mut().all(|it| it.now_or_never().is_none()));
+            let entry = local.encode(&command).unwrap();
+            local.apply(LogIndex(index), &entry).unwrap().unwrap();
+            local.publish(None, 0, false);
+            waits.map(|it| it.now_or_never().is_some())
+        };
+        let set = |key: &str, bytes| Command::SetData {
+            key: key.into(),
+            value: vec![0; bytes].into(),
+            expected: Expected::Any,
+            by: None,
+        };
+        let bootstrap = Command::Bootstrap {
+            cluster: ClusterId::from_bytes([1; 16]),
+            config: Default::default(),
+            node: NodeSpec::new(
+                NodeId::new("n").unwrap(),
+                DiskId::from_bytes([2; 16]),
+                "n:1",
+            ),
+            at: UnixMillis(0),
+        };
+        assert_eq!(wakes(1, bootstrap), [true, true]);
+        assert_eq!(wakes(2, set("a", 1)), [false, true]);
+        assert_eq!(wakes(3, set("b", 5_000)), [false, false]);
+        assert_eq!(
+            wakes(4, set("b", 1)),
+            [true, true],
+            "they hold a large value"
+        );
+        assert_eq!(wakes(256, set("b", 1)), [true, true]);
     }
 }

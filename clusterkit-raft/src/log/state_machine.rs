@@ -90,7 +90,7 @@ pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogI
             let entry = decode_entry(storage, &record)?;
             applied.last = Some(entry.log_id());
             if let EntryPayload::Normal(command) = entry.payload {
-                let done = apply_command(&mut applied, record.index, &command);
+                let done = apply_command(&mut applied, record.index, &command, &|| ());
                 let _refused = done.map_err(|error| StorageError::damaged(storage, error))?;
             }
         }
@@ -204,9 +204,10 @@ fn apply_command(
     applied: &mut AppliedState,
     index: u64,
     command: &CommandBytes,
+    concerns_all: &dyn Fn(),
 ) -> io::Result<Result<Applied, Rejected>> {
     let AppliedState { state, plans, .. } = applied;
-    command::apply(state, plans, LogIndex(index), &command.0)
+    command::apply(state, plans, LogIndex(index), &command.0, concerns_all)
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -230,8 +231,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let reply = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => {
+                    let view = Arc::clone(&self.shared.view);
                     let applying = self.execution_for(&applied.state).run(move || {
-                        let result = apply_command(&mut applied, log_id.index(), &command);
+                        let result = apply_command(&mut applied, log_id.index(), &command, &|| {
+                            view.wake_all_next()
+                        });
                         (applied, result)
                     });
                     let result;
@@ -243,6 +247,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     None
                 }
             };
+            if reply.is_none() {
+                self.shared.view.wake_all_next();
+            }
             applied.last = Some(log_id);
             replies.extend(responder.map(|responder| (responder, Reply(reply))));
         }
@@ -297,6 +304,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             snapshot,
         };
         self.save(&snapshot).await?;
+        self.shared.view.wake_all_next();
         self.set(AppliedState::of_snapshot(state, meta)).await
     }
 
@@ -337,7 +345,7 @@ mod tests {
         let before = Arc::clone(&applied.state);
         for bytes in [&b""[..], b"\x02", b"\x01\xff\xff\xff"] {
             let command = CommandBytes(Bytes::from_static(bytes));
-            let error = apply_command(&mut applied, 7, &command).unwrap_err();
+            let error = apply_command(&mut applied, 7, &command, &|| ()).unwrap_err();
             let text = error.to_string();
             assert!(
                 text.starts_with("cannot apply log entry 7: command "),

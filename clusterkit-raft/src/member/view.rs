@@ -3,7 +3,8 @@
 //! The state machine updates the view after every batch, and `supervise.rs` updates it when the metrics
 //! of Raft change. This module also decides when this node may act as the leader.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -17,6 +18,8 @@ use tokio::sync::watch;
 
 use crate::options::WallClock;
 
+type Subjects = BTreeMap<Option<String>, watch::Sender<()>>;
+
 /// Publishes the current view to any number of receivers.
 #[derive(Debug)]
 pub(crate) struct ViewCell {
@@ -25,6 +28,10 @@ pub(crate) struct ViewCell {
     /// The current view, for readers that need no lock. Invariant: never older than that of `sender`.
     newest: ArcSwap<View>,
     sender: watch::Sender<Arc<View>>,
+    /// Those who wait for the cluster, by the key of custom data that concerns them too.
+    subjects: Mutex<Subjects>,
+    /// Whether the next state differs in more than custom data.
+    wakes_all: AtomicBool,
     committed: AtomicU64,
     role: Mutex<Role>,
     /// A leader that Raft does not report yet. Takes precedence until `role` has caught up.
@@ -60,6 +67,8 @@ impl ViewCell {
             this: AtomicU64::new(this.0),
             newest: ArcSwap::new(Arc::clone(&view)),
             sender: watch::Sender::new(view),
+            subjects: Mutex::default(),
+            wakes_all: AtomicBool::new(true),
             committed: AtomicU64::new(0),
             role: Mutex::default(),
             early: Mutex::default(),
@@ -85,6 +94,44 @@ impl ViewCell {
         let mut views = self.subscribe();
         let found = views.wait_for(|view| view.version > after).await;
         Arc::clone(&found.expect("invariant: the sender lives as long as `self`"))
+    }
+
+    /// As [`Self::changed`], but sleeps through changes of custom data, except those of `key`.
+    pub(crate) async fn changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        let mut woken = self
+            .lock_subjects()
+            .entry(key.map(String::from))
+            .or_default()
+            .subscribe();
+        // The sender is kept while it has a receiver.
+        let _ = woken
+            .wait_for(|()| self.read(|view| view.version > after))
+            .await;
+        self.current()
+    }
+
+    /// Records that the next state concerns everyone who waits.
+    pub(crate) fn wake_all_next(&self) {
+        self.wakes_all.store(true, Ordering::Relaxed);
+    }
+
+    fn lock_subjects(&self) -> MutexGuard<'_, Subjects> {
+        self.subjects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wake_subjects(&self, before: &View, after: &View) {
+        let wakes_all = Arc::ptr_eq(&before.state, &after.state)
+            || self.wakes_all.swap(false, Ordering::Relaxed)
+            || before.leadership != after.leadership
+            || before.state.epoch() != after.state.epoch()
+            || before.state.last_event() != after.state.last_event();
+        self.lock_subjects().retain(|key, waiting| {
+            let version = |view: &View| Some(view.state.data(key.as_deref()?)?.version);
+            if wakes_all || version(before) != version(after) {
+                waiting.send_replace(());
+            }
+            !waiting.is_closed()
+        });
     }
 
     /// Publishes the topology as the member `this` sees it.
@@ -207,8 +254,9 @@ impl ViewCell {
             let committed = self.committed.load(Ordering::Relaxed).max(next.applied.0);
             next.committed = LogIndex(committed);
             next.version += 1;
-            *current = Arc::new(next);
+            let before = std::mem::replace(current, Arc::new(next));
             self.newest.store(Arc::clone(current));
+            self.wake_subjects(&before, current);
             true
         });
     }

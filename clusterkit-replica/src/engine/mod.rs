@@ -426,7 +426,7 @@ impl<S: Store> Engine<S> {
         }
         self.report_restore(false, awaits_restore(&view));
         loop {
-            let next = node.log_changed(view.version).await;
+            let next = node.log_changed_for(view.version, Some(RESTORE_KEY)).await;
             self.cancel_jobs_for_restore();
             self.report_restore(awaits_restore(&view), awaits_restore(&next));
             let (known, current) = (view.state.partitions(), next.state.partitions());

@@ -40,7 +40,7 @@ impl<S: Store> Engine<S> {
             }
             let version = view.version;
             checked = self.member_in(&view).map(|_| view);
-            node.log_changed(version).await;
+            node.log_changed_for(version, None).await;
         }
     }
 

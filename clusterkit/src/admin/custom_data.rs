@@ -52,7 +52,7 @@ impl DataWatch {
             }
             tokio::select! {
                 biased;
-                _ = self.node.log_changed(applied) => {}
+                _ = self.node.log_changed_for(applied, Some(&self.key)) => {}
                 () = self.node.left() => {
                     let reason = String::from("this node is no longer a member");
                     return Err(ProposeError::Stopped { reason }.into());

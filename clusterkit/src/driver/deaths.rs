@@ -56,7 +56,7 @@ impl Inner {
                 }
             }
             tokio::time::sleep(UPDATE_INTERVAL_MIN).await;
-            self.raft.control().changed(version).await;
+            self.raft.control().changed_for(version, None).await;
         }
     }
 

@@ -66,7 +66,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
                 break;
             }
             tokio::select! {
-                newer = control.changed(view.version) => view = newer,
+                newer = control.changed_for(view.version, None) => view = newer,
                 () = &mut answering => {}
                 _ = &mut saving => {}
                 () = inner.local.handed_over.cancelled() => break,

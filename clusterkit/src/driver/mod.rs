@@ -136,7 +136,7 @@ impl<'a> Driver<'a> {
             tokio::select! {
                 received = self.inbox.recv() => message = received,
                 Some(ended) = self.work.join_next() => done = Some(ended),
-                _ = control.changed(self.version) => {}
+                _ = control.changed_for(self.version, None) => {}
                 Ok(()) = health.changed() => report = Some(health.borrow_and_update().report()),
                 () = tokio::time::sleep(left.min(SLEEP_MAX)) => {}
             }

@@ -106,7 +106,7 @@ impl EventStream {
                 tokio::select! {
                     biased;
                     () = self.stop.cancelled() => return None,
-                    _ = self.control.changed(view.version) => {}
+                    _ = self.control.changed_for(view.version, None) => {}
                 }
             }
             self.taken = events.into();

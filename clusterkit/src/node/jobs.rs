@@ -140,7 +140,7 @@ impl ClusterKit {
     async fn wait_until_primary(&self, partition: PartitionId) {
         let mut view = self.log_view();
         while !view.topology.is_primary(partition) {
-            view = self.log_changed(view.version).await;
+            view = self.log_changed_for(view.version, None).await;
         }
     }
 }

@@ -347,7 +347,7 @@ impl ClusterKit {
     pub async fn enforce_min_in_sync(&self) -> Result<(), NodeError> {
         let mut view = self.log_view();
         while view.state.feature_level() < ELIGIBLE_REPLICAS {
-            view = self.log_changed(view.version).await;
+            view = self.log_changed_for(view.version, None).await;
         }
         if !view.state.enforces_min_in_sync() {
             let at = self.wall();
@@ -453,7 +453,7 @@ impl ClusterKit {
     pub async fn wait_for_epoch(&self, epoch: Epoch) -> Arc<Topology> {
         let mut view = self.view();
         while view.topology.epoch() < epoch {
-            view = self.inner.raft.control().changed(view.version).await;
+            view = self.log_changed_for(view.version, None).await;
         }
         Arc::clone(&view.topology)
     }
@@ -515,6 +515,12 @@ impl ClusterKit {
     #[doc(hidden)]
     pub async fn log_changed(&self, after: u64) -> Arc<View> {
         self.inner.raft.control().changed(after).await
+    }
+
+    /// As [`Self::log_changed`], but may sleep through changes of custom data, except those of `key`.
+    #[doc(hidden)]
+    pub async fn log_changed_for(&self, after: u64, key: Option<&str>) -> Arc<View> {
+        self.inner.raft.control().changed_for(after, key).await
     }
 
     /// Returns the current wall-clock time.

@@ -76,7 +76,7 @@ impl Owned {
         let mut view = control.view();
         while view.state.handover(self.partition()).is_none() {
             tokio::select! {
-                newer = control.changed(view.version) => view = newer,
+                newer = control.changed_for(view.version, None) => view = newer,
                 // Perhaps no other node can take over, and nothing changes.
                 () = self.ownership.local.stopping.cancelled() => return,
             }
@@ -145,7 +145,7 @@ impl OwnershipManager {
                 .saturating_since(self.clock.now() + MARGIN);
             let changed = async {
                 tokio::select! {
-                    _ = self.raft.control().changed(view.version) => {}
+                    _ = self.raft.control().changed_for(view.version, None) => {}
                     Ok(()) = member.changed() => {}
                 }
             };

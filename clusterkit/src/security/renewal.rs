@@ -64,7 +64,7 @@ pub(crate) async fn run(manager: Arc<SecurityManager>) {
             let known = view.state.security().clone();
             let led = view.leadership.is_leader;
             loop {
-                view = control.changed(view.version).await;
+                view = control.changed_for(view.version, None).await;
                 if *view.state.security() != known || view.leadership.is_leader != led {
                     return;
                 }
@@ -294,7 +294,7 @@ impl SecurityManager {
         let mut view = control.view();
         self.record(credentials, &view).await?;
         while !view.state.is_secured() || view.state.security().tokens.is_empty() {
-            view = control.changed(view.version).await;
+            view = control.changed_for(view.version, None).await;
         }
         Ok(())
     }
