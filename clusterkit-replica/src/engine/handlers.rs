@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use clusterkit::{Answerer, RaftId};
+use clusterkit::{Answerer, Execution, RaftId};
 use clusterkit_raft::codec;
 
 use crate::engine::Engine;
@@ -142,10 +142,14 @@ impl<S: Store> Answerer for RequestHandler<S> {
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
         }
-        // This is a thread of the node. A store that hangs must not block its heartbeats and endpoints.
+        // Entries stay on the thread that has read them. Other requests may visit all partitions.
+        let execution = match request {
+            Request::Append(_) => Execution::Inline,
+            _ => engine.execution,
+        };
         let permit = Arc::clone(&engine.handlers).acquire_owned().await;
         let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&engine));
-        let handling = engine.execution.run(move || {
+        let handling = execution.run(move || {
             let response = handler.handle_request(from, request);
             drop((handler, permit));
             response

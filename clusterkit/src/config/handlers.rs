@@ -42,6 +42,10 @@ impl Answerers {
         self.by_protocol.insert(protocol.to_owned(), answerer);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_protocol.is_empty()
+    }
+
     pub(crate) fn get(&self, protocol: &str) -> Option<&Arc<dyn Answerer>> {
         self.by_protocol.get(protocol)
     }

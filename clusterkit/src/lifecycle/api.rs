@@ -26,7 +26,7 @@ impl ClusterKit {
     /// the node can route by the last topology that it knows. In all cases, [`wait_ready`](Self::wait_ready) waits
     /// until the node is ready.
     ///
-    /// The node runs on two threads of its own. Hooks run on the async runtime that calls this
+    /// The node runs on threads of its own. Hooks run on the async runtime that calls this
     /// function; the node stops when that runtime ends. See `docs/runtime.md`.
     ///
     /// # Errors
@@ -50,7 +50,10 @@ impl ClusterKit {
 
     async fn start_node(options: Options) -> Result<Self, StartError> {
         let settings = options.validate_for_start().map_err(StartError::Config)?;
-        let started = Runtimes::start(settings.environment.execution);
+        let started = Runtimes::start(
+            settings.environment.execution,
+            !settings.answerers.is_empty(),
+        );
         let (runtimes, runtime) = started.map_err(StartError::Runtime)?;
         let starting = Box::pin(start::start(settings, runtimes.clone()));
         let (inner, server, driver) = runtimes.run(starting).await?;

@@ -5,7 +5,6 @@
 //! run on the application's runtime, which `driver/watchdog.rs` monitors.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::io;
 use std::time::Duration;
 
@@ -20,6 +19,9 @@ use crate::telemetry::logging;
 /// How many threads the runtime of a node has: one may compute while the other serves requests.
 const THREADS: usize = 2;
 
+/// The most threads for messages.
+const MESSAGE_THREADS_MAX: usize = 4;
+
 thread_local! {
     /// Installs the application's tracing subscriber on a thread of the node while the thread runs.
     static LOG: RefCell<Option<DefaultGuard>> = const { RefCell::new(None) };
@@ -30,32 +32,56 @@ thread_local! {
 pub(crate) struct Runtimes {
     /// The node: Raft, heartbeats, its server and its connections.
     pub(crate) node: Handle,
+    /// The handlers of messages between applications, and so the followers of `clusterkit-replica`.
+    pub(crate) messages: Handle,
     /// The application: its hooks.
     pub(crate) program: Handle,
 }
 
-/// The runtime of a node. Dropping this value ends it, also in async code.
-pub(crate) struct OwnRuntime(Option<Runtime>);
+/// The runtimes of a node. Dropping this value ends them, also in async code.
+#[derive(Debug)]
+pub(crate) struct OwnRuntime(Vec<Runtime>);
 
 impl Runtimes {
-    /// Starts the runtime of a node. The runtime of the caller is that of the application. With
-    /// [`Execution::Inline`], both are the same.
-    pub(crate) fn start(execution: Execution) -> io::Result<(Self, OwnRuntime)> {
-        let program = Handle::current();
-        let own = if execution == Execution::Inline {
-            None
-        } else {
+    /// Starts the runtimes of a node. The runtime of the caller is that of the application. With
+    /// [`Execution::Inline`], all are the same.
+    pub(crate) fn start(
+        execution: Execution,
+        has_answerers: bool,
+    ) -> io::Result<(Self, OwnRuntime)> {
+        let (program, mut own) = (Handle::current(), OwnRuntime(Vec::new()));
+        let mut start = |name: &str, threads: usize| -> io::Result<Handle> {
+            if execution == Execution::Inline {
+                return Ok(program.clone());
+            }
             let mut builder = Builder::new_multi_thread();
-            builder.worker_threads(THREADS).thread_name("clusterkit");
+            builder.worker_threads(threads).thread_name(name);
             let log = logging::for_node();
             builder.on_thread_start(move || {
                 let scope = dispatcher::set_default(&log);
                 LOG.with(|kept| kept.replace(Some(scope)));
             });
-            Some(builder.enable_all().build()?)
+            Ok(own
+                .0
+                .push_mut(builder.enable_all().build()?)
+                .handle()
+                .clone())
         };
-        let node = own.as_ref().map_or(&program, Runtime::handle).clone();
-        Ok((Self { node, program }, OwnRuntime(own)))
+        let node = start("clusterkit", THREADS)?;
+        // A second thread is woken for most work of the first, which pays only with cores to spare.
+        let threads = (program.metrics().num_workers() / 2).clamp(1, MESSAGE_THREADS_MAX);
+        let messages = match has_answerers {
+            true => start("clusterkit-msg", threads)?,
+            false => node.clone(),
+        };
+        Ok((
+            Self {
+                node,
+                messages,
+                program,
+            },
+            own,
+        ))
     }
 
     /// Runs `work` on the runtime of the node, from any runtime. Dropping the future aborts the
@@ -67,15 +93,7 @@ impl Runtimes {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> T {
-        if self.is_shared() {
-            return work.await;
-        }
-        match Task::spawn_on(&self.node, work).join().await {
-            Ended::Done(value) => value,
-            Ended::Panicked(panic) => panic!("{panic}"),
-            // The runtime ends with the last handle of the node, and the caller has one.
-            Ended::Aborted => std::future::pending().await,
-        }
+        run_on(&self.node, work).await
     }
 
     /// Runs `work` with the timeout `limit`, measured on the runtime of the node, because a test may pause the clock of
@@ -91,17 +109,25 @@ impl Runtimes {
     }
 }
 
-impl fmt::Debug for OwnRuntime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("OwnRuntime")
-            .field(&self.0.is_some())
-            .finish()
+/// As [`Runtimes::run`], on any runtime of a node.
+pub(crate) async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
+    if Handle::try_current().is_ok_and(|here| here.id() == runtime.id()) {
+        return work.await;
+    }
+    match Task::spawn_on(runtime, work).join().await {
+        Ended::Done(value) => value,
+        Ended::Panicked(panic) => panic!("{panic}"),
+        // The runtime ends with the last handle of the node, and the caller has one.
+        Ended::Aborted => std::future::pending().await,
     }
 }
 
 impl Drop for OwnRuntime {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
+        for runtime in self.0.drain(..) {
             // Waiting for its threads would block the runtime that drops it.
             runtime.shutdown_background();
         }

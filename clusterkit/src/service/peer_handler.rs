@@ -15,6 +15,7 @@ use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
+use crate::rt::runtime::run_on;
 
 /// Handles the requests of peers.
 #[derive(Debug)]
@@ -160,6 +161,8 @@ async fn handle_app_message(
     if inner.local.phase() != Phase::Member {
         return Err(unavailable("this node is not a member"));
     }
-    let response = answerer.answer(from, message).await;
+    // A message on a link is on that runtime already.
+    let answering = async move { answerer.answer(from, message).await };
+    let response = run_on(&inner.runtimes.messages, answering).await;
     response.map_err(|reason| unavailable(&reason))
 }

@@ -8,6 +8,8 @@ use clusterkit_http::server::{
     Handler, Request, RequestClass, Response, RunningServer, Server, ServerLimits,
 };
 use clusterkit_raft::Execution;
+use clusterkit_raft::transport::RpcKind;
+use tokio::runtime::Handle;
 
 use crate::node::inner::Inner;
 use crate::service::backend::NodeBackend;
@@ -87,11 +89,16 @@ impl Handler for NodeHandler {
         response
     }
 
-    fn takes_link(&self, head: &Request) -> bool {
-        self.api.takes_link(head)
+    fn links_on(&self, head: &Request) -> Option<Handle> {
+        // A sender keeps the links of messages apart from the others.
+        let runtime = match head.path().ends_with(RpcKind::Program.as_str()) {
+            true => &self.inner.runtimes.messages,
+            false => &self.inner.runtimes.node,
+        };
+        self.api.takes_link(head).then(|| runtime.clone())
     }
 
-    fn multiplexes_on(&self) -> Option<tokio::runtime::Handle> {
+    fn multiplexes_on(&self) -> Option<Handle> {
         // Forwarded requests are the application's, and then need no hop between the runtimes.
         Some(self.inner.runtimes.program.clone())
     }

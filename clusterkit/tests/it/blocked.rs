@@ -1,14 +1,15 @@
 //! Tests of applications whose async runtime is blocked, starved or ends, while the node runs on a runtime of its
 //! own.
 
-use std::sync::mpsc;
+use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Health, Options, PartitionId};
+use bytes::Bytes;
+use clusterkit::{Answerer, ClusterKit, Health, Options, PartitionId, RaftId};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::support::{LIMIT, Nodes, wait_until};
+use crate::support::{LIMIT, Nodes, steady_cluster, wait_until};
 
 const WORKERS: usize = 2;
 
@@ -219,4 +220,44 @@ fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_
     drop((neighbour, worker));
     busy.join().unwrap();
     program.block_on(cluster.stop());
+}
+
+/// Blocks its thread from the first message until the test meets it a second time.
+struct Hangs(Arc<Barrier>);
+
+#[async_trait::async_trait]
+impl Answerer for Hangs {
+    async fn answer(&self, _from: RaftId, _message: Bytes) -> Result<Bytes, String> {
+        self.0.wait();
+        self.0.wait();
+        Ok(thread::current().name().unwrap().to_owned().into())
+    }
+}
+
+#[test]
+fn raft_commits_while_a_message_on_a_link_or_over_http_blocks_its_thread() {
+    let (program, meeting) = (runtime(), Arc::new(Barrier::new(2)));
+    let shared = Arc::clone(&meeting);
+    let cluster = program.block_on(steady_cluster(2, move |it| {
+        it.answer("hangs", Hangs(Arc::clone(&shared)))
+    }));
+    let (sender, receiver) = (cluster.node(1), cluster.node(2));
+    let to = sender
+        .log_view()
+        .state
+        .node_by_id(receiver.node_id().as_str())
+        .unwrap()
+        .raft_id;
+    for size in [1, (4 << 20) + 1] {
+        let sender = sender.clone();
+        let asking = program
+            .spawn(async move { sender.ask(to, "hangs", vec![0; size].into(), LIMIT).await });
+        meeting.wait();
+        program
+            .block_on(receiver.set_data("key", &b"value"[..]))
+            .unwrap();
+        meeting.wait();
+        assert_eq!(program.block_on(asking).unwrap().unwrap(), "clusterkit-msg");
+    }
+    program.block_on(cluster.shutdown());
 }
