@@ -1,5 +1,6 @@
 //! [`Tasks`]: the background tasks and threads of one node. They end with it.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Mutex, PoisonError};
@@ -8,7 +9,10 @@ use std::time::Duration;
 
 use clusterkit::Execution;
 use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::dispatcher::{self, Dispatch};
@@ -19,6 +23,8 @@ pub(crate) struct Tasks {
     running: Mutex<JoinSet<()>>,
     /// The runtime of the application. Tasks may call a store in memory, which must not block the threads of the node.
     runtime: Handle,
+    /// The inboxes of the tasks of [`Self::spawn_grouped`]. The first gets the next future.
+    groups: Mutex<VecDeque<UnboundedSender<BoxFuture<'static, ()>>>>,
 }
 
 impl Tasks {
@@ -27,6 +33,7 @@ impl Tasks {
         Self {
             running: Mutex::default(),
             runtime: Handle::current(),
+            groups: Mutex::default(),
         }
     }
 
@@ -35,6 +42,30 @@ impl Tasks {
         // Reap finished tasks.
         while tasks.try_join_next().is_some() {}
         tasks.spawn_on(task, &self.runtime);
+    }
+
+    /// Runs `work` in a task that it shares with others, of which there is one for every two threads. Futures that are
+    /// woken together then wake no second thread.
+    pub(crate) fn spawn_grouped(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        if groups.len() < self.runtime.metrics().num_workers().div_ceil(2) {
+            let (group, mut inbox) = unbounded_channel();
+            groups.push_front(group);
+            self.spawn(async move {
+                // The set reschedules its task whenever it has polled all of its futures. This one is never due.
+                let mut running = FuturesUnordered::from_iter([std::future::pending().boxed()]);
+                loop {
+                    tokio::select! {
+                        biased;
+                        _ = running.next() => {}
+                        Some(work) = inbox.recv() => running.push(work),
+                    }
+                }
+            });
+        }
+        // After `end`, the work is dropped.
+        let _ = groups[0].send(work.boxed());
+        groups.rotate_left(1);
     }
 
     /// Ends all tasks, and waits for them.

@@ -41,7 +41,8 @@ impl<S: Store> Engine<S> {
         let outbox = outboxes.entry(node).or_insert_with(|| {
             let outbox = Arc::<Outbox>::default();
             let engine = Arc::clone(self);
-            self.tasks.spawn(engine.send_to(node, Arc::clone(&outbox)));
+            self.tasks
+                .spawn_grouped(engine.send_to(node, Arc::clone(&outbox)));
             outbox
         });
         Arc::clone(outbox)
