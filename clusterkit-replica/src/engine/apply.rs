@@ -242,7 +242,7 @@ impl<S: Store> Engine<S> {
     ) -> Result<OwnedRwLockReadGuard<()>, Error> {
         let is_readable = |local: &mut LocalPartition<_>| local.is_readable(position).then_some(());
         let sharing = async {
-            let data = &self.slot(partition)?.locks.data;
+            let data = &self.locks(partition).ok()?.data;
             loop {
                 self.wait_for(partition, WAIT_TIMEOUT, is_readable).await?;
                 let shared = Arc::clone(data).read_owned().await;

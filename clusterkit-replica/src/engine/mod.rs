@@ -99,7 +99,7 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) backups: Backups,
     /// Limits the snapshots that this node fetches at the same time.
     pub(crate) fetch_slots: Semaphore,
-    /// The requests of peers that may be handled at the same time, each on a thread.
+    /// The requests of peers that may be handled at the same time.
     pub(crate) handlers: Arc<Semaphore>,
     /// The partitions whose primary is this node, and that may not be idle.
     pub(crate) active: Outbox,
@@ -128,14 +128,15 @@ struct Slot<A> {
     local: Mutex<LocalPartition<A>>,
     /// Signals every access that may have changed the replica.
     changed: Notify,
-    /// Queues the writes that wait for write budget, first in, first out.
-    queue: Semaphore,
-    locks: Locks,
+    /// Most partitions never need them.
+    locks: OnceLock<Box<Locks>>,
 }
 
 /// The locks of one replica that are held for long. Take `replacing` first.
 #[derive(Default)]
 pub(crate) struct Locks {
+    /// Queues the writes that wait for write budget, first in, first out.
+    queue: AsyncMutex<()>,
     /// Held while a snapshot replaces the replica, and while a compaction copies it.
     pub(crate) replacing: Arc<AsyncMutex<()>>,
     /// Held exclusively while the store is behind the applied position: see `apply`.
@@ -271,8 +272,7 @@ impl<S: Store> Engine<S> {
                 is_stalled: false,
             }),
             changed: Notify::new(),
-            queue: Semaphore::new(1),
-            locks: Locks::default(),
+            locks: OnceLock::new(),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
         node.register_metrics(self.metrics.all());
@@ -303,10 +303,8 @@ impl<S: Store> Engine<S> {
     }
 
     pub(crate) fn locks(&self, partition: PartitionId) -> Result<&Locks, StoreError> {
-        Ok(&self
-            .slot(partition)
-            .ok_or("there is no such partition")?
-            .locks)
+        let slot = self.slot(partition).ok_or("there is no such partition")?;
+        Ok(slot.locks.get_or_init(Box::default))
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<S> {

@@ -105,9 +105,11 @@ impl<S: Store> Engine<S> {
             Box::pin(self.read_barrier(partition, epoch)).await?;
             appended = self.try_append(partition, epoch, &op, ack, None);
         }
-        if let (Err(Error::Busy { .. }), Some(slot)) = (&appended, self.slot(partition)) {
+        if matches!(appended, Err(Error::Busy { .. }))
+            && let Ok(locks) = self.locks(partition)
+        {
             let waiting = async {
-                let _first = slot.queue.acquire().await;
+                let _first = locks.queue.lock().await;
                 while matches!(appended, Err(Error::Busy { .. })) {
                     self.wait_for_space(&op).await;
                     let is_stalled = self.wait_for(partition, WAIT_TIMEOUT, |local| {

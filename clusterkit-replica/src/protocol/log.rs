@@ -127,6 +127,10 @@ impl Log {
 
     pub(crate) fn push(&mut self, entry: Entry) {
         self.bytes += entry.size();
+        if self.entries.is_empty() {
+            // An idle partition has only its no-op entry.
+            self.entries.reserve_exact(1);
+        }
         self.entries.push_back(entry);
     }
 

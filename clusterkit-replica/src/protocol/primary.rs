@@ -84,7 +84,7 @@ impl ReplicaState {
             Some(previous) if was_established => (self.applied.seq, previous.may_be_lost),
             _ => (self.acknowledged_until(), BTreeSet::new()),
         };
-        let primary = self.primary.insert(PrimaryState {
+        let primary = self.primary.insert(Box::new(PrimaryState {
             epoch: self.assignment.epoch,
             noop_seq: self.log.last().seq + 1,
             inherited_seq,
@@ -92,7 +92,7 @@ impl ReplicaState {
             followers: BTreeMap::new(),
             pins: BTreeMap::new(),
             quorum_writes: None,
-        });
+        }));
         // First, or a replica without a WAL would commit the entry alone.
         primary.update_followers(&self.assignment);
         self.append(None, wall);
@@ -145,9 +145,11 @@ impl PrimaryState {
     /// Tracks every promotable replica, and those that still catch up under their current stage.
     fn update_followers(&mut self, assignment: &Assignment) {
         for &node in &assignment.promotable {
-            let progress = self.followers.entry(node).or_insert_with(|| Progress {
-                next_seq: self.noop_seq,
-                ..Progress::default()
+            let progress = self.followers.entry(node).or_insert_with(|| {
+                Box::new(Progress {
+                    next_seq: self.noop_seq,
+                    ..Progress::default()
+                })
             });
             progress.is_admitted = false;
             progress.stage = None;

@@ -193,14 +193,14 @@ impl ReplicaState {
             .ok_or(NotFollowed::NeedsData)?;
         primary.pins.remove(&node);
         let known = primary.followers.get(&node);
-        let progress = Progress {
+        let progress = Box::new(Progress {
             next_seq: shared.seq + 1,
             match_seq: shared.seq,
             stage: Some(stage),
             // An admission is never withdrawn here: the follower may know of it, and report it at any time.
             is_admitted: known.is_some_and(|it| it.stage == Some(stage) && it.is_admitted),
             ..Progress::default()
-        };
+        });
         // A joining node that has reported that it is in sync is required, whatever it says now.
         let is_promotable = self.assignment.promotable.contains(&node);
         match primary.followers.get_mut(&node) {

@@ -24,7 +24,7 @@ pub(crate) struct ReplicaState {
     /// How much of the log is durable. `None`: the replica has no WAL.
     pub(super) durable: Option<Mark>,
     /// Present while this replica acts as the primary.
-    pub(super) primary: Option<PrimaryState>,
+    pub(super) primary: Option<Box<PrimaryState>>,
     /// The stage and the epoch in which a primary has admitted this replica to the ISR.
     pub(super) admitted: Option<(StageId, Epoch)>,
     pub(super) quorum: Option<Quorum>,
@@ -49,7 +49,8 @@ pub(super) struct PrimaryState {
     pub(super) inherited_seq: u64,
     /// The uncommitted entries that were written with `Ack::Primary`.
     pub(super) may_be_lost: BTreeSet<u64>,
-    pub(super) followers: BTreeMap<RaftId, Progress>,
+    /// Boxed, because the smallest map has room for eleven values.
+    pub(super) followers: BTreeMap<RaftId, Box<Progress>>,
     /// For each node that is fetching a snapshot: the entry after which it needs the log, and when that pin expires.
     pub(super) pins: BTreeMap<RaftId, (u64, Instant)>,
     /// The unapplied entries that were written with `Ack::Quorum`. `None`: this primary never had one.
