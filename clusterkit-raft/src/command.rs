@@ -81,7 +81,7 @@ pub(crate) fn apply(
         io::Error::other(format!("cannot apply log entry {index}: {detail}"))
     };
     let command: Command =
-        codec::decode("command", entry).map_err(|error| stop(error.to_string()))?;
+        codec::decode_own("command", entry).map_err(|error| stop(error.to_string()))?;
     let is_quiet = match &command {
         Command::SetData { key, .. } | Command::DeleteData { key, .. } => state
             .data(key)

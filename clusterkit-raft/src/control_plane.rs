@@ -629,8 +629,8 @@ fn claim(storage: &dyn Storage, options: &RaftOptions) -> Result<(), StorageErro
             value: Bytes::from(bytes),
         }]);
     };
-    let record: MemberRecord =
-        codec::decode(MEMBER_KEY, &bytes).map_err(|error| StorageError::damaged(storage, error))?;
+    let record: MemberRecord = codec::decode_own(MEMBER_KEY, &bytes)
+        .map_err(|error| StorageError::damaged(storage, error))?;
     if record.cluster != options.cluster {
         return Err(StorageError::WrongCluster {
             path: storage.location(),

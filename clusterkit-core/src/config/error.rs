@@ -23,7 +23,10 @@ pub struct ConfigError {
 impl ConfigError {
     /// Creates the error for a `field` that has `value` and must be `limit`.
     pub fn new(field: &str, value: impl fmt::Display, limit: impl fmt::Display) -> Self {
-        let mut value = value.to_string();
+        Self::of_texts(field, value.to_string(), limit.to_string())
+    }
+
+    fn of_texts(field: &str, mut value: String, limit: String) -> Self {
         if let Some((cut, _)) = value.char_indices().nth(80) {
             value.truncate(cut);
             value.push_str("...");
@@ -31,7 +34,7 @@ impl ConfigError {
         Self {
             field: field.to_string(),
             value,
-            limit: limit.to_string(),
+            limit,
         }
     }
 }

@@ -53,7 +53,7 @@ pub(super) async fn load_checkpoint(shared: &Shared) -> Result<Position, EngineE
     let storage = Arc::clone(&context.storage);
     let load = move || {
         let bytes = storage.meta(CHECKPOINT_KEY)?;
-        let decoded = bytes.map(|it| codec::decode::<Checkpoint>(CHECKPOINT_KEY, &it));
+        let decoded = bytes.map(|it| codec::decode_own::<Checkpoint>(CHECKPOINT_KEY, &it));
         let damaged = |error| StorageError::damaged(&*storage, error);
         let home = storage.meta(HOME_KEY)?.and_then(|it| EtcdId::parse(&it));
         decoded.transpose().map_err(damaged).map(|it| (it, home))

@@ -424,7 +424,7 @@ impl Framed for ProposeAnswer {
     fn from_frame(frame: ProposeAnswerV1) -> Result<Self, InvalidFrame> {
         Ok(match frame {
             ProposeAnswerV1::Done(record) => {
-                let result: Result<Applied, Rejected> = codec::decode("answer", &record)?;
+                let result: Result<Applied, Rejected> = codec::decode_own("answer", &record)?;
                 Self::Done(result)
             }
             ProposeAnswerV1::NotLeader => Self::NotLeader,

@@ -22,7 +22,8 @@ impl Local {
         command: &CommandBytes,
         term: u64,
     ) -> Result<Option<MutexGuard<'_, Headroom>>, ProposeAnswer> {
-        let Ok(Command::SetData { key, value, .. }) = codec::decode("command", &command.0) else {
+        let Ok(Command::SetData { key, value, .. }) = codec::decode_own("command", &command.0)
+        else {
             return Ok(None);
         };
         let size = key.len() + value.len();

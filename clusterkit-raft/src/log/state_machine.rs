@@ -101,7 +101,7 @@ fn load(storage: &dyn Storage) -> Result<AppliedState, StorageError> {
     let Some(stored) = stored_snapshot(storage)? else {
         return Ok(AppliedState::default());
     };
-    let state = codec::decode("snapshot state", &stored.snapshot)
+    let state = codec::decode_state("snapshot state", &stored.snapshot)
         .map_err(|error| StorageError::damaged(storage, error))?;
     Ok(AppliedState::of_snapshot(state, &stored.meta))
 }
@@ -296,7 +296,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: Bytes,
     ) -> Result<(), io::Error> {
         let bytes = snapshot.clone();
-        let decode = move || codec::decode("snapshot state", &bytes).map_err(io::Error::other);
+        let decode =
+            move || codec::decode_state("snapshot state", &bytes).map_err(io::Error::other);
         let decoding = self.shared.execution.run(decode);
         let state: ClusterState = decoding.await.map_err(io::Error::other)??;
         let snapshot = Snapshot {
@@ -323,7 +324,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
             last_membership: applied.membership,
         };
         let state = applied.state;
-        let encode = move || codec::encode("snapshot state", &*state).map_err(io::Error::other);
+        let encode =
+            move || codec::encode_state("snapshot state", &state).map_err(io::Error::other);
         let encoding = self.shared.execution.run(encode);
         let state = encoding.await.map_err(io::Error::other)??;
         let snapshot = Snapshot {

@@ -113,7 +113,7 @@ pub fn recover(
     let order = storage.meta(ORDER_KEY)?.filter(|bytes| !bytes.is_empty());
     let Some(order) = order else { return Ok(None) };
     let damaged = |error: &dyn std::fmt::Display| StorageError::damaged(storage, error);
-    let order = codec::decode(ORDER_KEY, &order).map_err(|error| damaged(&error))?;
+    let order = codec::decode_own(ORDER_KEY, &order).map_err(|error| damaged(&error))?;
     let Order {
         lost,
         at,
@@ -147,7 +147,7 @@ pub fn recover(
     let nodes = BTreeMap::from([(me.0, BasicNode::new(address.unwrap_or_default()))]);
     let membership =
         Membership::new(vec![BTreeSet::from([me.0])], nodes).map_err(|error| damaged(&error))?;
-    let encoded = codec::encode("snapshot state", &state).map_err(|error| damaged(&error))?;
+    let encoded = codec::encode_state("snapshot state", &state).map_err(|error| damaged(&error))?;
     let snapshot = Snapshot {
         meta: SnapshotMeta {
             last_log_id: Some(id),

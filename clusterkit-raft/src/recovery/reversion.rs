@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clusterkit_core::id::{Incarnation, RaftId};
-use clusterkit_core::state::ClusterState;
 use futures_util::future::join_all;
 
 use crate::codec;
@@ -129,7 +128,7 @@ async fn rejoin_at(
     let Ok(SnapshotMessage { vote, snapshot }) = called.await else {
         return Ok(Rejoin::NoQuorum);
     };
-    let Ok(state) = codec::decode::<ClusterState>("snapshot state", &snapshot.snapshot) else {
+    let Ok(state) = codec::decode_state("snapshot state", &snapshot.snapshot) else {
         return Ok(Rejoin::NewMember);
     };
     let this = peers.this();

@@ -84,7 +84,7 @@ impl Identity {
             return Ok(None);
         };
         refuse_format_1(&storage.location(), &bytes)?;
-        match codec::decode("identity", &bytes) {
+        match codec::decode_own("identity", &bytes) {
             Ok(identity) => Ok(Some(identity)),
             Err(error) => Err(StorageError::damaged(storage, error)),
         }

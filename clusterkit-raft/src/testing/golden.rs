@@ -35,10 +35,13 @@ where
     let read = |bytes: &[u8]| codec::decode("golden file", bytes).map(|all: Vec<T>| text(&all));
     let written = codec::encode("golden file", samples).map_err(|error| unreadable(&error))?;
     compare(directory, name, &written, read)?;
+    compare(directory, name, &written, |bytes| {
+        codec::decode_own("golden file", bytes).map(|all: Vec<T>| text(&all))
+    })?;
     for sample in samples {
         let bytes = codec::encode("sample", sample).map_err(|error| unreadable(&error))?;
         if let Some(newer) = with_unknown_field(&bytes) {
-            let read: T = codec::decode("sample with an unknown field", &newer)
+            let read: T = codec::decode_own("sample with an unknown field", &newer)
                 .map_err(|error| unreadable(&error))?;
             same("reading an unknown field", &text(&read), &text(sample))?;
         }

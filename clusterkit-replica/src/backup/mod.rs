@@ -147,7 +147,7 @@ impl<S: Store> Engine<S> {
             let name = node.log_view().state.name_of(to);
             try_again(partition, format_args!("{name}: {error}"))
         })?;
-        codec::decode(PROTOCOL, &response).map_err(internal)?
+        codec::decode_own(PROTOCOL, &response).map_err(internal)?
     }
 
     /// Handles `request` on the application's runtime: a store that hangs must not block the threads of the node.
@@ -310,7 +310,7 @@ impl<S: Store> Answerer for BackupHandler<S> {
         let engine = self.0.upgrade().ok_or_else(|| stopped().message)?;
         engine.node().await;
         let (partition, request) =
-            codec::decode(PROTOCOL, &message).map_err(|error| error.to_string())?;
+            codec::decode_own(PROTOCOL, &message).map_err(|error| error.to_string())?;
         let response = engine.handle_backup_request(from, partition, request).await;
         let encoded = codec::encode(PROTOCOL, &response);
         encoded.map(Bytes::from).map_err(|error| error.to_string())

@@ -113,7 +113,7 @@ pub(super) struct RequestHandler<S: Store>(pub(super) Weak<Engine<S>>);
 #[async_trait]
 impl<S: Store> Answerer for RequestHandler<S> {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
-        let decode = |it: &[u8]| codec::decode(PROTOCOL, it).map_err(|error| error.to_string());
+        let decode = |it: &[u8]| codec::decode_own(PROTOCOL, it).map_err(|error| error.to_string());
         let engine = self.0.upgrade().ok_or(STOPPED)?;
         let node = engine.node().await;
         let (from, request) = match decode(&message)? {
@@ -142,9 +142,14 @@ impl<S: Store> Answerer for RequestHandler<S> {
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
         }
-        // Entries stay on the thread that has read them. Other requests may visit all partitions.
-        let execution = match request {
-            Request::Append(_) => Execution::Inline,
+        // Entries stay on the thread that has read them, unless it would wait for a replica: all primaries share it.
+        let is_free = |append: &Append| {
+            let mut is_free = false;
+            engine.try_peek(append.partition, |_| is_free = true);
+            is_free
+        };
+        let execution = match &request {
+            Request::Append(appends) if appends.iter().all(is_free) => Execution::Inline,
             _ => engine.execution,
         };
         let permit = Arc::clone(&engine.handlers).acquire_owned().await;

@@ -66,7 +66,7 @@ impl Routes {
             response = response => response.inspect_err(|_| self.suspect(to))?,
             () = rerouted => return Err("the route has changed".into()),
         };
-        codec::decode(PROTOCOL, &response).map_err(|error| error.to_string())
+        codec::decode_own(PROTOCOL, &response).map_err(|error| error.to_string())
     }
 
     fn suspect(&self, member: RaftId) {

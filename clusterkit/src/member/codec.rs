@@ -17,7 +17,7 @@ pub(crate) fn encode<T: Serialize>(kind: RpcKind, message: &T) -> Bytes {
 
 /// Decodes a message of this crate.
 pub(crate) fn decode<T: DeserializeOwned>(kind: RpcKind, bytes: &[u8]) -> Result<T, PeerError> {
-    codec::decode(kind.as_str(), bytes).map_err(|error| PeerError::Malformed {
+    codec::decode_own(kind.as_str(), bytes).map_err(|error| PeerError::Malformed {
         kind,
         detail: error.to_string(),
     })
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn an_unknown_refusal_is_read_as_another_reason() {
         let newer = codec::encode("refusal", "TooManyNodesInZone").unwrap();
-        let read: Refusal = codec::decode("refusal", &newer).unwrap();
+        let read: Refusal = codec::decode_own("refusal", &newer).unwrap();
         assert_eq!(read, Refusal::Other);
     }
 }

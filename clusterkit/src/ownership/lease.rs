@@ -122,7 +122,7 @@ impl OwnershipManager {
     fn saved_farewell(&self) -> Option<Farewell> {
         let bytes = self.local.storage.meta(FAREWELL_KEY).ok()??;
         let (cluster, farewell): (ClusterId, Farewell) =
-            codec::decode(FAREWELL_KEY, &bytes).ok()?;
+            codec::decode_own(FAREWELL_KEY, &bytes).ok()?;
         (self.local.cluster() == Some(cluster)).then_some(farewell)
     }
 

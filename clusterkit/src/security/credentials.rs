@@ -200,7 +200,7 @@ impl Credentials {
     ) -> Result<Self, CredentialsError> {
         let Environment { clock, entropy, .. } = environment;
         let mut kept = match storage.meta(KEYS)? {
-            Some(bytes) => codec::decode::<Kept>(KEYS, &bytes)
+            Some(bytes) => codec::decode_own::<Kept>(KEYS, &bytes)
                 .map_err(|error| StorageError::damaged(&**storage, error))?,
             None => Kept::default(),
         };
@@ -214,13 +214,13 @@ impl Credentials {
             kept.authority_secret = None;
         }
         let mut secrets: Vec<Vec<u8>> = match storage.meta(AUTHORITY)? {
-            Some(bytes) if is_member => codec::decode(AUTHORITY, &bytes)
+            Some(bytes) if is_member => codec::decode_own(AUTHORITY, &bytes)
                 .map_err(|error| StorageError::damaged(&**storage, error))?,
             _ => Vec::new(),
         };
         secrets.extend(kept.authority_secret.take());
         let members = match storage.meta(MEMBERS)? {
-            Some(bytes) if is_member => codec::decode(MEMBERS, &bytes)
+            Some(bytes) if is_member => codec::decode_own(MEMBERS, &bytes)
                 .map_err(|error| StorageError::damaged(&**storage, error))?,
             _ => Vec::new(),
         };
@@ -266,7 +266,7 @@ impl Credentials {
         let Some(bytes) = storage.meta(KEYS)? else {
             return Ok(());
         };
-        let kept = codec::decode::<Kept>(KEYS, &bytes);
+        let kept = codec::decode_own::<Kept>(KEYS, &bytes);
         let mut kept = kept.map_err(|error| StorageError::damaged(storage, error))?;
         kept.secret.clear();
         Ok(save(storage, KEYS, &kept)?)

@@ -7,7 +7,7 @@
 
 mod cluster;
 #[allow(dead_code, reason = "shared with clusterkit-raft")]
-#[path = "../../../clusterkit-raft/src/codec.rs"]
+#[path = "../../../clusterkit-raft/src/codec/mod.rs"]
 mod codec;
 mod format1;
 mod format2;

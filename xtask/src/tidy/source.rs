@@ -127,7 +127,7 @@ impl Scan<'_> {
 }
 
 fn is_codec(path: &str) -> bool {
-    path == "clusterkit-raft/src/codec.rs" || path.starts_with("clusterkit-raft/src/codec/")
+    path.starts_with("clusterkit-raft/src/codec/")
 }
 
 /// Returns true if this file may access the file system directly. Everywhere else such an access
@@ -251,7 +251,7 @@ mod tests {
     fn bincode_stays_in_one_module_and_openraft_in_one_crate() {
         let encodes = "fn a() { bincode::serde::encode_to_vec(1) }";
         assert_eq!(rules("clusterkit-raft/src/store.rs", encodes), ["codec"]);
-        assert!(rules("clusterkit-raft/src/codec.rs", encodes).is_empty());
+        assert!(rules("clusterkit-raft/src/codec/mod.rs", encodes).is_empty());
         assert!(rules("clusterkit-core/tests/it/state.rs", encodes).is_empty());
         assert_eq!(
             rules("clusterkit/src/lib.rs", "use openraft::Raft;"),

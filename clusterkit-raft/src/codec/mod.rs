@@ -6,6 +6,8 @@
 //! frames, for the Raft log and Raft RPCs. docs/formats.md has the rules for both. The JSON
 //! documents are in `clusterkit-http`.
 
+mod reader;
+
 use std::error::Error;
 
 use clusterkit_core::state::ClusterState;
@@ -113,6 +115,19 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     whole(what, rest.len(), value)
 }
 
+/// [`decode`] for the types of this library, with a fraction of the code for each. It is stricter: a value must have
+/// the kind that its type writes.
+#[doc(hidden)]
+pub fn decode_own<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
+    let mut reader = reader::Reader::new(body(what, bytes, RECORD)?);
+    let value = T::deserialize(&mut reader).map_err(|error| CodecError::Malformed {
+        what,
+        length: bytes.len(),
+        source: Box::new(error),
+    })?;
+    whole(what, reader.rest.len(), value)
+}
+
 /// [`encode`] for the cluster state. Each crate that calls the generic function gets a copy of its code, which is large.
 #[doc(hidden)]
 #[inline(never)]
@@ -124,7 +139,7 @@ pub fn encode_state(what: &'static str, state: &ClusterState) -> Result<Vec<u8>,
 #[doc(hidden)]
 #[inline(never)]
 pub fn decode_state(what: &'static str, bytes: &[u8]) -> Result<ClusterState, CodecError> {
-    decode(what, bytes)
+    decode_own(what, bytes)
 }
 
 /// Encodes `value` as a frame.
@@ -193,9 +208,12 @@ mod tests {
         let sample = (7u64, "seven", Some(vec![1u8]));
         let record = encode("sample", &sample).unwrap();
         let frame = encode_frame("sample", &sample).unwrap();
-        let both: [(Vec<u8>, u8, Decode); 2] =
-            [(record, RECORD, decode), (frame, FRAME, decode_frame)];
-        for (good, version, decode) in both {
+        let all: [(Vec<u8>, u8, Decode); 3] = [
+            (record.clone(), RECORD, decode_own),
+            (record, RECORD, decode),
+            (frame, FRAME, decode_frame),
+        ];
+        for (good, version, decode) in all {
             assert_eq!(good[0], version);
             let read = decode("sample", &good).unwrap();
             assert_eq!(read, (7, String::from("seven"), Some(vec![1])));
@@ -214,13 +232,30 @@ mod tests {
         }
     }
 
+    #[test]
+    fn deep_nesting_is_an_error() {
+        let nested = [&[RECORD][..], &vec![0x91; 1 << 20], &[0]].concat();
+        decode_own::<IgnoredAny>("sample", &nested).unwrap_err();
+    }
+
     proptest! {
+        #[test]
+        fn every_width_of_a_value_is_read_back(number: i64, shift in 0..64_u32, power in 0..17_u32, float in -1e9..1e9_f32) {
+            let (number, length) = (number >> shift, 1_usize << power);
+            let map = std::collections::BTreeMap::from_iter((0..length).map(|it| (it, ())));
+            let scalars = (number, number.unsigned_abs(), i128::from(number), float, f64::from(float), Ok::<_, ()>('é'));
+            let value = (scalars, "a".repeat(length), vec![true; length], map);
+            let read = decode_own("sample", &encode("sample", &value).unwrap()).unwrap();
+            prop_assert!(value == read);
+        }
+
         #[test]
         fn no_bytes_make_the_decoder_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             for version in [FRAME, RECORD] {
                 let mut versioned = vec![version];
                 versioned.extend(&bytes);
                 let _ = decode::<Sample>("sample", &versioned);
+                let _ = decode_own::<(Sample, IgnoredAny)>("sample", &versioned);
                 let _ = decode_frame::<Sample>("sample", &versioned);
             }
         }
