@@ -35,6 +35,9 @@ pub(crate) const TICKET: &str = "x-clusterkit-parked";
 pub(crate) const SHARED_REQUEST_BYTES: usize = EXEMPT_BODY_BYTES;
 pub(crate) const SHARED_RESPONSE_BYTES: usize = 64 << 10;
 
+/// The largest response on a shared link of a server that shuts down, from which no parked one can be fetched.
+pub(crate) const CLOSING_RESPONSE_BYTES: usize = 64 << 20;
+
 /// The largest body of an RPC on a link. For larger ones the overhead of HTTP is negligible.
 pub(crate) const RPC_BODY_BYTES: usize = 4 << 20;
 

@@ -4,7 +4,6 @@
 //! ignores the offer. A proxy may reject it, or let it hang; offers then pause.
 
 use std::io;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -49,7 +48,8 @@ impl HttpClient {
             return Ok(response);
         }
         drop(permit);
-        Box::pin(self.send(address, request)).await
+        let left = deadline.saturating_duration_since(clock::now());
+        Box::pin(self.send(address, request.within(left))).await
     }
 
     /// Sends `request` with the offer. Returns `None` if no handler has seen it.
@@ -67,10 +67,10 @@ impl HttpClient {
             Some(kept) => kept,
             None => self.connect(address, request.expect(), deadline).await?,
         };
-        let (guard, mut backoff) = (
-            PoolFlushGuard::new(pool),
-            Backoff(Some(&pool.no_offer_until)),
-        );
+        // The pause begins now, so that a proxy which lets offers hang gets only one.
+        *lock(&pool.no_offer_until) = Some(clock::deadline(OFFER_BACKOFF));
+        let resume_offers = || *lock(&pool.no_offer_until) = None;
+        let guard = PoolFlushGuard::new(pool);
         let head = match connection
             .begin(address, offering(request).build(address)?)
             .await
@@ -86,14 +86,14 @@ impl HttpClient {
             return self
                 .receive(pool, address, link)
                 .await
-                .inspect(|_| backoff.0 = None);
+                .inspect(|_| resume_offers());
         }
         let response = connection
             .finish(address, head, self.inner.limits.response_bytes)
             .await?;
         pool.connections.put(connection);
         if response.is_success() || response.problem().is_some() {
-            backoff.0 = None;
+            resume_offers();
         } else if matches!(response.status(), 400..=499 | 501) {
             return Ok(None);
         }
@@ -164,16 +164,5 @@ async fn upgrade<B>(connection: Connection, head: hyper::Response<B>) -> io::Res
 impl Reusable for Link {
     fn is_usable(&mut self) -> bool {
         self.next(0, |_| true).now_or_never().is_none()
-    }
-}
-
-/// Pauses the offers when it is dropped, unless it was emptied.
-struct Backoff<'a>(Option<&'a Mutex<Option<Instant>>>);
-
-impl Drop for Backoff<'_> {
-    fn drop(&mut self) {
-        if let Some(until) = self.0 {
-            *lock(until) = Some(clock::deadline(OFFER_BACKOFF));
-        }
     }
 }

@@ -213,9 +213,19 @@ impl Service {
         match upgrade {
             Some(Upgrade::Link(pending)) => {
                 let runtime = pending.runtime.clone();
-                let serving = session::serve(self.shared, pending, state.caller.clone(), usage);
-                if let Some(Err(error)) = OwnedTask::spawn_on(&runtime, serving).join().await {
-                    tracing::trace!(%address, %error, "a link ended");
+                let serving =
+                    session::serve(self.shared, pending, state.caller.clone(), usage.clone());
+                // That runtime may be blocked, and an idle link must not wait for it.
+                let abandoned = async {
+                    ending.cancelled().await;
+                    let was_idle = usage.is_idle();
+                    tokio::time::sleep(body::SHUTDOWN_IDLE_TIMEOUT).await;
+                    was_idle && usage.is_idle()
+                };
+                tokio::select! {
+                    biased;
+                    ended = OwnedTask::spawn_on(&runtime, serving).join() => tracing::trace!(%address, ?ended, "a link ended"),
+                    true = abandoned => {}
                 }
             }
             #[cfg(feature = "tower")]

@@ -235,7 +235,7 @@ impl Driver {
             let idle = async { sleep(client.limits().idle_timeout).await };
             tokio::select! {
                 biased;
-                frame = link.next(link::SHARED_RESPONSE_BYTES, |_| true) => match frame {
+                frame = link.next(link::CLOSING_RESPONSE_BYTES, |_| true) => match frame {
                     Ok(frame) => shared.lock().receive(frame),
                     Err(error) => return tracing::debug!(address, %error, "a link ended"),
                 },

@@ -302,9 +302,11 @@ impl Proxy {
             is_sent.store(true, Ordering::Relaxed);
             let broken = |error| HttpError::interrupted(address, error);
             match call.outcome().await.map_err(broken)? {
-                Outcome::Whole(mut response) => {
-                    fields::remove_hop_by_hop(response.headers_mut(), false);
-                    return Ok(response.map(|it| Reply::Whole(Full::new(it).boxed_unsync())));
+                Outcome::Whole(response) => {
+                    let (mut head, data) = response.into_parts();
+                    fields::remove_hop_by_hop(&mut head.headers, false);
+                    let reply = Reply::Whole(whole(data, true, &mut head.headers));
+                    return Ok(Response::from_parts(head, reply));
                 }
                 Outcome::Parked(ticket) => {
                     let fetching = Box::pin(self.fetch(address, ticket));
@@ -404,7 +406,8 @@ impl Proxy {
             Reply::Upgrade(Tunnel::new(client, server), request.slot.take())
         } else if body.size_hint().exact().is_some_and(|it| it <= SMALL_BYTES) {
             let data = (&mut body).collect().await.map_err(broken)?.to_bytes();
-            Reply::Whole(whole(data, &mut head.headers))
+            let is_sized = head.headers.contains_key(CONTENT_LENGTH);
+            Reply::Whole(whole(data, is_sized, &mut head.headers))
         } else {
             let body = self.stream(body, request.slot.take(), permit);
             Reply::Stream(fields::unpack_trailers(body, &mut head.headers))
@@ -437,10 +440,10 @@ impl Proxy {
     }
 }
 
-fn whole(data: Bytes, headers: &mut HeaderMap) -> WholeBody {
+fn whole(data: Bytes, is_sized: bool, headers: &mut HeaderMap) -> WholeBody {
     let frames = match fields::take_trailers(headers) {
         Some(trailers) => vec![Frame::data(data), Frame::trailers(trailers)],
-        None if headers.contains_key(CONTENT_LENGTH) => return Full::new(data).boxed_unsync(),
+        None if is_sized => return Full::new(data).boxed_unsync(),
         // The response to `HEAD` for a stream. From an empty body, a server would derive the length 0.
         None => Vec::new(),
     };

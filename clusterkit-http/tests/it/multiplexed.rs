@@ -299,7 +299,7 @@ async fn a_graceful_shutdown_answers_requests_in_flight_and_leaves_later_ones_un
 }
 
 #[tokio::test]
-async fn the_outcome_is_unknown_if_the_server_dies_or_a_parked_response_cannot_be_fetched() {
+async fn a_large_response_survives_a_graceful_shutdown_and_is_unknown_if_the_server_dies() {
     for grace in [Duration::ZERO, LIMIT] {
         let (pair, server) = Pair::start(false).await;
         pair.multiplex().await;
@@ -313,9 +313,13 @@ async fn the_outcome_is_unknown_if_the_server_dies_or_a_parked_response_cannot_b
             };
             tokio::join!(biased; server.shutdown(grace), release);
         };
-        let error = tokio::join!(pair.send("/large?wait", b""), stopping).0;
-        let error = error.unwrap_err();
-        assert!(matches!(error, HttpError::Interrupted { .. }), "{error}");
+        match tokio::join!(pair.send("/large?wait", b""), stopping).0 {
+            Ok(response) => assert_eq!((grace, whole(response).await.len()), (LIMIT, 1 << 20)),
+            Err(error) => assert!(
+                grace.is_zero() && matches!(error, HttpError::Interrupted { .. }),
+                "{error}"
+            ),
+        }
     }
 }
 

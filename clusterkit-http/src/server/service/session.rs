@@ -129,11 +129,12 @@ pub(super) async fn serve(
             () = idle, if session.running.is_empty() => session.refuse(0),
         }
     }
-    session.link.flush().await?;
     if !is_shared {
-        // Nothing reads a pooled link.
-        return Ok(());
+        // Nothing reads a pooled link, unless an RPC is on its way.
+        session.refuse(link::RPC_ID);
+        return session.link.flush().await;
     }
+    session.link.flush().await?;
     // The client closes the connection. Until then, requests that were on their way are refused.
     let refusing = async {
         loop {
@@ -241,16 +242,21 @@ impl Shared {
         };
         let response = finish(method, response, &self.closing);
         let length = response.body().size_hint().exact();
-        let Some(length) =
-            length.filter(|length| link::fits(response.headers(), *length, response_limit))
-        else {
-            return Outcome::Stream(response);
+        let limit = match length.filter(|it| link::fits(response.headers(), *it, response_limit)) {
+            Some(length) => usize::try_from(length).unwrap_or_default(),
+            None if self.closing.is_cancelled()
+                && link::fits(response.headers(), 0, response_limit) =>
+            {
+                link::CLOSING_RESPONSE_BYTES - link::HEAD_BYTES
+            }
+            None => return Outcome::Stream(response),
         };
         let (head, body) = response.into_parts();
-        let limit = usize::try_from(length).unwrap_or_default();
         let body = Limited::new(body, limit).collect().await;
         match body.map(Collected::to_bytes) {
-            Ok(body) if body.len() == limit => Outcome::Whole(Response::from_parts(head, body)),
+            Ok(body) if length.is_none_or(|it| it == body.len() as u64) => {
+                Outcome::Whole(Response::from_parts(head, body))
+            }
             _ => Outcome::Failed,
         }
     }
