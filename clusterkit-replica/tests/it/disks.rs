@@ -80,8 +80,10 @@ async fn overwrites_never_fill_a_disk_and_a_node_starts_on_a_full_one_to_read_an
 async fn a_cluster_whose_disks_are_all_full_takes_deletes_and_recovers() {
     let machines = [24, 24, 24].map(Machine::with_disk);
     let nodes = cluster(&machines, |it| it).await;
-    let count = fill(&nodes).await;
+    let mut count = fill(&nodes).await;
     let is_reported = async || {
+        // The first refusal shows only that one disk is full.
+        count += u32::from(write(&nodes, count, value(VALUE_BYTES)).await);
         let status = get(&nodes[0], "/v1/status").await;
         status.contains("unavailable") && status.contains("cannot be written: disk full on")
     };
