@@ -220,10 +220,13 @@ impl RedbStorage {
 
     fn write_with(&self, wal: &mut Option<Wal>, batch: &[WriteOp]) -> Result<(), StorageError> {
         let failed = |source| StorageError::of_file(&self.directory.path().join(wal::FILE), source);
-        let create = || Wal::create(&self.directory, &self.progress).map_err(failed);
+        let create =
+            |checkpoint| Wal::create(&self.directory, &self.progress, checkpoint).map_err(failed);
         let Some(wal) = wal else {
             if self.may_use_wal.load(Ordering::Relaxed) && self.is_locked() {
-                *wal = create()?;
+                let first = Recent::first(&self.meta(IDENTITY_KEY)?.unwrap_or_default());
+                *wal = create(first.checkpoint)?;
+                *self.recent.write().unwrap_or_else(PoisonError::into_inner) = first;
             }
             return self.commit(batch, wal.is_some().then_some(FORMAT_WITH_WAL));
         };
@@ -239,7 +242,7 @@ impl RedbStorage {
         }
         self.commit(batch, Some(FORMAT_WITH_WAL))?;
         if wal.is_nearly_full()
-            && let Some(empty) = create()?
+            && let Some(empty) = create(checkpoint)?
         {
             *wal = empty;
         }

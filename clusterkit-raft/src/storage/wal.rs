@@ -14,6 +14,7 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::{Backend, is_full};
 use super::{StorageError, WriteOp};
@@ -33,6 +34,9 @@ const BATCH_MAX_BYTES: usize = FILE_BYTES / 4;
 /// The last bytes of every record. They tell a write that has failed half way from a damaged one.
 const END: &[u8] = b"\xfe\xfd\xfb\xf7";
 
+/// The low bits of a checkpoint's number count. The others identify the process that began to use the WAL.
+const COUNT_BITS: u32 = 36;
+
 /// Writes after a checkpoint: one record, or all of them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Recent {
@@ -48,6 +52,11 @@ impl Recent {
             log: BTreeMap::new(),
             meta: BTreeMap::new(),
         }
+    }
+
+    /// Returns the start of a new WAL, for the process with this stored identity.
+    pub(super) fn first(identity: &[u8]) -> Self {
+        Self::after(xxh3_64(identity) << COUNT_BITS)
     }
 
     /// Returns the record for `batch`, unless that needs a transaction.
@@ -89,12 +98,13 @@ impl Wal {
     pub(super) fn create(
         directory: &Arc<dyn Directory>,
         progress: &Arc<AtomicU64>,
+        checkpoint: u64,
     ) -> io::Result<Option<Self>> {
         let created = Tail::create(&**directory, NEW_FILE).and_then(|tail| {
             let wal = Self::new(tail, directory, progress);
-            wal.tail
-                .file
-                .write(wal.tail.end, &vec![0; room(&wal.tail)])?;
+            let mut content = header(checkpoint);
+            content.resize(FILE_BYTES, 0);
+            wal.tail.file.write(0, &content)?;
             wal.backend.sync_data().map(|()| wal)
         });
         let wal = match created {
@@ -124,6 +134,11 @@ impl Wal {
             return Err(damaged(&format!(
                 "it has {length} bytes, must have {FILE_BYTES}"
             )));
+        }
+        let mut found = [0; HEADER_BYTES];
+        file.read(0, &mut found).map_err(failed)?;
+        if header(recent.checkpoint) != found {
+            return Err(damaged("its header does not match the database beside it"));
         }
         let mut tail = Tail::at_start(file.into(), length);
         while let Some(bytes) = tail.read().map_err(failed)? {
@@ -170,6 +185,15 @@ impl Wal {
     pub(super) fn is_nearly_full(&self) -> bool {
         room(&self.tail) < BATCH_MAX_BYTES
     }
+}
+
+/// Returns the first bytes of the file, which tie it to its database.
+fn header(checkpoint: u64) -> Vec<u8> {
+    [
+        &b"WAL of clusterkit.redb\n\0"[..],
+        &(checkpoint >> COUNT_BITS).to_le_bytes(),
+    ]
+    .concat()
 }
 
 fn room(tail: &Tail) -> usize {

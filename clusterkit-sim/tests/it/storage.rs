@@ -448,13 +448,15 @@ fn the_wal_exists_only_from_its_feature_level_on_and_until_the_storage_is_closed
 }
 
 #[test]
-fn a_wal_that_is_missing_damaged_or_newer_than_the_database_is_refused_by_name() {
+fn a_wal_that_is_missing_damaged_foreign_or_newer_than_the_database_is_refused_by_name() {
     for defect in [
         "is missing",
         "has 4096 bytes",
         "checksum of record 1",
         "checksum",
         "newer than",
+        "its header",
+        "header does not match",
     ] {
         let mut life = Life::new(1);
         let storage = life.start().unwrap();
@@ -469,6 +471,13 @@ fn a_wal_that_is_missing_damaged_or_newer_than_the_database_is_refused_by_name()
             "is missing" => assert!(directory.remove(WAL_FILE).unwrap()),
             "has 4096 bytes" => file.set_len(4096).unwrap(),
             "newer than" => directory.publish(DATABASE_FILE, &older).unwrap(),
+            "its header" => file.write(0, &vec![0; 256 << 10]).unwrap(),
+            "header does not match" => {
+                let mut other = Life::new(3);
+                other.run(0).unwrap();
+                let _running = other.start().unwrap();
+                file.write(0, &wal(&other).unwrap()).unwrap();
+            }
             "checksum" => {
                 let last = wal(&life).unwrap().iter().rposition(|byte| *byte != 0);
                 file.write(last.unwrap() as u64, b"!").unwrap();
