@@ -13,7 +13,6 @@ mod handler;
 #[cfg(feature = "tower")]
 mod http2;
 mod message;
-mod repoll;
 mod service;
 mod slots;
 mod stall;

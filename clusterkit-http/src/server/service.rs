@@ -31,7 +31,6 @@ use super::http2;
 #[cfg(feature = "tower")]
 use super::message::Content;
 use super::message::{Closing, Request, Response};
-use super::repoll::repoll;
 use super::stall::StallGuard;
 #[cfg(feature = "tower")]
 use super::tunnel::Tunnel;
@@ -194,7 +193,7 @@ impl Service {
             .serve_connection(TokioIo::new(guarded), service);
         let mut served = pin!(served.with_upgrades());
         let ended = tokio::select! {
-            ended = repoll(served.as_mut()) => ended,
+            ended = served.as_mut() => ended,
             () = ending.cancelled() => {
                 if !self.shared.closing.is_cancelled() && usage.is_idle() {
                     // A request may still be arriving, but so slowly that others need the slot more.
