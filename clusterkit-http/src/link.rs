@@ -44,11 +44,11 @@ pub(crate) const RPC_BODY_BYTES: usize = 4 << 20;
 /// The most bytes before the body of a payload. It keeps every length among them below 2^16.
 pub(crate) const HEAD_BYTES: usize = u16::MAX as usize;
 
-/// The id of every RPC, also of the one that has offered the upgrade.
-pub(crate) const RPC_ID: u64 = 1;
+/// The ids of RPCs, one for each head. The first is that of the RPC that has offered the upgrade.
+pub(crate) const RPC_IDS: std::ops::Range<u32> = 1..17;
 
 /// The kind, the id and the length of the payload.
-const HEADER_BYTES: usize = 1 + 8 + 4;
+const HEADER_BYTES: usize = 1 + 4 + 4;
 
 /// A buffer that has grown above this is freed after use.
 const KEPT_BYTES: usize = 128 << 10;
@@ -71,16 +71,19 @@ pub(crate) enum Kind {
     Refused = 5,
     /// The server sends it back.
     Ping = 6,
+    /// On a pooled link: another body for the last request with this id.
+    Repeat = 7,
 }
 
 impl Kind {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Request,
         Self::Cancel,
         Self::Response,
         Self::Parked,
         Self::Refused,
         Self::Ping,
+        Self::Repeat,
     ];
 }
 
@@ -88,7 +91,7 @@ impl Kind {
 pub(crate) struct Frame {
     pub(crate) kind: Kind,
     /// Names the request among those in flight on its link.
-    pub(crate) id: u64,
+    pub(crate) id: u32,
     pub(crate) payload: Bytes,
 }
 
@@ -98,19 +101,19 @@ pub(crate) struct Frames(BytesMut);
 
 impl Frames {
     /// Adds a frame without a payload.
-    pub(crate) fn signal(&mut self, kind: Kind, id: u64) {
+    pub(crate) fn signal(&mut self, kind: Kind, id: u32) {
         self.begin(kind, id, 0);
     }
 
-    pub(crate) fn parked(&mut self, id: u64, ticket: &str) {
-        self.begin(Kind::Parked, id, ticket.len());
-        self.0.put_slice(ticket.as_bytes());
+    pub(crate) fn raw(&mut self, kind: Kind, id: u32, payload: &[u8]) {
+        self.begin(kind, id, payload.len());
+        self.0.put_slice(payload);
     }
 
     /// Adds a request. Returns `false` if its payload would exceed `limit`.
     pub(crate) fn request<F: Iterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>>(
         &mut self,
-        id: u64,
+        id: u32,
         (method, target): (&str, &str),
         headers: impl Fn() -> F,
         body: &[u8],
@@ -130,7 +133,7 @@ impl Frames {
     }
 
     /// Adds a response that [`fits`].
-    pub(crate) fn response(&mut self, id: u64, response: &Response<Bytes>) {
+    pub(crate) fn response(&mut self, id: u32, response: &Response<Bytes>) {
         let (headers, body) = (response.headers(), response.body());
         self.begin(Kind::Response, id, 2 + fields_bytes(headers) + body.len());
         self.0.put_u16(response.status().as_u16());
@@ -145,10 +148,10 @@ impl Frames {
         other.0.clear();
     }
 
-    fn begin(&mut self, kind: Kind, id: u64, length: usize) {
+    fn begin(&mut self, kind: Kind, id: u32, length: usize) {
         self.0.reserve(HEADER_BYTES + length);
         self.0.put_u8(kind as u8);
-        self.0.put_u64(id);
+        self.0.put_u32(id);
         self.0
             .put_u32(u32::try_from(length).expect("invariant: the size of a payload was checked"));
     }
@@ -222,7 +225,12 @@ fn take_fields(payload: &mut Bytes) -> Option<HeaderMap> {
 
 fn take_text(payload: &mut Bytes) -> Option<Bytes> {
     let length = usize::from(payload.try_get_u16().ok()?);
-    (length <= payload.len()).then(|| payload.split_to(length))
+    let text = (length <= payload.len()).then(|| payload.split_to(length))?;
+    // A head that is kept must not hold a large body.
+    Some(match payload.len() > SHARED_REQUEST_BYTES {
+        true => Bytes::copy_from_slice(&text),
+        false => text,
+    })
 }
 
 /// Returns the error for a frame that breaks the protocol.
@@ -300,7 +308,7 @@ impl Link {
         let Some((mut header, rest)) = self.input.split_at_checked(HEADER_BYTES) else {
             return Ok(None);
         };
-        let (code, id, length) = (header.get_u8(), header.get_u64(), header.get_u32() as usize);
+        let (code, id, length) = (header.get_u8(), header.get_u32(), header.get_u32() as usize);
         let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == code);
         let kind = kind.ok_or_else(invalid)?;
         if length > limit {
@@ -346,10 +354,7 @@ mod tests {
         let fields = headers();
         assert!(frames.request(7, ("PUT", "/k"), || fields.iter(), b"v", 23));
         let payload = b"\0\x03PUT\0\x02/k\0\x02\0\x01a\0\x011\0\x01a\0\0v";
-        assert_eq!(
-            frames.0.split_to(13),
-            b"\x01\0\0\0\0\0\0\0\x07\0\0\0\x17"[..]
-        );
+        assert_eq!(frames.0.split_to(9), b"\x01\0\0\0\x07\0\0\0\x17"[..]);
         assert_eq!(frames.0.split(), payload[..]);
         let request = decode_request(Bytes::from_static(payload)).unwrap();
         assert_eq!(format!("{} {}", request.method(), request.uri()), "PUT /k");
@@ -359,7 +364,7 @@ mod tests {
         );
 
         frames.response(7, &Response::new(Bytes::from_static(b"v")));
-        assert_eq!(frames.0, b"\x03\0\0\0\0\0\0\0\x07\0\0\0\x05\0\xc8\0\0v"[..]);
+        assert_eq!(frames.0, b"\x03\0\0\0\x07\0\0\0\x05\0\xc8\0\0v"[..]);
 
         for payload in damaged(payload).map(Bytes::from) {
             let _ = (decode_request(payload.clone()), decode_response(payload));

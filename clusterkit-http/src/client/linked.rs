@@ -10,10 +10,10 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::{Connection, SendFailure};
-use super::pool::{Pool, PoolFlushGuard, Reusable, lock};
+use super::pool::{Pool, PoolFlushGuard, PooledLink, Reusable, lock};
 use super::{HttpClient, HttpError, HttpRequest, HttpResponse};
 use crate::clock;
-use crate::link::{self, Kind, Link, RPC_ID};
+use crate::link::{self, Kind, Link, RPC_IDS};
 
 /// Backoff after an offer that no node has responded to.
 const OFFER_BACKOFF: Duration = Duration::from_secs(10);
@@ -29,14 +29,14 @@ impl HttpClient {
         let (deadline, pool) = (clock::deadline(after), self.pool(address, request.expect()));
         let permit = pool.acquire(address, deadline).await?;
         let sending = async {
-            let Some(mut link) = pool.links.take() else {
+            let Some((mut link, mut heads)) = pool.links.take() else {
                 return Box::pin(self.offer(&pool, address, request.clone(), deadline)).await;
             };
-            if !request.frame(&mut link.output) {
+            let Some(id) = request.frame(&mut link.output, &mut heads) else {
                 return Ok(None);
-            }
+            };
             let guard = PoolFlushGuard::new(&pool);
-            self.receive(&pool, address, link)
+            self.receive(&pool, address, (link, heads), id)
                 .await
                 .inspect(|_| guard.disarm())
         };
@@ -72,7 +72,7 @@ impl HttpClient {
         let resume_offers = || *lock(&pool.no_offer_until) = None;
         let guard = PoolFlushGuard::new(pool);
         let head = match connection
-            .begin(address, offering(request).build(address)?)
+            .begin(address, offering(request.clone()).build(address)?)
             .await
         {
             Ok(head) => head,
@@ -84,7 +84,7 @@ impl HttpClient {
             let link = upgrade(connection, head).await;
             let link = link.map_err(|error| HttpError::interrupted(address, error))?;
             return self
-                .receive(pool, address, link)
+                .receive(pool, address, (link, vec![request.body("")]), RPC_IDS.start)
                 .await
                 .inspect(|_| resume_offers());
         }
@@ -105,7 +105,8 @@ impl HttpClient {
         &self,
         pool: &Pool,
         address: &str,
-        mut link: Link,
+        (mut link, heads): PooledLink,
+        id: u32,
     ) -> Result<Option<HttpResponse>, HttpError> {
         let broken = |error| HttpError::interrupted(address, error);
         let mut is_closing = false;
@@ -115,8 +116,8 @@ impl HttpClient {
                 .await
                 .map_err(broken)?;
             match (frame.kind, frame.id) {
-                (Kind::Response, RPC_ID) => break link::decode_response(frame.payload),
-                (Kind::Refused, RPC_ID) => return Ok(None),
+                (Kind::Response, of) if of == id => break link::decode_response(frame.payload),
+                (Kind::Refused, 1..) => return Ok(None),
                 (Kind::Refused, _) => is_closing = true,
                 _ => break None,
             }
@@ -125,7 +126,7 @@ impl HttpClient {
             .ok_or_else(|| broken(link::invalid()))?
             .into_parts();
         if !is_closing {
-            pool.links.put(link);
+            pool.links.put((link, heads));
         }
         Ok(Some(HttpResponse::new(
             head.status.as_u16(),
@@ -161,8 +162,8 @@ async fn upgrade<B>(connection: Connection, head: hyper::Response<B>) -> io::Res
     upgraded.map(Link::new).map_err(io::Error::other)
 }
 
-impl Reusable for Link {
+impl Reusable for PooledLink {
     fn is_usable(&mut self) -> bool {
-        self.next(0, |_| true).now_or_never().is_none()
+        self.0.next(0, |_| true).now_or_never().is_none()
     }
 }

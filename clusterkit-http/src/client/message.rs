@@ -115,19 +115,28 @@ impl HttpRequest {
         self.expect
     }
 
-    /// Adds this RPC to `frames`. Returns `false` if it is too large.
+    /// Adds this RPC to the `frames` of a link that knows `heads`. Returns its id, or `None` if it does not fit.
     #[cfg(feature = "server")]
-    pub(super) fn frame(&self, frames: &mut crate::link::Frames) -> bool {
-        use crate::link::{HEAD_BYTES, RPC_BODY_BYTES, RPC_ID};
+    pub(super) fn frame(
+        &self,
+        frames: &mut crate::link::Frames,
+        heads: &mut Vec<Self>,
+    ) -> Option<u32> {
+        use crate::link::{HEAD_BYTES, Kind, RPC_BODY_BYTES, RPC_IDS};
+        let is_same = |it: &Self| {
+            (it.method, &it.target, &it.headers) == (self.method, &self.target, &self.headers)
+        };
+        if let Some((id, _)) = RPC_IDS.zip(&*heads).find(|(_, head)| is_same(head)) {
+            frames.raw(Kind::Repeat, id, &self.body);
+            return Some(id);
+        }
+        let id = RPC_IDS.clone().nth(heads.len())?;
+        heads.push(self.clone().body(Bytes::new()));
         let fields = || self.headers.iter().map(|(name, value)| (name, value));
         let line = (self.method.as_str(), self.target.as_str());
-        frames.request(
-            RPC_ID,
-            line,
-            fields,
-            &self.body,
-            HEAD_BYTES + RPC_BODY_BYTES,
-        )
+        frames
+            .request(id, line, fields, &self.body, HEAD_BYTES + RPC_BODY_BYTES)
+            .then_some(id)
     }
 
     pub(super) fn build(self, address: &str) -> Result<Message, HttpError> {

@@ -10,11 +10,15 @@ use super::connection::Connection;
 use super::error::HttpError;
 use crate::clock;
 
+/// A link, with the heads that its server knows, in the order of their ids.
+#[cfg(feature = "server")]
+pub(super) type PooledLink = (crate::link::Link, Vec<super::message::HttpRequest>);
+
 pub(super) struct Pool {
     in_use: Arc<Semaphore>,
     pub(super) connections: Idle<Connection>,
     #[cfg(feature = "server")]
-    pub(super) links: Idle<crate::link::Link>,
+    pub(super) links: Idle<PooledLink>,
     #[cfg(feature = "server")]
     pub(super) no_offer_until: Mutex<Option<Instant>>,
 }

@@ -53,11 +53,11 @@ struct Shared {
 struct State {
     phase: Phase,
     queued: Frames,
-    last_id: u64,
+    last_id: u32,
     /// The last request that is no longer in `queued`.
-    written_id: u64,
+    written_id: u32,
     /// The requests that the server holds. One with a parked response has no sender.
-    waiting: BTreeMap<u64, Option<oneshot::Sender<Frame>>>,
+    waiting: BTreeMap<u32, Option<oneshot::Sender<Frame>>>,
     /// When the first request after the last frame that has arrived was sent.
     silent_since: Option<Instant>,
     /// Whether a ping was sent since then.
@@ -76,7 +76,7 @@ enum Phase {
 /// A request that was sent. Dropping it cancels the request, and its parked response.
 pub(super) struct Call {
     mux: Arc<Mux>,
-    id: u64,
+    id: u32,
     response: oneshot::Receiver<Frame>,
 }
 
@@ -129,6 +129,9 @@ impl Mux {
     ) -> Option<Call> {
         let mut state = self.shared.lock();
         let (id, now) = (state.last_id + 1, clock::now());
+        if id == u32::MAX {
+            state.close(Duration::ZERO);
+        }
         if state.silent_since.is_some_and(|at| at + SILENCE_MAX <= now) {
             // Perhaps only the handlers are slow.
             if !std::mem::replace(&mut state.has_pinged, true) {
@@ -167,7 +170,7 @@ impl Call {
                 .map(Outcome::Parked),
             Kind::Refused => Some(Outcome::Refused),
             Kind::Cancel => return Err(io::Error::other("the response has failed")),
-            Kind::Request | Kind::Ping => None,
+            Kind::Request | Kind::Repeat | Kind::Ping => None,
         };
         outcome.ok_or_else(link::invalid)
     }

@@ -211,14 +211,14 @@ async fn a_node_reads_the_documented_bytes_and_refuses_a_length_above_its_limit(
         answer.push(stream.read_u8().await.unwrap());
     }
     assert!(answer.starts_with(b"HTTP/1.1 101"));
-    assert_eq!(stream.read_u8().await.unwrap(), 3);
-    assert_eq!(stream.read_u64().await.unwrap(), 1);
-    let mut payload = vec![0; stream.read_u32().await.unwrap() as usize];
-    stream.read_exact(&mut payload).await.unwrap();
-    assert!(payload.starts_with(b"\0\xc8") && payload.ends_with(b"hi"));
-    stream
-        .write_all(b"\x01\0\0\0\0\0\0\0\x01\0\x41\0\0")
-        .await
-        .unwrap();
+    for next in [
+        &b"\x07\0\0\0\x01\0\0\0\x02hi"[..],
+        b"\x07\0\0\0\x01\0\x41\0\0",
+    ] {
+        let mut response = [0; 15];
+        stream.read_exact(&mut response).await.unwrap();
+        assert_eq!(&response, b"\x03\0\0\0\x01\0\0\0\x06\0\xc8\0\0hi");
+        stream.write_all(next).await.unwrap();
+    }
     timeout(LIMIT, stream.read_u8()).await.unwrap().unwrap_err();
 }

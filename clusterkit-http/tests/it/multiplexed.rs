@@ -163,14 +163,14 @@ async fn whole(response: hyper::Response<Reply>) -> Bytes {
 async fn write_frame(stream: &mut TcpStream, kind: u8, id: u8, target: &str) {
     let length = u8::try_from(target.len()).unwrap();
     let payload = [b"\0\x03GET\0", &[length][..], target.as_bytes(), b"\0\0"].concat();
-    let header = [kind, 0, 0, 0, 0, 0, 0, 0, id, 0, 0, 0, length + 9];
+    let header = [kind, 0, 0, 0, id, 0, 0, 0, length + 9];
     let frame = [&header[..], &payload].concat();
     stream.write_all(&frame).await.unwrap();
 }
 
-async fn read_frame(stream: &mut TcpStream) -> (u8, u64, Vec<u8>) {
+async fn read_frame(stream: &mut TcpStream) -> (u8, u32, Vec<u8>) {
     let kind = stream.read_u8().await.unwrap();
-    let id = stream.read_u64().await.unwrap();
+    let id = stream.read_u32().await.unwrap();
     let mut payload = vec![0; stream.read_u32().await.unwrap() as usize];
     stream.read_exact(&mut payload).await.unwrap();
     (kind, id, payload)

@@ -71,10 +71,12 @@ struct Session<'a> {
     link: Link,
     /// The share of the body budget for the request that is arriving.
     arriving: Share<'a>,
+    /// The heads of the RPCs so far. Empty on a shared link.
+    heads: BTreeMap<u32, Request>,
     /// A larger response is parked.
     response_limit: usize,
-    running: BTreeMap<u64, Running<'a>>,
-    outcomes: UnboundedSender<(u64, Outcome)>,
+    running: BTreeMap<u32, Running<'a>>,
+    outcomes: UnboundedSender<(u32, Outcome)>,
     is_closing: bool,
 }
 
@@ -99,6 +101,7 @@ pub(super) async fn serve(
         usage,
         link: Link::new(pending.upgrade.await.map_err(io::Error::other)?),
         response_limit,
+        heads: BTreeMap::new(),
         running: BTreeMap::new(),
         outcomes,
         is_closing: false,
@@ -108,7 +111,8 @@ pub(super) async fn serve(
         let body = std::mem::take(&mut rpc.body);
         // The budget had room for it when it arrived.
         session.arriving.grow(body.len());
-        session.start(link::RPC_ID, rpc, body);
+        session.heads.insert(link::RPC_IDS.start, rpc.clone());
+        session.start(link::RPC_IDS.start, rpc, body);
     }
     while !(session.is_closing && session.running.is_empty()) {
         let idle = async { sleep(shared.limits.header_read_timeout).await };
@@ -131,7 +135,7 @@ pub(super) async fn serve(
     }
     if !is_shared {
         // Nothing reads a pooled link, unless an RPC is on its way.
-        session.refuse(link::RPC_ID);
+        session.refuse(link::RPC_IDS.start);
         return session.link.flush().await;
     }
     session.link.flush().await?;
@@ -146,14 +150,16 @@ pub(super) async fn serve(
 }
 
 impl Session<'_> {
-    fn refuse(&mut self, id: u64) {
+    fn refuse(&mut self, id: u32) {
         self.is_closing = true;
         self.link.output.signal(Kind::Refused, id);
     }
 
     fn receive(&mut self, Frame { kind, id, payload }: Frame) -> io::Result<()> {
         match kind {
-            Kind::Request if self.is_closing || self.running.len() >= REQUESTS_MAX => {
+            Kind::Request | Kind::Repeat
+                if self.is_closing || self.running.len() >= REQUESTS_MAX =>
+            {
                 self.refuse(id);
             }
             Kind::Request => {
@@ -162,7 +168,14 @@ impl Session<'_> {
                 let method = Method::from_hyper(&head.method);
                 let closing = Closing(self.shared.closing.clone());
                 let head = Request::begin(method, head, self.caller.clone(), closing);
+                if !self.heads.is_empty() && link::RPC_IDS.contains(&id) {
+                    self.heads.insert(id, head.clone());
+                }
                 self.start(id, head, body);
+            }
+            Kind::Repeat => {
+                let head = self.heads.get(&id).ok_or_else(link::invalid)?;
+                self.start(id, head.clone(), payload);
             }
             Kind::Ping => self.link.output.signal(Kind::Ping, id),
             Kind::Cancel => drop(self.running.remove(&id)),
@@ -171,7 +184,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn start(&mut self, id: u64, head: Request, body: Bytes) {
+    fn start(&mut self, id: u32, head: Request, body: Bytes) {
         let mut in_flight = self.usage.request(&self.shared.clock);
         in_flight.begin();
         let is_admitted = in_flight.may_serve(self.shared.handler.classify(&head));
@@ -200,16 +213,22 @@ impl Session<'_> {
         self.running.insert(id, running);
     }
 
-    fn respond(&mut self, (id, outcome): (u64, Outcome)) {
+    fn respond(&mut self, (id, outcome): (u32, Outcome)) {
         let (Some(running), output) = (self.running.get_mut(&id), &mut self.link.output) else {
             return;
         };
         match outcome {
-            Outcome::Whole(response) => output.response(id, &response),
+            Outcome::Whole(mut response) => {
+                if !self.heads.is_empty() && response.status().is_success() {
+                    // They would outweigh the response to a heartbeat.
+                    response.headers_mut().clear();
+                }
+                output.response(id, &response);
+            }
             Outcome::Failed => output.signal(Kind::Cancel, id),
             Outcome::Stream(response) => {
                 let ticket = format!("{:032x}", fastrand::u128(..));
-                output.parked(id, &ticket);
+                output.raw(Kind::Parked, id, ticket.as_bytes());
                 let ticket = running.ticket.insert((ticket, key_of(&self.caller)));
                 running.parked.lock().insert(ticket.clone(), response);
                 // The client cancels the request when it has fetched the response.
