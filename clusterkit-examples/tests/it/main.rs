@@ -381,10 +381,10 @@ async fn stopped_and_started(at_once: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_record_is_there_after_all_nodes_were_stopped_one_after_another() {
-    stopped_and_started(false).await;
+    Box::pin(stopped_and_started(false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_record_is_there_after_all_nodes_were_stopped_at_once() {
-    stopped_and_started(true).await;
+    Box::pin(stopped_and_started(true)).await;
 }

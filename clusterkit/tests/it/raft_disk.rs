@@ -186,7 +186,7 @@ async fn nodes_restored_from_rolling_backups_name_the_command_that_recovers_them
         restart(&cluster, 2, |it| it).await
     };
     let recovering = tokio::time::timeout(2 * LIMIT, async { tokio::join!(older, operator) });
-    let (mut nodes, newest) = recovering.await.unwrap();
+    let (mut nodes, newest) = Box::pin(recovering).await.unwrap();
     nodes.push(newest);
     cluster.nodes = nodes;
     cluster.settled().await;
