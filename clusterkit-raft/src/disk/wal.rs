@@ -19,7 +19,7 @@ pub const MAGIC: &[u8; 31] = b"records of clusterkit-replica\n\0";
 /// The newest format that this build reads and writes.
 pub const FORMAT: u8 = 1;
 
-/// The size of a [`Header`]. Records are aligned to it, so a header never spans two sectors.
+/// The size of a record's header. Records are aligned to it, so a header never spans two sectors.
 pub const HEADER_BYTES: usize = 32;
 
 /// The size of the smallest piece that a disk writes.
@@ -72,7 +72,7 @@ impl Tail {
             self.file.write(end, &vec![0; PREALLOCATE_BYTES])?;
             self.length = end + PREALLOCATE_BYTES as u64;
         }
-        let mut frame = Unwritten::new(self.place(), record);
+        let mut frame = RecordWriter::new(self.place(), record);
         while frame.write_chunk()? > 0 {}
         self.skip(record);
         Ok(())
@@ -165,12 +165,12 @@ pub struct Place {
 
 /// What is still to be written of a record, with its header and its padding.
 #[derive(Debug)]
-pub struct Unwritten {
+pub struct RecordWriter {
     place: Place,
     pieces: VecDeque<Bytes>,
 }
 
-impl Unwritten {
+impl RecordWriter {
     pub fn new(place: Place, record: &[Bytes]) -> Self {
         let header = Header::of(place.number, record);
         let length: usize = record.iter().map(Bytes::len).sum();

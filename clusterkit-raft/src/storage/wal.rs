@@ -100,7 +100,8 @@ impl Wal {
         progress: &Arc<AtomicU64>,
         checkpoint: u64,
     ) -> io::Result<Option<Self>> {
-        let created = Tail::create(&**directory, NEW_FILE).and_then(|tail| {
+        let created = directory.create(NEW_FILE).and_then(|file| {
+            let tail = Tail::at_start(file.into(), FILE_BYTES as u64);
             let wal = Self::new(tail, directory, progress);
             let mut content = header(checkpoint);
             content.resize(FILE_BYTES, 0);
@@ -152,7 +153,7 @@ impl Wal {
                 recent.add(record);
             }
         }
-        if !tail.has_torn_tail().map_err(failed)? && !is_cut_short(&tail).map_err(failed)? {
+        if !tail.has_torn_tail().map_err(failed)? && !is_partial_write(&tail).map_err(failed)? {
             return Err(damaged(&format!(
                 "checksum of record {} does not match",
                 tail.number
@@ -201,7 +202,7 @@ fn room(tail: &Tail) -> usize {
 }
 
 /// Returns whether only the beginning of a record follows `tail`. Unlike a crash, an IO error can cut it at any byte.
-fn is_cut_short(tail: &Tail) -> io::Result<bool> {
+fn is_partial_write(tail: &Tail) -> io::Result<bool> {
     let mut rest = vec![0; room(tail)];
     tail.file.read(tail.end, &mut rest)?;
     let length = rest

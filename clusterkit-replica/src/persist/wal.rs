@@ -21,7 +21,7 @@ use bytes::Bytes;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit_raft::disk::DirectoryLock;
-use clusterkit_raft::disk::wal::{FORMAT, MAGIC, Tail, Unwritten};
+use clusterkit_raft::disk::wal::{FORMAT, MAGIC, RecordWriter, Tail};
 use clusterkit_raft::storage::{RedbStorage, lock};
 
 /// The name of the file.
@@ -251,7 +251,7 @@ impl Wal {
 
     /// Makes `record` the next one of the compacted file only. The caller writes it while appends continue behind it,
     /// and must cancel the compaction if it does not. Returns `None` if the compaction was cancelled.
-    pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<Unwritten>, StorageError> {
+    pub(super) fn reserve(&self, record: &[Bytes]) -> Result<Option<RecordWriter>, StorageError> {
         let place = self.with(|files| {
             Ok(files.next.as_mut().map(|next| {
                 let place = next.place();
@@ -259,7 +259,7 @@ impl Wal {
                 place
             }))
         })?;
-        Ok(place.map(|place| Unwritten::new(place, record)))
+        Ok(place.map(|place| RecordWriter::new(place, record)))
     }
 
     /// Fsyncs the compacted file while appends continue. After an error, the caller must cancel the compaction.
