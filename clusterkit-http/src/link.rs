@@ -111,15 +111,15 @@ impl Frames {
     }
 
     /// Adds a request. Returns `false` if its payload would exceed `limit`.
-    pub(crate) fn request<F: Iterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>>(
+    pub(crate) fn request(
         &mut self,
         id: u32,
         (method, target): (&str, &str),
-        headers: impl Fn() -> F,
+        headers: &HeaderMap,
         body: &[u8],
         limit: usize,
     ) -> bool {
-        let head = 4 + method.len() + target.len() + fields_bytes(headers());
+        let head = 4 + method.len() + target.len() + fields_bytes(headers);
         let length = head + body.len();
         if head > HEAD_BYTES || length > limit {
             return false;
@@ -127,7 +127,7 @@ impl Frames {
         self.begin(Kind::Request, id, length);
         self.put_text(method.as_bytes());
         self.put_text(target.as_bytes());
-        self.put_fields(headers().count(), headers());
+        self.put_fields(headers);
         self.0.put_slice(body);
         true
     }
@@ -137,7 +137,7 @@ impl Frames {
         let (headers, body) = (response.headers(), response.body());
         self.begin(Kind::Response, id, 2 + fields_bytes(headers) + body.len());
         self.0.put_u16(response.status().as_u16());
-        self.put_fields(headers.len(), headers);
+        self.put_fields(headers);
         self.0.put_slice(body);
     }
 
@@ -156,12 +156,8 @@ impl Frames {
             .put_u32(u32::try_from(length).expect("invariant: the size of a payload was checked"));
     }
 
-    fn put_fields(
-        &mut self,
-        count: usize,
-        headers: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
-    ) {
-        self.put_length(count);
+    fn put_fields(&mut self, headers: &HeaderMap) {
+        self.put_length(headers.len());
         for (name, value) in headers {
             self.put_text(name.as_ref());
             self.put_text(value.as_ref());
@@ -185,11 +181,9 @@ pub(crate) fn fits(headers: &HeaderMap, body_bytes: u64, limit: usize) -> bool {
     head <= HEAD_BYTES && body_bytes.saturating_add(head as u64) <= limit as u64
 }
 
-fn fields_bytes(headers: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>) -> usize {
-    let fields = headers.into_iter();
-    fields.fold(2, |sum, (name, value)| {
-        sum + 4 + name.as_ref().len() + value.as_ref().len()
-    })
+fn fields_bytes(headers: &HeaderMap) -> usize {
+    let field = |(name, value): (&HeaderName, &HeaderValue)| 4 + name.as_str().len() + value.len();
+    2 + headers.iter().map(field).sum::<usize>()
 }
 
 pub(crate) fn decode_request(mut payload: Bytes) -> Option<Request<Bytes>> {
@@ -351,8 +345,7 @@ mod tests {
     #[test]
     fn the_bytes_of_frames_do_not_change() {
         let mut frames = Frames::default();
-        let fields = headers();
-        assert!(frames.request(7, ("PUT", "/k"), || fields.iter(), b"v", 23));
+        assert!(frames.request(7, ("PUT", "/k"), &headers(), b"v", 23));
         let payload = b"\0\x03PUT\0\x02/k\0\x02\0\x01a\0\x011\0\x01a\0\0v";
         assert_eq!(frames.0.split_to(9), b"\x01\0\0\0\x07\0\0\0\x17"[..]);
         assert_eq!(frames.0.split(), payload[..]);

@@ -127,6 +127,8 @@ impl HttpClient {
             .into_parts();
         if !is_closing {
             pool.links.put((link, heads));
+            // While links carry all RPCs, nothing else visits the HTTP connections.
+            pool.connections.close_expired();
         }
         Ok(Some(HttpResponse::new(
             head.status.as_u16(),

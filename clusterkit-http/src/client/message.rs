@@ -132,10 +132,13 @@ impl HttpRequest {
         }
         let id = RPC_IDS.clone().nth(heads.len())?;
         heads.push(self.clone().body(Bytes::new()));
-        let fields = || self.headers.iter().map(|(name, value)| (name, value));
+        let mut headers = HeaderMap::new();
+        for (name, value) in &self.headers {
+            headers.append(*name, value.parse().ok()?);
+        }
         let line = (self.method.as_str(), self.target.as_str());
         frames
-            .request(id, line, fields, &self.body, HEAD_BYTES + RPC_BODY_BYTES)
+            .request(id, line, &headers, &self.body, HEAD_BYTES + RPC_BODY_BYTES)
             .then_some(id)
     }
 

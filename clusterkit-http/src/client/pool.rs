@@ -93,6 +93,11 @@ impl<T: Reusable> Idle<T> {
         }
     }
 
+    #[cfg(feature = "server")]
+    pub(super) fn close_expired(&self) {
+        drop(self.unexpired());
+    }
+
     fn unexpired(&self) -> MutexGuard<'_, Vec<(T, Instant)>> {
         let (mut kept, now) = (lock(&self.kept), clock::now());
         let expired = kept.partition_point(|(_, expiry)| *expiry < now);

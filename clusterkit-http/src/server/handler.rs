@@ -115,7 +115,7 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, request: Request) -> Response;
 
     /// Returns whether the request `head` may upgrade its connection to a link, on which nodes send their RPCs as
-    /// frames. Each later request goes through [`Self::accept`] too.
+    /// frames. Each later request goes through [`Self::accept`] too. A successful response loses its headers.
     fn takes_link(&self, head: &Request) -> bool {
         let _ = head;
         false

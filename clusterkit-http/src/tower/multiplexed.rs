@@ -140,8 +140,8 @@ impl Mux {
             }
             return None;
         }
-        let (fields, limit) = (|| headers.iter(), link::SHARED_REQUEST_BYTES);
-        if state.phase != Phase::Open || !state.queued.request(id, line, fields, body, limit) {
+        let limit = link::SHARED_REQUEST_BYTES;
+        if state.phase != Phase::Open || !state.queued.request(id, line, headers, body, limit) {
             return None;
         }
         let (sender, response) = oneshot::channel();

@@ -73,8 +73,8 @@ struct Session<'a> {
     arriving: Share<'a>,
     /// The heads of the RPCs so far. Empty on a shared link.
     heads: BTreeMap<u32, Request>,
-    /// A larger response is parked.
-    response_limit: usize,
+    /// Whether forwarded requests share the link. Otherwise it carries RPCs.
+    is_shared: bool,
     running: BTreeMap<u32, Running<'a>>,
     outcomes: UnboundedSender<(u32, Outcome)>,
     is_closing: bool,
@@ -90,9 +90,9 @@ pub(super) async fn serve(
     let mut ending = pin!(usage.ending().clone().cancelled_owned());
     let (outcomes, mut finished) = unbounded_channel();
     let is_shared = pending.rpc.is_none();
-    let (limit, response_limit) = match is_shared {
-        true => (link::SHARED_REQUEST_BYTES, link::SHARED_RESPONSE_BYTES),
-        false => (link::HEAD_BYTES + link::RPC_BODY_BYTES, u32::MAX as usize),
+    let limit = match is_shared {
+        true => link::SHARED_REQUEST_BYTES,
+        false => link::HEAD_BYTES + link::RPC_BODY_BYTES,
     };
     let mut session = Session {
         shared: &shared,
@@ -100,7 +100,7 @@ pub(super) async fn serve(
         caller,
         usage,
         link: Link::new(pending.upgrade.await.map_err(io::Error::other)?),
-        response_limit,
+        is_shared,
         heads: BTreeMap::new(),
         running: BTreeMap::new(),
         outcomes,
@@ -168,7 +168,7 @@ impl Session<'_> {
                 let method = Method::from_hyper(&head.method);
                 let closing = Closing(self.shared.closing.clone());
                 let head = Request::begin(method, head, self.caller.clone(), closing);
-                if !self.heads.is_empty() && link::RPC_IDS.contains(&id) {
+                if !self.is_shared && link::RPC_IDS.contains(&id) {
                     self.heads.insert(id, head.clone());
                 }
                 self.start(id, head, body);
@@ -188,7 +188,11 @@ impl Session<'_> {
         let mut in_flight = self.usage.request(&self.shared.clock);
         in_flight.begin();
         let is_admitted = in_flight.may_serve(self.shared.handler.classify(&head));
-        let limit = self.response_limit;
+        // A larger response is parked.
+        let limit = match self.is_shared {
+            true => link::SHARED_RESPONSE_BYTES,
+            false => u32::MAX as usize,
+        };
         let (shared, outcomes) = (Arc::clone(self.shared), self.outcomes.clone());
         let task = OwnedTask::spawn(async move {
             let handling = AssertUnwindSafe(shared.handle_framed(head, body, is_admitted, limit));
@@ -219,7 +223,7 @@ impl Session<'_> {
         };
         match outcome {
             Outcome::Whole(mut response) => {
-                if !self.heads.is_empty() && response.status().is_success() {
+                if !self.is_shared && response.status().is_success() {
                     // They would outweigh the response to a heartbeat.
                     response.headers_mut().clear();
                 }
