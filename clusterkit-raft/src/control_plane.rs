@@ -662,7 +662,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::testing::check_golden;
+    use crate::testing::check_own_golden;
 
     #[test]
     fn members_of_every_feature_level_can_be_read() {
@@ -672,7 +672,7 @@ mod tests {
             raft_id: RaftId(7),
             disk: DiskId::from_bytes([2; 16]),
         };
-        if let Err(violation) = check_golden(&directory, "member", &[member]) {
+        if let Err(violation) = check_own_golden(&directory, "member", &[member]) {
             panic!("{violation}");
         }
     }

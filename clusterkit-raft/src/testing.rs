@@ -18,9 +18,9 @@ use openraft::testing::log::{StoreBuilder, Suite};
 
 pub use self::control::{ControlViolation, check_control_plane, check_engine};
 pub use self::damage::damaged;
-pub use self::golden::check_golden;
 #[cfg(test)]
 pub(crate) use self::golden::compare;
+pub use self::golden::{check_golden, check_own_golden};
 use crate::log::state_machine::StateMachine;
 use crate::log::store::LogStore;
 use crate::log::writer::Writer;

@@ -1,7 +1,7 @@
 //! [`Reader`]: a MessagePack deserializer that expects what a type asks for.
 //!
 //! `rmp_serde` offers every kind of value to every type, so each type compiles the whole parser and all methods of its
-//! visitor. Here the parser, [`Reader::token`], is compiled once. `check_golden` compares the two.
+//! visitor. Here the parser, [`Reader::token`], is compiled once. `check_own_golden` compares the two.
 
 use serde::de::value::Error;
 use serde::de::{

@@ -203,7 +203,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::testing::check_golden;
+    use crate::testing::check_own_golden;
 
     #[test]
     fn orders_of_every_feature_level_can_be_read() {
@@ -214,7 +214,7 @@ mod tests {
             term: 3,
             last: 70_000,
         };
-        if let Err(violation) = check_golden(&directory, "recovery", &[order]) {
+        if let Err(violation) = check_own_golden(&directory, "recovery", &[order]) {
             panic!("{violation}");
         }
     }

@@ -32,16 +32,45 @@ pub fn check_golden<T>(directory: &Path, name: &str, samples: &[T]) -> Result<()
 where
     T: Serialize + DeserializeOwned + Debug,
 {
-    let read = |bytes: &[u8]| codec::decode("golden file", bytes).map(|all: Vec<T>| text(&all));
+    check_with(directory, name, samples, codec::decode, codec::decode)
+}
+
+/// [`check_golden`] for a type of this library, which `codec::decode_own` must read too.
+#[doc(hidden)]
+pub fn check_own_golden<T>(
+    directory: &Path,
+    name: &str,
+    samples: &[T],
+) -> Result<(), StorageViolation>
+where
+    T: Serialize + DeserializeOwned + Debug,
+{
+    check_golden(directory, name, samples)?;
+    check_with(
+        directory,
+        name,
+        samples,
+        codec::decode_own,
+        codec::decode_own,
+    )
+}
+
+type Decode<T> = fn(&'static str, &[u8]) -> Result<T, CodecError>;
+
+fn check_with<T: Serialize + Debug>(
+    directory: &Path,
+    name: &str,
+    samples: &[T],
+    decode_all: Decode<Vec<T>>,
+    decode: Decode<T>,
+) -> Result<(), StorageViolation> {
+    let read = |bytes: &[u8]| decode_all("golden file", bytes).map(|all| text(&all));
     let written = codec::encode("golden file", samples).map_err(|error| unreadable(&error))?;
     compare(directory, name, &written, read)?;
-    compare(directory, name, &written, |bytes| {
-        codec::decode_own("golden file", bytes).map(|all: Vec<T>| text(&all))
-    })?;
     for sample in samples {
         let bytes = codec::encode("sample", sample).map_err(|error| unreadable(&error))?;
         if let Some(newer) = with_unknown_field(&bytes) {
-            let read: T = codec::decode_own("sample with an unknown field", &newer)
+            let read = decode("sample with an unknown field", &newer)
                 .map_err(|error| unreadable(&error))?;
             same("reading an unknown field", &text(&read), &text(sample))?;
         }

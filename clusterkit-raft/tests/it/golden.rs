@@ -24,7 +24,7 @@ use clusterkit_core::store::StoreSpec;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::codec;
 use clusterkit_raft::storage::Identity;
-use clusterkit_raft::testing::{check_golden, damaged};
+use clusterkit_raft::testing::{check_own_golden, damaged};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -558,7 +558,7 @@ fn identity() -> Identity {
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    if let Err(violation) = check_golden(&directory, name, samples) {
+    if let Err(violation) = check_own_golden(&directory, name, samples) {
         panic!("{name}: {violation}");
     }
 }

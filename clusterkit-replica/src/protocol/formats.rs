@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, RaftId, StageId, UnixMillis};
-use clusterkit_raft::testing::check_golden;
+use clusterkit_raft::testing::check_own_golden;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -29,7 +29,7 @@ const QUORUM: Quorum = Quorum {
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
-    if let Err(violation) = check_golden(&directory, &format!("replica-{name}"), samples) {
+    if let Err(violation) = check_own_golden(&directory, &format!("replica-{name}"), samples) {
         panic!("{name}: {violation}");
     }
 }

@@ -69,7 +69,7 @@ mod tests {
     };
     use clusterkit_core::node::NodeSpec;
     use clusterkit_core::time::UnixMillis;
-    use clusterkit_raft::testing::{check_golden, damaged};
+    use clusterkit_raft::testing::{check_own_golden, damaged};
 
     use super::*;
     use crate::security::ca::{AboutAuthority, Replaced};
@@ -77,7 +77,7 @@ mod tests {
     fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
         let directory =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
-        if let Err(violation) = check_golden(&directory, &format!("peer-{name}"), samples) {
+        if let Err(violation) = check_own_golden(&directory, &format!("peer-{name}"), samples) {
             panic!("{name}: {violation}");
         }
     }

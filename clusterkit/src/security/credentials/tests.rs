@@ -7,14 +7,14 @@ use clusterkit_core::id::{ClusterId, Epoch, Incarnation};
 use clusterkit_core::lease::Farewell;
 use clusterkit_raft::disk::OsDirectory;
 use clusterkit_raft::storage::MemoryStorage;
-use clusterkit_raft::testing::check_golden;
+use clusterkit_raft::testing::check_own_golden;
 use serde::de::DeserializeOwned;
 
 use super::*;
 
 fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, record: T) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../clusterkit-raft/tests/golden");
-    if let Err(violation) = check_golden(&directory, name, &[record]) {
+    if let Err(violation) = check_own_golden(&directory, name, &[record]) {
         panic!("{name}: {violation}");
     }
 }
