@@ -18,6 +18,9 @@ use crate::clock::Stopwatch;
 use crate::harness::{Cluster, Member};
 use crate::{runtime, ui};
 
+/// Timeout for a cluster to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// Options of `cargo xtask bench settle`.
 #[derive(Args)]
 pub(crate) struct SettleArgs {
@@ -87,14 +90,14 @@ async fn time_to_settle(mut cluster: Cluster, alone: Duration) -> anyhow::Result
     let mut watch = Stopwatch::start();
     cluster.start(FIRST, &seeds)?;
     if !alone.is_zero() {
-        cluster = Nodes::settle(cluster).await?.cluster;
+        cluster = Nodes::settle_within(cluster, SETTLE_TIMEOUT).await?.cluster;
         sleep(alone).await;
         watch = Stopwatch::start();
     }
     for number in 2..=seeds.len() {
         cluster.start(&format!("node-{number}"), &seeds)?;
     }
-    let nodes = Nodes::settle(cluster).await?;
+    let nodes = Nodes::settle_within(cluster, SETTLE_TIMEOUT).await?;
     let took = watch.elapsed();
     nodes.check_replicated().await?;
     Ok(took)

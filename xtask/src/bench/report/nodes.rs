@@ -15,7 +15,7 @@ use crate::harness::{Cluster, Etcd, Member, NodeArgs, Valkey};
 
 /// The node that the others join, and that gets the requests of a load.
 pub(crate) const FIRST: &str = "node-1";
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
@@ -59,7 +59,14 @@ impl Nodes {
     }
 
     /// Waits until the cluster has settled with all its nodes, and they are ready.
-    pub(crate) async fn settle(mut cluster: Cluster) -> anyhow::Result<Self> {
+    pub(super) async fn settle(cluster: Cluster) -> anyhow::Result<Self> {
+        Self::settle_within(cluster, SETTLE_TIMEOUT).await
+    }
+
+    pub(crate) async fn settle_within(
+        mut cluster: Cluster,
+        timeout: Duration,
+    ) -> anyhow::Result<Self> {
         let (mut leader, mut epoch) = (String::new(), None);
         let is_settled = async |cluster: &Cluster| {
             let (known, all) = (cluster.readiness(FIRST).await?.nodes, cluster.up().len());
@@ -72,7 +79,7 @@ impl Nodes {
             leader = cluster.leader().await?;
             Ok(())
         };
-        let settled = cluster.wait_until("a settled cluster", SETTLE_TIMEOUT, is_settled);
+        let settled = cluster.wait_until("a settled cluster", timeout, is_settled);
         let settled = settled.await;
         settled.with_context(|| format!("logs in {}", cluster.keep_directory().display()))?;
         Ok(Self {
