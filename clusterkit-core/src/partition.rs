@@ -207,7 +207,9 @@ impl Partition {
     pub fn sources(&self, node: RaftId) -> Vec<RaftId> {
         let joining = self.joining().iter().find(|joining| joining.node == node);
         let chosen = joining.and_then(|joining| joining.source);
-        let mut sources: Vec<RaftId> = self.in_sync().filter(|&other| other != node).collect();
+        let others = || self.in_sync().filter(|&other| other != node);
+        let mut sources = Vec::with_capacity(others().count());
+        sources.extend(others());
         if let Some(at) = sources.iter().position(|&other| Some(other) == chosen) {
             sources[..=at].rotate_right(1);
         }

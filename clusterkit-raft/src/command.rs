@@ -63,12 +63,13 @@ pub(crate) fn check_quota(
 }
 
 /// Applies the entry at `index`. After an error, `state` must not be used any more. Calls `concerns_all` unless the
-/// entry changes only custom data.
+/// entry changes only custom data. The result has the events only if `has_proposer`.
 pub(crate) fn apply(
     state: &mut Arc<ClusterState>,
     plans: &mut PlanHistory,
     index: LogIndex,
     entry: &[u8],
+    has_proposer: bool,
     concerns_all: &dyn Fn(),
 ) -> io::Result<Result<Applied, Rejected>> {
     let stop = |detail: String| {
@@ -92,6 +93,6 @@ pub(crate) fn apply(
         concerns_all();
     }
     let state = Arc::make_mut(state);
-    let apply = || plans.apply(state, index, &command);
+    let apply = || plans.apply_with(state, index, &command, has_proposer);
     catch_unwind(AssertUnwindSafe(apply)).map_err(|panic| stop(panic_text(&*panic)))
 }

@@ -64,10 +64,22 @@ impl PlanHistory {
         at: LogIndex,
         command: &Command,
     ) -> Result<Applied, Rejected> {
+        self.apply_with(state, at, command, true)
+    }
+
+    /// [`Self::apply`]. Without `returns_events`, [`Applied::events`] is empty.
+    #[doc(hidden)]
+    pub fn apply_with(
+        &mut self,
+        state: &mut ClusterState,
+        at: LogIndex,
+        command: &Command,
+        returns_events: bool,
+    ) -> Result<Applied, Rejected> {
         // Applying a plan changes the state that the plan was computed from, so the record comes
         // first.
         let record = PlanRecord::of_command(state, at, command);
-        let applied = state.apply(at, command)?;
+        let applied = state.apply_with(at, command, returns_events)?;
         if let Some(record) = record.filter(PlanRecord::changes_anything) {
             self.keep(record);
         }

@@ -27,12 +27,32 @@ impl ClusterState {
     /// # Errors
     /// [`Rejected`] when the command cannot be applied; then only [`Self::applied`] changes.
     pub fn apply(&mut self, at: LogIndex, command: &Command) -> Result<Applied, Rejected> {
-        let applied = self.dispatch(at, command);
+        self.apply_with(at, command, true)
+    }
+
+    /// [`Self::apply`]. Without `returns_events`, [`Applied::events`] is empty: those of a plan can take megabytes.
+    pub(crate) fn apply_with(
+        &mut self,
+        at: LogIndex,
+        command: &Command,
+        returns_events: bool,
+    ) -> Result<Applied, Rejected> {
+        let change = self.dispatch(at, command);
+        let applied = change.map(|change| change.finish(self, returns_events));
         self.applied = at;
+        let writes_data = matches!(
+            command,
+            Command::SetData { .. } | Command::DeleteData { .. }
+        );
+        let may_rest = applied.is_ok() && !writes_data && self.plan.is_none();
+        if may_rest && self.partitions.unsettled().next().is_none() {
+            // A cluster at rest keeps one copy of its records.
+            self.home.share_with(&self.partitions);
+        }
         applied
     }
 
-    fn dispatch(&mut self, index: LogIndex, command: &Command) -> Result<Applied, Rejected> {
+    fn dispatch(&mut self, index: LogIndex, command: &Command) -> Result<Change, Rejected> {
         if let Command::Bootstrap {
             cluster,
             config,
@@ -217,16 +237,7 @@ impl ClusterState {
             // A node with an older build may have left or been upgraded.
             self.raise_feature_level();
         }
-        let applied = change.finish(self);
-        let writes_data = matches!(
-            command,
-            Command::SetData { .. } | Command::DeleteData { .. }
-        );
-        if !writes_data && self.plan.is_none() && self.partitions.unsettled().next().is_none() {
-            // A cluster at rest keeps one copy of its records.
-            self.home.share_with(&self.partitions);
-        }
-        Ok(applied)
+        Ok(change)
     }
 
     fn bootstrap(
@@ -236,7 +247,7 @@ impl ClusterState {
         config: &ClusterConfig,
         spec: &NodeSpec,
         at: UnixMillis,
-    ) -> Result<Applied, Rejected> {
+    ) -> Result<Change, Rejected> {
         if let Some(cluster) = self.cluster {
             return Err(Rejected::AlreadyFormed { cluster });
         }
@@ -257,7 +268,7 @@ impl ClusterState {
             cluster_size: 1,
             is_bootstrap: true,
         }));
-        Ok(change.finish(self))
+        Ok(change)
     }
 
     /// Records `node` as the leader of `term`, unless this term or a later one is already recorded.

@@ -113,12 +113,13 @@ impl Change {
     }
 
     /// Updates epoch, health, events and applied index in `state`, and returns the result of the command.
-    pub(super) fn finish(mut self, state: &mut ClusterState) -> Applied {
+    pub(super) fn finish(mut self, state: &mut ClusterState, returns_events: bool) -> Applied {
         if !self.changes.is_empty() {
             let mut partitions: Vec<PartitionId> =
                 self.changes.iter().map(|change| change.partition).collect();
             partitions.sort_unstable();
             partitions.dedup();
+            self.changes.shrink_to_fit();
             let changed = PartitionsChanged {
                 partitions: u32::try_from(partitions.len()).unwrap_or(u32::MAX),
                 changes: self.changes,
@@ -152,14 +153,15 @@ impl Change {
                 kind,
             });
         }
-        state.keep_events(&events);
+        let returned = returns_events.then(|| events.clone());
+        state.keep_events(events);
         state.applied = self.index;
         Applied {
             index: self.index,
             epoch: state.epoch,
             node: self.node,
             refused: self.refused,
-            events,
+            events: returned.unwrap_or_default(),
         }
     }
 }

@@ -73,7 +73,7 @@ impl ClusterState {
             self.expel(&node, LeaveReason::Removed, &mut change);
             // Later commands revise only the handovers that they affect.
             self.revise_handovers(None, &mut change);
-            change.finish(self);
+            change.finish(self, false);
             self.applied = index;
         }
         index

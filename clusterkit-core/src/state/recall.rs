@@ -112,14 +112,14 @@ impl ClusterState {
 
     /// Appends the new `events`. Above the limit, the partition changes of old events are dropped first, then
     /// the events themselves.
-    pub(super) fn keep_events(&mut self, events: &[Event]) {
+    pub(super) fn keep_events(&mut self, events: Vec<Event>) {
         let limit = self.config.events_kept;
         for event in events {
             for change in event.kind.changes() {
                 self.partitions[change.partition.index()].last_event = event.seq;
             }
-            self.changes_kept = self.changes_kept.saturating_add(count(event));
-            self.events.push_back(Arc::new(event.clone()));
+            self.changes_kept = self.changes_kept.saturating_add(count(&event));
+            self.events.push_back(Arc::new(event));
             // Hooks have not seen the newest event yet, so it stays complete for now.
             self.condense_events(self.events.len() - 1);
             if self.events.len() > limit as usize {

@@ -1,7 +1,7 @@
 //! The history of plans that every node records from the log: equal on all nodes, limited in size,
 //! with certificates computed on demand.
 
-use clusterkit_core::command::Command;
+use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::coordinator::{PlanRequest, plan_request};
 use clusterkit_core::event::{ChangeReason, Event, EventKind, PlanTrigger, RebalanceStarted};
 use clusterkit_core::explain::{PLANS_KEPT, PlanHistory, PlanRecord};
@@ -54,6 +54,23 @@ fn replay(world: &World, from: usize) -> PlanHistory {
 
 fn records(history: &PlanHistory) -> Vec<&PlanRecord> {
     history.newest_first().map(|record| &**record).collect()
+}
+
+#[test]
+fn a_node_that_returns_no_events_keeps_the_same_state() {
+    let mut world = World::formed(4, 24, 2);
+    rebalance(&mut world);
+    let (mut state, mut history) = (ClusterState::new(), PlanHistory::default());
+    for (at, command, outcome) in &world.log {
+        let events = Vec::new();
+        let expected = outcome.clone().map(|it| Applied { events, ..it });
+        assert_eq!(
+            history.apply_with(&mut state, *at, command, false),
+            expected
+        );
+    }
+    assert!(state.events().any(|it| !it.kind.changes().is_empty()));
+    assert_eq!(state, world.state);
 }
 
 #[test]

@@ -59,7 +59,8 @@ impl LocalState {
         entry: &[u8],
     ) -> Result<Result<Applied, Rejected>, EngineError> {
         let (state, plans) = &mut *self.lock();
-        command::apply(state, plans, index, entry, &|| self.views.wake_all_next())
+        let wake = || self.views.wake_all_next();
+        command::apply(state, plans, index, entry, true, &wake)
             .map_err(|it| EngineError::Fatal(Box::new(it)))
     }
 

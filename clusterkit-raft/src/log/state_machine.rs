@@ -90,7 +90,7 @@ pub(crate) fn replay(storage: &dyn Storage) -> Result<(ClusterState, Option<LogI
             let entry = decode_entry(storage, &record)?;
             applied.last = Some(entry.log_id());
             if let EntryPayload::Normal(command) = entry.payload {
-                let done = apply_command(&mut applied, record.index, &command, &|| ());
+                let done = apply_command(&mut applied, record.index, &command, false, &|| ());
                 let _refused = done.map_err(|error| StorageError::damaged(storage, error))?;
             }
         }
@@ -204,10 +204,18 @@ fn apply_command(
     applied: &mut AppliedState,
     index: u64,
     command: &CommandBytes,
+    has_proposer: bool,
     concerns_all: &dyn Fn(),
 ) -> io::Result<Result<Applied, Rejected>> {
     let AppliedState { state, plans, .. } = applied;
-    command::apply(state, plans, LogIndex(index), &command.0, concerns_all)
+    command::apply(
+        state,
+        plans,
+        LogIndex(index),
+        &command.0,
+        has_proposer,
+        concerns_all,
+    )
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -231,11 +239,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let reply = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => {
-                    let view = Arc::clone(&self.shared.view);
+                    let (view, has_proposer) = (Arc::clone(&self.shared.view), responder.is_some());
                     let applying = self.execution_for(&applied.state).run(move || {
-                        let result = apply_command(&mut applied, log_id.index(), &command, &|| {
-                            view.wake_all_next()
-                        });
+                        let (index, wake) = (log_id.index(), || view.wake_all_next());
+                        let result =
+                            apply_command(&mut applied, index, &command, has_proposer, &wake);
                         (applied, result)
                     });
                     let result;
@@ -347,7 +355,7 @@ mod tests {
         let before = Arc::clone(&applied.state);
         for bytes in [&b""[..], b"\x02", b"\x01\xff\xff\xff"] {
             let command = CommandBytes(Bytes::from_static(bytes));
-            let error = apply_command(&mut applied, 7, &command, &|| ()).unwrap_err();
+            let error = apply_command(&mut applied, 7, &command, true, &|| ()).unwrap_err();
             let text = error.to_string();
             assert!(
                 text.starts_with("cannot apply log entry 7: command "),
