@@ -89,6 +89,11 @@ impl Change {
         self.changes_at = self.changes_at.max(position) + 1;
     }
 
+    /// Makes room for `count` more partition changes.
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.changes.reserve_exact(count);
+    }
+
     /// Adds a partition change for the node `target`, with the current record of the partition.
     pub(super) fn emit_partition(
         &mut self,

@@ -27,6 +27,16 @@ impl Home {
             .share_with(partitions, |a, b| a.members().eq(b.members()));
     }
 
+    /// Runs `edit`, which must not change any members. If `partitions` are this home, their records are not copied.
+    pub(super) fn edit(&mut self, partitions: &mut Partitions, edit: impl FnOnce(&mut Partitions)) {
+        if !self.0.ptr_eq(partitions) {
+            return edit(partitions);
+        }
+        *self = Self::default();
+        edit(partitions);
+        *self = Self::of(partitions);
+    }
+
     /// Returns the members of each partition, the primary first.
     pub(super) fn rows(&self) -> impl ExactSizeIterator<Item = impl Iterator<Item = RaftId>> {
         self.0.iter().map(Partition::members)

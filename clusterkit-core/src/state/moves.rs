@@ -58,6 +58,10 @@ impl ClusterState {
         if let Some(replaced) = self.plan.take() {
             emit_completed(&replaced, change);
         }
+        let first = targets
+            .iter()
+            .filter(|(id, _)| self.partitions[id.index()].is_unplaced());
+        change.reserve(first.map(|(_, row)| row.len()).sum());
         let mut wanted = BTreeMap::new();
         let mut affected = Vec::new();
         for (id, row) in targets {

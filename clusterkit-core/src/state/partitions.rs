@@ -145,6 +145,11 @@ impl Partitions {
         self.len == 0
     }
 
+    /// Tells whether both are clones of each other that have not changed since.
+    pub(super) fn ptr_eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.groups, &other.groups)
+    }
+
     /// Returns the record at `index`.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<&Partition> {

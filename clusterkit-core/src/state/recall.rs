@@ -115,9 +115,11 @@ impl ClusterState {
     pub(super) fn keep_events(&mut self, events: Vec<Event>) {
         let limit = self.config.events_kept;
         for event in events {
-            for change in event.kind.changes() {
-                self.partitions[change.partition.index()].last_event = event.seq;
-            }
+            self.home.edit(&mut self.partitions, |partitions| {
+                for change in event.kind.changes() {
+                    partitions[change.partition.index()].last_event = event.seq;
+                }
+            });
             self.changes_kept = self.changes_kept.saturating_add(count(&event));
             self.events.push_back(Arc::new(event));
             // Hooks have not seen the newest event yet, so it stays complete for now.

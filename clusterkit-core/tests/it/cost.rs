@@ -8,6 +8,7 @@ use allocation_counter::{AllocationInfo, measure};
 use clusterkit_core::command::{Command, Expected};
 use clusterkit_core::config::{ClusterConfig, DATA_KEYS_MAX, PARTITIONS_MAX};
 use clusterkit_core::event::EventKind;
+use clusterkit_core::explain::PlanHistory;
 use clusterkit_core::hooks::{End, HookKind, HookOrder, HookOutput, Limits};
 use clusterkit_core::id::{EventSeq, LogIndex, PartitionId, RaftId, StageId};
 use clusterkit_core::partition::Partition;
@@ -140,6 +141,21 @@ fn a_state_at_rest_keeps_one_copy_of_its_records() {
     });
     let each = usize::try_from(used.bytes_current).unwrap() / PARTITIONS as usize;
     assert!(each < size_of::<Partition>() * 3 / 2, "{each} bytes each");
+}
+
+#[test]
+fn a_first_placement_builds_each_record_and_each_change_once() {
+    const PARTITIONS: u32 = 16_384;
+    let mut state = World::formed(3, PARTITIONS, 3).state;
+    let rows: Vec<(u32, &[u64])> = (0..PARTITIONS).map(|id| (id, &[1, 2, 3][..])).collect();
+    let (command, at) = (plan(&state, &rows), LogIndex(state.applied().0 + 1));
+    let used = measure(|| {
+        let applied = PlanHistory::default().apply_with(&mut state, at, &command, false);
+        assert_eq!(applied.unwrap().events, []);
+    });
+    let transient = used.bytes_max - u64::try_from(used.bytes_current).unwrap();
+    let each = usize::try_from(transient).unwrap() / PARTITIONS as usize;
+    assert!(each < size_of::<Partition>(), "{each} bytes each");
 }
 
 #[test]
