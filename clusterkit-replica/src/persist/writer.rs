@@ -122,7 +122,7 @@ impl Disk {
                 let damaged = format!("{FILE}.damaged");
                 tracing::error!(
                     path = %path.display(), detail, renamed = damaged,
-                    "the WAL is corrupted; this node will catch up from other replicas"
+                    "the WAL is corrupted: setting it aside"
                 );
                 let renamed = directory.rename(FILE, &damaged);
                 renamed.map_err(|source| StorageError::Io { path, source })?;
