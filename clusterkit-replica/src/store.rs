@@ -171,6 +171,13 @@ pub trait Store: Send + Sync + 'static {
         BTreeSet::new()
     }
 
+    /// Returns the error after which a blocking store is of no use until it is opened again. The node then stops.
+    /// Called often, and must not block.
+    #[doc(hidden)]
+    fn failure(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the space of deleted data to the file system. Called repeatedly while the disk is full, so it should do
     /// nothing unless data was deleted since the last call. The default does nothing.
     ///

@@ -156,6 +156,7 @@ impl<S: Store> Engine<S> {
                     Some(applied) = waiting.next() => if let Err(error) = applied {
                         break describe(&*error);
                     },
+                    () = engine.store_has_failed.notified() => break engine.store.failure().unwrap_or_default(),
                     () = engine.unapplied.filled() => {}
                 }
                 // A cancellation point, even if entries never stop coming.

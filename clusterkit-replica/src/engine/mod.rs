@@ -73,6 +73,8 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) is_blocking: bool,
     /// Why the store cannot apply operations any more.
     pub(crate) store_failure: OnceLock<String>,
+    /// Notifies that the store reports a [failure](Store::failure).
+    pub(crate) store_has_failed: Notify,
     pub(crate) store_calls: Arc<Semaphore>,
     /// The partitions with entries for a blocking store.
     unapplied: Outbox,
@@ -200,6 +202,7 @@ impl<S: Store> Engine<S> {
         Self {
             is_blocking: store.is_blocking(),
             store_failure: OnceLock::new(),
+            store_has_failed: Notify::new(),
             store_calls: Arc::new(Semaphore::new(STORE_CALLS_MAX as usize)),
             unapplied: Outbox::default(),
             backlog: watch::Sender::new(0),

@@ -137,6 +137,10 @@ impl<S: Store> Store for Watched<S> {
         self.inner.damaged()
     }
 
+    fn failure(&self) -> Option<String> {
+        self.inner.failure()
+    }
+
     fn reclaim_space(&self) -> Result<(), StoreError> {
         let _call = self.calls.begin("Store::reclaim_space");
         self.inner.reclaim_space()

@@ -1,5 +1,5 @@
 //! Reports to the cluster when the WAL or the application's store hangs (`calls`), when the store is damaged
-//! (`engine::repair`), and when the disk is full (`persist::space`).
+//! (`engine::repair`), and when the disk is full (`persist::space`). Has the node stopped when the store has failed.
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 
@@ -43,6 +43,9 @@ impl<S: Store> Engine<S> {
             }
             engine.metrics.set_damaged(damaged.len());
             engine.damaged.add(damaged);
+            if engine.store.failure().is_some() {
+                engine.store_has_failed.notify_one();
+            }
             let Some(disk) = &engine.disk else { return };
             disk.space().tick();
             // Other processes may have changed the available space.

@@ -96,7 +96,9 @@ impl Database {
         let lock = lock(&**directory, LOCK)?;
         let opened = guarded(|| Self::open_locked(&**directory, lock));
         opened.map_err(|fault| match fault {
-            Fault::Failed(error) => format!("cannot open {FILE}: {error}").into(),
+            Fault::Io(error) | Fault::Failed(error) => {
+                format!("cannot open {FILE}: {error}").into()
+            }
             damaged @ Fault::Damaged(_) => with_advice(damaged),
         })
     }
@@ -180,7 +182,7 @@ impl Database {
         let (done, (written_bytes, freed_bytes)) = match worked {
             Ok(worked) => worked,
             Err(fault) => {
-                guarded(|| Ok(transaction.abort()?)).map_err(with_advice)?;
+                self.guarded(|| Ok(transaction.abort()?))?;
                 self.damage.note(partition, &fault);
                 return Err(fault.into());
             }
@@ -193,7 +195,7 @@ impl Database {
         };
         let is_durable =
             matches!(commit, Commit::Restored(_)) || writer.unsynced_bytes > UNSYNCED_MAX_BYTES;
-        let committed = guarded(|| {
+        self.guarded(|| {
             if let Some(Position { epoch, seq }) = position {
                 for table in [POSITIONS, CHECKSUMMED] {
                     let mut positions = transaction.open_table(table)?;
@@ -205,8 +207,7 @@ impl Database {
             }
             transaction.set_durability(Durability::None)?;
             Ok(transaction.commit()?)
-        });
-        committed.map_err(with_advice)?;
+        })?;
         self.positions()
             .unsynced
             .extend(position.map(|it| (partition, it)));
@@ -220,7 +221,7 @@ impl Database {
         if self.positions().unsynced.contains_key(&partition) {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
-            guarded(|| commit_durably(transaction)).map_err(with_advice)?;
+            self.guarded(|| commit_durably(transaction))?;
             self.record_fsync(&mut writer);
         }
         Ok(())
@@ -232,7 +233,7 @@ impl Database {
         if !self.view(partition, |it| it.has_no_tables()) {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
-            let cleared = guarded(|| {
+            self.guarded(|| {
                 let (before, tables) = (self.database().begin_read()?, Tables::of(partition));
                 discard(&before, &transaction, tables.data())?;
                 discard(&before, &transaction, tables.checksums())?;
@@ -241,8 +242,7 @@ impl Database {
                     transaction.open_table(table)?.remove(partition.value())?;
                 }
                 commit_durably(transaction)
-            });
-            cleared.map_err(with_advice)?;
+            })?;
             self.record_fsync(&mut writer);
             writer.freed_bytes += RECLAIM_MIN_BYTES;
             self.positions().durable.remove(&partition);
@@ -261,7 +261,7 @@ impl Database {
             .database
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        guarded(|| {
+        self.guarded(|| {
             let is_abandoned = |name: &str| name.starts_with(ABANDONED);
             let has_abandoned = database
                 .begin_read()?
@@ -281,7 +281,13 @@ impl Database {
 
     /// The caller holds the lock of the [`Writer`].
     fn begin_write(&self) -> Result<WriteTransaction, StoreError> {
-        guarded(|| Ok(self.database().begin_write()?)).map_err(with_advice)
+        self.guarded(|| Ok(self.database().begin_write()?))
+    }
+
+    /// Runs `call`, whose fault concerns the whole file.
+    fn guarded<T>(&self, call: impl FnOnce() -> Result<T, Fault>) -> Result<T, StoreError> {
+        let result = guarded(call).inspect_err(|fault| self.damage.note_io_error(fault));
+        result.map_err(with_advice)
     }
 
     /// Records that all transactions so far are durable.
@@ -296,7 +302,7 @@ impl Database {
 /// Describes a fault of the whole file, which the node cannot repair.
 fn with_advice(fault: Fault) -> StoreError {
     match fault {
-        Fault::Failed(_) => fault.into(),
+        Fault::Io(_) | Fault::Failed(_) => fault.into(),
         Fault::Damaged(_) => format!(
             "{fault}; if other nodes have all partitions, move {FILE} and {} aside, and this node fetches them again",
             wal::FILE

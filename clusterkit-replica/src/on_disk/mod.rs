@@ -204,6 +204,10 @@ impl<T: DiskState> Store for OnDisk<T> {
         self.database.damage.partitions().clone()
     }
 
+    fn failure(&self) -> Option<String> {
+        self.database.damage.io_error()
+    }
+
     fn reclaim_space(&self) -> Result<(), StoreError> {
         self.database.reclaim_space()
     }

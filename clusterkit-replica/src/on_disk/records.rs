@@ -33,6 +33,9 @@ pub(super) enum Fault {
     /// The file does not have what was written to it.
     #[error("replica.store is damaged: {0}")]
     Damaged(String),
+    /// After an IO error, redb refuses all IO until the file is opened again.
+    #[error("{0}")]
+    Io(String),
     #[error("{0}")]
     Failed(String),
 }
@@ -47,6 +50,7 @@ impl<E: Into<redb::Error>> From<E> for Fault {
             error @ (redb::Error::TableTypeMismatch { .. }
             | redb::Error::TypeDefinitionChanged { .. }
             | redb::Error::TableIsMultimap(_)) => Self::Damaged(error.to_string()),
+            error @ (redb::Error::Io(_) | redb::Error::PreviousIo) => Self::Io(error.to_string()),
             error => Self::Failed(error.to_string()),
         }
     }

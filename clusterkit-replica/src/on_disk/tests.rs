@@ -194,6 +194,36 @@ fn a_key_that_is_changed_wherever_it_occurs_is_not_taken_for_a_missing_one() {
     assert!(matches!(found, Err(Error::Damaged { .. })), "{found:?}");
 }
 
+#[test]
+fn an_io_error_in_any_call_is_a_failure_of_the_store() {
+    type Call = fn(&OnDisk<Texts>) -> Result<(), StoreError>;
+    let calls: [Call; 4] = [
+        Store::reclaim_space,
+        |store| store.sync(PARTITIONS[0]),
+        |store| store.clear(PARTITIONS[0]),
+        |store| store.keep_snapshot(PARTITIONS[1], Position::START),
+    ];
+    for call in calls {
+        let disk = new_disk(None);
+        let store = open(&disk).unwrap();
+        let op = ("key".into(), "text".into(), false);
+        write_all(&store, PARTITIONS[0], 1, [op].into_iter()).unwrap();
+        assert_eq!(store.failure(), None);
+        disk.fail_after(0);
+        let error = call(&store).unwrap_err();
+        assert_eq!(store.failure(), Some(error.to_string()));
+    }
+}
+
+#[test]
+fn a_compaction_that_must_wait_for_a_snapshot_is_no_failure() {
+    let store = open(&new_disk(None)).unwrap();
+    fill(&store, PARTITIONS[0], 1, &data(1, ""));
+    let _snapshot = store.snapshot(PARTITIONS[0]);
+    store.reclaim_space().unwrap_err();
+    assert_eq!(store.failure(), None);
+}
+
 fn replace_all(file: &mut [u8], old: &[u8], new: &[u8]) {
     while let Some(at) = file.windows(old.len()).position(|it| it == old) {
         file[at..at + old.len()].copy_from_slice(new);

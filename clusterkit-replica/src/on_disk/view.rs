@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use clusterkit::PartitionId;
 use clusterkit_core::planted;
@@ -157,7 +157,7 @@ impl DiskView {
         self.damage.note(partition, &fault);
         match fault {
             Fault::Damaged(_) => Error::Damaged { partition },
-            Fault::Failed(error) => Error::Store(error.into()),
+            Fault::Io(error) | Fault::Failed(error) => Error::Store(error.into()),
         }
     }
 
@@ -195,16 +195,35 @@ impl DiskView {
     }
 }
 
-/// The partitions in which damage was found. Clones share them.
+/// The partitions in which damage was found, and the first IO error. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Damage(Arc<Mutex<BTreeSet<PartitionId>>>);
+pub(super) struct Damage(Arc<Found>);
+
+#[derive(Default)]
+struct Found {
+    partitions: Mutex<BTreeSet<PartitionId>>,
+    io_error: OnceLock<String>,
+}
 
 impl Damage {
     pub(super) fn partitions(&self) -> MutexGuard<'_, BTreeSet<PartitionId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        let partitions = self.0.partitions.lock();
+        partitions.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the first [`Fault::Io`].
+    pub(super) fn io_error(&self) -> Option<String> {
+        self.0.io_error.get().cloned()
+    }
+
+    pub(super) fn note_io_error(&self, fault: &Fault) {
+        if let Fault::Io(error) = fault {
+            self.0.io_error.get_or_init(|| error.clone());
+        }
     }
 
     pub(super) fn note(&self, partition: PartitionId, fault: &Fault) {
+        self.note_io_error(fault);
         planted!(StorePanicIsSkipped => return);
         if matches!(fault, Fault::Damaged(_)) && self.partitions().insert(partition) {
             tracing::error!(%partition, "{fault}");

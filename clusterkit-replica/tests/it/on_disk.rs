@@ -188,6 +188,19 @@ async fn a_node_stops_when_its_store_fails_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_stops_when_its_store_fails_although_nobody_writes() {
+    let machine = Machine::large();
+    let node = start(&machine, 1, None).await;
+    node.write(P, put("before", 1)).await.unwrap();
+    machine.is_store_broken.store(true, Ordering::SeqCst);
+    // The store is compacted when the disk is full.
+    machine.fill_disk();
+    let stopped = tokio::time::timeout(LIMIT, node.run_until_signal()).await;
+    let error = stopped.unwrap().unwrap_err().to_string();
+    assert!(error.starts_with("the store has failed"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_is_restored_on_all_replicas_without_passing_through_the_wal() {
     let directory = tempfile::tempdir().unwrap();
     let old = start(&Machine::large(), 1, None).await;
