@@ -1,5 +1,5 @@
 //! Reports to the cluster when the WAL or the application's store hangs (`calls`), when the store is damaged
-//! (`engine::repair`), and when the disk is full (`persist::space`). Has the node stopped when the store has failed.
+//! (`engine::repair`), and when the disk is full (`persist::space`). Stops the node when the store has failed.
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 
