@@ -30,6 +30,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         6,
         "an event tells why a node is unhealthy; the Raft log has a WAL",
     ),
+    (
+        7,
+        "replicated partitions have request ids, a change feed and named states",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -65,6 +69,10 @@ pub(crate) const UNHEALTHY_EVENTS: u32 = 6;
 /// From this level on, the end of the Raft log may be in a file that earlier builds do not read.
 #[doc(hidden)]
 pub const RAFT_WAL: u32 = 6;
+
+/// From this level on, entries, snapshots and the WAL of `clusterkit-replica` may have more than one state's data.
+#[doc(hidden)]
+pub const REPLICA_STATES: u32 = 7;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

@@ -172,6 +172,18 @@ bugs! {
         StorePanicIsSkipped = "store-panic-is-skipped",
         /// A replica that needs a snapshot stays in the ISR if `min_in_sync` requires it.
         StrandedReplicaStays = "stranded-replica-stays",
+        /// A repeated write is not recognised while the first one is still in flight.
+        IgnoreIdsInFlight = "ignore-ids-in-flight",
+        /// A subscriber whose position has left the history continues at its start.
+        FeedSkipsEvicted = "feed-skips-evicted",
+        /// A timer fires as soon as it is the next one.
+        TimerFiresEarly = "timer-fires-early",
+        /// The operation of a timer is appended behind entries that its state has not seen.
+        TimerIgnoresLog = "timer-ignores-log",
+        /// The fencing token of a lock is the epoch of its partition.
+        LockTokenRepeats = "lock-token-repeats",
+        /// The renewal of a lock is acknowledged, but does not extend it.
+        LockIgnoresRenewal = "lock-ignores-renewal",
     }
     /// The bugs that the protocol model in the unit tests of `clusterkit-replica` must find.
     REPLICA_MODEL {
