@@ -7,14 +7,16 @@
 pub(crate) mod scatter;
 
 use std::future::Future;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::topology::Topology;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest, HttpResponse};
-use clusterkit_http::headers::OWNER;
+use clusterkit_http::headers::{IDEMPOTENCY_KEY, OWNER};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
@@ -28,6 +30,15 @@ use crate::{
 /// An attempt that fails faster than this does not mark its node as unreachable.
 const SILENCE_MIN: Duration = Duration::from_millis(100);
 
+/// The longest deadline of a deduplicated call. Nodes remember a request id for at least twice as long.
+const DEDUPLICATED_MAX: Duration = Duration::from_secs(30);
+
+/// Returns a new id. It does not come from `fastrand`: two processes that seed it alike would lose writes.
+pub(crate) fn request_id() -> u128 {
+    let random = RandomState::new();
+    u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1))
+}
+
 /// A call for one key, to be sent to the node that serves it.
 ///
 /// Created by [`Client::call`]; nothing happens before [`send_http`](Self::send_http) or [`send`](Self::send).
@@ -37,6 +48,7 @@ pub struct Call<'a> {
     client: &'a Client,
     partition: PartitionId,
     idempotent: bool,
+    is_deduplicated: bool,
     read_from: ReadFrom,
     deadline: Duration,
     attempt_timeout: Duration,
@@ -54,6 +66,7 @@ impl<'a> Call<'a> {
             client,
             partition,
             idempotent: false,
+            is_deduplicated: false,
             read_from: ReadFrom::Primary,
             deadline: defaults.deadline,
             attempt_timeout: defaults.attempt_timeout,
@@ -68,6 +81,17 @@ impl<'a> Call<'a> {
     /// executed.
     pub const fn idempotent(mut self, idempotent: bool) -> Self {
         self.idempotent = idempotent;
+        self
+    }
+
+    /// Declares that the route applies a request only once for each `Idempotency-Key`, as a handler does that calls
+    /// `Replica::write_once`. The call then gets a random id, unless the request has that header, and is retried like
+    /// an [idempotent](Self::idempotent) one, for at most 30 s. With [`Self::send`], pass [`Target::request_id`] on.
+    ///
+    /// It has no effect while the cluster has a node of a build without request ids.
+    #[doc(alias("exactly_once", "request_id", "idempotency_key"))]
+    pub const fn deduplicated(mut self) -> Self {
+        self.is_deduplicated = true;
         self
     }
 
@@ -142,12 +166,14 @@ impl<'a> Call<'a> {
                     limit: "one that the node announces",
                 })?,
             };
-            let response = http.send(address, request.clone()).await?;
+            let id = target.request_id();
+            let request = || match id.clone() {
+                Some(id) => request.clone().header_unless_set(IDEMPOTENCY_KEY, id),
+                None => request.clone(),
+            };
+            let response = http.send(address, request()).await?;
             match response.header(OWNER).filter(|_| response.status() == 307) {
-                Some(owner) => http
-                    .send(owner, request.clone())
-                    .await?
-                    .require_success(owner),
+                Some(owner) => http.send(owner, request()).await?.require_success(owner),
                 None => response.require_success(address),
             }
         })
@@ -165,7 +191,7 @@ impl<'a> Call<'a> {
     ///
     /// # Cancel safety
     /// Dropping the future drops the running attempt: whether it took effect is then unknown.
-    pub async fn send<F, Fut, T, E>(self, mut attempt: F) -> Result<T, CallError<E>>
+    pub async fn send<F, Fut, T, E>(mut self, mut attempt: F) -> Result<T, CallError<E>>
     where
         F: FnMut(Target) -> Fut,
         Fut: Future<Output = Result<T, E>>,
@@ -178,8 +204,23 @@ impl<'a> Call<'a> {
                 count,
             });
         }
+        let id = (self.is_deduplicated && self.has_request_ids()).then(request_id);
+        if id.is_some() {
+            (self.idempotent, self.deadline) = (true, self.deadline.min(DEDUPLICATED_MAX));
+        }
+        let mut attempt = |mut target: Target| {
+            target.request_id = id;
+            attempt(target)
+        };
         let span = tracing::info_span!("call", partition = %self.partition);
         self.run(&mut attempt).instrument(span).await
+    }
+
+    /// An older build would ignore the id, and apply every attempt.
+    fn has_request_ids(&self) -> bool {
+        let topology = self.client.topology();
+        let mut nodes = topology.nodes().iter();
+        nodes.all(|node| node.feature_level >= REPLICA_STATES)
     }
 
     async fn run<F, Fut, T, E>(&self, attempt: &mut F) -> Result<T, CallError<E>>

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "reqwest")]
 mod of_reqwest {
-    use clusterkit_http::headers::{NO_EFFECT, UNSEEN};
+    use clusterkit_http::headers::{IDEMPOTENCY_KEY, NO_EFFECT, UNSEEN};
     use reqwest::{Error, RequestBuilder, Response};
 
     use crate::{Call, CallError, CallFailure, CallOutcome, Target};
@@ -21,8 +21,15 @@ mod of_reqwest {
             mut request: impl FnMut(Target) -> RequestBuilder,
         ) -> Result<Response, CallError<Error>> {
             self.send(|target| {
-                let sending = request(target).send();
-                async { error_for_status(sending.await?) }
+                let id = target.request_id().and_then(|it| it.parse().ok());
+                let (client, request) = request(target).build_split();
+                async move {
+                    let mut request = request?;
+                    if let Some(id) = id {
+                        request.headers_mut().entry(IDEMPOTENCY_KEY).or_insert(id);
+                    }
+                    error_for_status(client.execute(request).await?)
+                }
             })
             .await
         }

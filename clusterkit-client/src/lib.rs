@@ -24,7 +24,7 @@
 //! A client needs a tokio runtime from [`Client::connect`] on: its background task runs there.
 //!
 //! [`Call::send`] takes a closure for any other protocol, and [`Client::scatter`] calls for many keys with one request
-//! per node. The client stores no data, and is not a member of the cluster. The embedded node is in the crate
+//! per node. [`Call::deduplicated`] retries a write that must happen once, and [`lock`] has locks. The client stores no data, and is not a member of the cluster. The embedded node is in the crate
 //! `clusterkit`.
 
 mod backup;
@@ -40,6 +40,7 @@ mod follow;
 #[cfg(any(feature = "reqwest", feature = "tonic"))]
 mod foreign;
 mod http_source;
+pub mod lock;
 mod retry;
 mod routing;
 mod shared;

@@ -47,6 +47,7 @@ pub struct Target {
     node: Arc<Node>,
     partition: PartitionId,
     role: TargetRole,
+    pub(crate) request_id: Option<u128>,
 }
 
 impl Target {
@@ -61,6 +62,7 @@ impl Target {
             topology: Arc::clone(topology),
             partition,
             role,
+            request_id: None,
         })
     }
 
@@ -109,6 +111,12 @@ impl Target {
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.topology.partition_epoch(self.partition)
+    }
+
+    /// Returns the id that all attempts of a [deduplicated](crate::Call::deduplicated) call must send.
+    #[must_use]
+    pub fn request_id(&self) -> Option<String> {
+        self.request_id.map(|id| format!("{id:032x}"))
     }
 
     /// Returns the snapshot that the target was chosen from.

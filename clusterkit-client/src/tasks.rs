@@ -1,4 +1,4 @@
-//! The background task of a client, owned by the client: dropping the handle ends the task.
+//! The background tasks of a client: the follower, which ends with its handle, and the renewals of locks.
 
 use std::future::Future;
 
@@ -21,6 +21,15 @@ impl Follower {
             _task: AbortOnDropHandle::new(tokio::spawn(follow)),
         }
     }
+}
+
+/// Runs `work`, which must end by itself soon after its owner is dropped.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "this is the file that spawns; a guard cannot wait for the release when it is dropped"
+)]
+pub(crate) fn spawn_detached(work: impl Future<Output = ()> + Send + 'static) {
+    drop(tokio::spawn(work));
 }
 
 /// Runs `work` on a thread that may block. Dropping the future does not stop it.

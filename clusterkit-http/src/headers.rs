@@ -28,5 +28,7 @@ pub const UNSEEN: &str = "x-clusterkit-unseen";
 /// On responses with status 429 or 503: `1` if the request had no effect. These statuses alone do not show that, because
 /// a proxy can send them after it has delivered the request. A forwarding node sets `0` on one that lacks the header.
 pub const NO_EFFECT: &str = "x-clusterkit-no-effect";
+/// The request id of a write that must be applied only once.
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// The prefix of headers that carry the trailers of a response from one node to another.
 pub const TRAILER_PREFIX: &str = "x-clusterkit-trailer-";

@@ -1,6 +1,8 @@
 //! `Call::send_http`: only a 2xx response is a success.
 
 use std::fmt::Debug;
+use std::future::ready;
+use std::time::Duration;
 
 use clusterkit_client::http::{HttpClient, HttpError, HttpRequest, Method};
 use clusterkit_client::{Call, CallError, Epoch};
@@ -57,6 +59,33 @@ async fn respond<T: Debug>(
     };
     assert_eq!(statuses.len(), 0, "{result:?}");
     result
+}
+
+#[tokio::test]
+async fn a_deduplicated_call_is_retried_with_one_id_unless_a_node_is_older() {
+    let (nodes, mut cluster, client) = three(Manner::Streams).await;
+    let attempts = async || {
+        let mut ids = Vec::new();
+        let call = client.call(b"a").deduplicated();
+        let sending = call.send(|target| {
+            ids.push(target.request_id());
+            let (address, after) = (String::new(), Duration::ZERO);
+            ready(
+                ids.get(2)
+                    .map(drop)
+                    .ok_or(HttpError::Timeout { address, after }),
+            )
+        });
+        (sending.await.is_ok(), ids)
+    };
+    let ((is_done, first), (_, second)) = (attempts().await, attempts().await);
+    assert!(is_done && first[0].is_some() && first[0] != second[0]);
+    assert_eq!(first, [(); 3].map(|()| first[0].clone()));
+
+    (cluster.epoch, cluster.feature_level) = (2, 5);
+    nodes.iter().for_each(|it| it.publish(&cluster.topology()));
+    soon(client.wait_for_epoch(Epoch(2))).await;
+    assert_eq!(attempts().await, (false, vec![None]));
 }
 
 #[tokio::test]

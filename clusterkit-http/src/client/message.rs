@@ -70,6 +70,19 @@ impl HttpRequest {
         self
     }
 
+    /// Adds a header, unless the request has one of this name.
+    #[doc(hidden)]
+    pub fn header_unless_set(self, name: &'static str, value: String) -> Self {
+        match self
+            .headers
+            .iter()
+            .any(|it| it.0.eq_ignore_ascii_case(name))
+        {
+            true => self,
+            false => self.header(name, value),
+        }
+    }
+
     /// Sets the body.
     pub fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.body = body.into();

@@ -1,0 +1,270 @@
+//! Locks with a time to live and a fencing token, from a cluster that serves `clusterkit_replica::locks`.
+//!
+//! ```no_run
+//! use clusterkit_client::Client;
+//! use clusterkit_client::http::HttpClient;
+//!
+//! # async fn write_report(_token: u64) {}
+//! # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+//! let guard = client.lock("report").acquire(&HttpClient::default()).await?;
+//! tokio::select! {
+//!     () = write_report(guard.token()) => {}
+//!     () = guard.lost() => return Err("another holder may have the lock".into()),
+//! }
+//! guard.release().await;
+//! # Ok(())
+//! # }
+//! ```
+
+use std::time::Duration;
+
+use clusterkit_core::config::ConfigError;
+use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
+use clusterkit_http::query::escape;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::call::request_id;
+use crate::{CallError, Client, clock, tasks};
+
+/// The limits of a node for the time to live.
+const TTL_MIN: Duration = Duration::from_millis(100);
+const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// How long one request waits at the node for the lock.
+const POLL: Duration = Duration::from_secs(2);
+
+/// How long a node may take to respond, besides that wait.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The backoff after a call has failed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// A request for a lock. Created by [`Client::lock`]; nothing happens before [`Self::acquire`].
+#[derive(Clone, Debug)]
+#[must_use = "a lock is not held until it is acquired"]
+pub struct Lock {
+    client: Client,
+    name: String,
+    ttl: Duration,
+    wait: Duration,
+    service: Option<String>,
+}
+
+/// The reason why a lock was not acquired. A grant whose response was lost ends after its time to live.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockError {
+    /// Another holder had the lock for the whole wait.
+    #[error("the lock has another holder")]
+    Held,
+    /// The time to live is invalid. Nothing was sent.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The cluster did not respond, or has refused the request.
+    #[error(transparent)]
+    Call(#[from] CallError<HttpError>),
+}
+
+impl Client {
+    /// Starts a request for the lock `name`, which has 1 to 1,024 bytes.
+    pub fn lock(&self, name: impl Into<String>) -> Lock {
+        Lock {
+            client: self.clone(),
+            name: name.into(),
+            ttl: Duration::from_secs(10),
+            wait: Duration::MAX,
+            service: None,
+        }
+    }
+}
+
+impl Lock {
+    /// Sets how long the lock outlives its last renewal: 100 ms to 24 h. Default 10 s. The holder loses the lock in a
+    /// failover that takes more than half of this time.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = ttl;
+        self
+    }
+
+    /// Sets how long to wait for another holder, or for the cluster. Default: for ever.
+    pub const fn wait(mut self, wait: Duration) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// Uses the address that each node announces for the service `name`. Default: the cluster port.
+    pub fn service(mut self, name: &str) -> Self {
+        self.service = Some(name.to_owned());
+        self
+    }
+
+    /// Acquires the lock. The guard renews it in a task of the current runtime.
+    ///
+    /// # Errors
+    /// [`LockError`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the lock may stay taken for its time to live.
+    pub async fn acquire(self, http: &HttpClient) -> Result<LockGuard, LockError> {
+        if !(TTL_MIN..=TTL_MAX).contains(&self.ttl) {
+            let ttl = format_args!("{:?}", self.ttl);
+            return Err(ConfigError::new("ttl", ttl, "100 ms to 24 h").into());
+        }
+        let (holder, until) = (request_id(), clock::deadline(self.wait));
+        let holder = format!("holder={holder:032x}&ttl_ms={}", self.ttl.as_millis());
+        let mut was_granted = false;
+        loop {
+            let sent = clock::now();
+            let wait = until.saturating_duration_since(sent).min(POLL);
+            let query = format!("{holder}&wait_ms={}", wait.as_millis());
+            let error = match self.send(http, "acquire", &query, wait).await {
+                Ok(Some(token)) if was_granted || sent.elapsed() < self.ttl / 3 => {
+                    return Ok(self.hold(http.clone(), token, sent));
+                }
+                // The time to live counts from the request, so after a wait the holder asks again.
+                Ok(Some(_)) => {
+                    was_granted = true;
+                    continue;
+                }
+                Ok(None) => LockError::Held,
+                Err(error @ CallError::Refused { .. }) => return Err(error.into()),
+                Err(error) => {
+                    sleep(RETRY_BACKOFF).await;
+                    error.into()
+                }
+            };
+            if clock::now() >= until {
+                return Err(error);
+            }
+            was_granted = false;
+        }
+    }
+
+    /// Returns the token, or `None` if this client does not have the lock.
+    async fn send(
+        &self,
+        http: &HttpClient,
+        action: &str,
+        query: &str,
+        wait: Duration,
+    ) -> Result<Option<u64>, CallError<HttpError>> {
+        let target = format!("/locks/{action}?name={}&{query}", escape(&self.name));
+        let timeout = wait + RESPONSE_TIMEOUT;
+        let mut call = self.client.call(self.name.as_bytes()).idempotent(true);
+        if let Some(service) = &self.service {
+            call = call.service(service);
+        }
+        let call = call.attempt_timeout(timeout).deadline(timeout + POLL * 2);
+        let request = HttpRequest::post(target).within(timeout);
+        match call.send_http(http, request).await {
+            Ok(response) => {
+                let grant = serde_json::from_slice::<serde_json::Value>(response.body());
+                Ok(grant.ok().and_then(|it| it["token"].as_u64()))
+            }
+            Err(CallError::Refused {
+                source: HttpError::Status { status: 409, .. },
+                ..
+            }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns until when a request that was `sent` has secured the lock. The margin is for clocks that drift.
+    fn valid_until(&self, sent: Instant) -> Instant {
+        sent + self.ttl - self.ttl / 10
+    }
+
+    fn hold(self, http: HttpClient, token: u64, sent: Instant) -> LockGuard {
+        let (validity, valid_until) = watch::channel(Some(self.valid_until(sent)));
+        let (release, is_released) = oneshot::channel();
+        tasks::spawn_detached(async move {
+            tokio::select! {
+                biased;
+                _ = is_released => {}
+                () = self.renew(&http, token, sent, &validity) => {}
+            }
+            validity.send_replace(None);
+            let query = format!("token={token}");
+            if let Err(error) = self.send(&http, "release", &query, Duration::ZERO).await {
+                tracing::debug!(%error, "could not release a lock; it will expire");
+            }
+        });
+        LockGuard {
+            token,
+            valid_until,
+            release,
+        }
+    }
+
+    /// Renews the lock until it may be lost. The caller's guard then tells its holder.
+    async fn renew(
+        &self,
+        http: &HttpClient,
+        token: u64,
+        mut renewed: Instant,
+        validity: &watch::Sender<Option<Instant>>,
+    ) {
+        let query = format!("token={token}&ttl_ms={}", self.ttl.as_millis());
+        loop {
+            sleep_until(renewed + self.ttl / 3).await;
+            let (sent, until) = (clock::now(), self.valid_until(renewed));
+            match timeout_at(until, self.send(http, "renew", &query, Duration::ZERO)).await {
+                Ok(Ok(Some(_))) if clock::now() < until => {
+                    renewed = sent;
+                    validity.send_replace(Some(self.valid_until(sent)));
+                }
+                Ok(Err(_)) if clock::now() < until => sleep(RETRY_BACKOFF).await,
+                _ => break,
+            }
+        }
+        validity.send_replace(None);
+        // The holder may still be at work, so the lock is not released for it.
+        std::future::pending().await
+    }
+}
+
+/// A lock that is held, and renewed in the background. Dropping it releases the lock, without waiting for that.
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the lock"]
+pub struct LockGuard {
+    token: u64,
+    /// `None`: the lock is lost. Closed when the release has ended.
+    valid_until: watch::Receiver<Option<Instant>>,
+    release: oneshot::Sender<()>,
+}
+
+impl LockGuard {
+    /// Returns the fencing token, which is higher than that of every earlier grant of this lock. A process can be
+    /// paused after [`Self::is_held`], so a resource should refuse a lower token than it has seen.
+    #[must_use]
+    pub const fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Returns whether nobody else can have the lock now. Once false, it stays false.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.valid_until
+            .borrow()
+            .is_some_and(|it| clock::now() < it)
+    }
+
+    /// Waits until the lock may be lost: a renewal was refused, or none has succeeded in time. Stop the work then.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn lost(&self) {
+        let mut valid_until = self.valid_until.clone();
+        drop(valid_until.wait_for(Option::is_none).await);
+    }
+
+    /// Releases the lock, and waits up to 5 s for the cluster. If that fails, the lock expires.
+    ///
+    /// # Cancel safety
+    /// Dropping the future does not cancel the release.
+    pub async fn release(mut self) {
+        drop(self.release);
+        while self.valid_until.changed().await.is_ok() {}
+    }
+}
