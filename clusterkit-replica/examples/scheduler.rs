@@ -3,7 +3,7 @@
 //! `curl -X PUT 'localhost:8080/jobs/report?every=1000'` adds the job `report`, which runs every 1,000 ms. Each node
 //! runs the jobs of the partitions that it owns. When it stops or fails, other nodes take over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::{self, Path, Query};
 use axum::routing::put;
+use clusterkit_replica::timers::Timers;
 use clusterkit_replica::{
     Error, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, UnixMillis,
     Write,
@@ -19,28 +20,18 @@ use serde::{Deserialize, Serialize};
 
 /// The jobs of one partition.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Jobs(BTreeMap<String, Job>);
-
-#[derive(Clone, Serialize, Deserialize)]
-struct Job {
-    every_ms: u64,
-    /// The time of the next run.
-    due: UnixMillis,
-    runs: u64,
+pub(crate) struct Jobs {
+    every_ms: BTreeMap<String, u64>,
+    /// The next run of each job that is not `ready`.
+    timers: Timers<String>,
+    ready: VecDeque<String>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Op {
     Add { name: String, every_ms: u64 },
+    Due { name: String },
     Done { name: String },
-}
-
-impl Jobs {
-    /// Returns the name and the time of the job that is due first.
-    fn next_due(&self) -> Option<(String, UnixMillis)> {
-        let (name, job) = self.0.iter().min_by_key(|(_, job)| job.due)?;
-        Some((name.clone(), job.due))
-    }
 }
 
 impl State for Jobs {
@@ -50,21 +41,26 @@ impl State for Jobs {
     fn apply(&mut self, write: Write<Op>) {
         match write.op {
             Op::Add { name, every_ms } => {
-                // `write.time` is the same on every replica, unlike a clock.
-                let job = Job {
-                    every_ms,
-                    due: write.time,
-                    runs: 0,
-                };
-                self.0.insert(name, job);
-            }
-            Op::Done { name } => {
-                if let Some(job) = self.0.get_mut(&name) {
-                    job.due = UnixMillis(write.time.0 + job.every_ms);
-                    job.runs += 1;
+                if self.every_ms.insert(name.clone(), every_ms).is_none() {
+                    self.ready.push_back(name);
                 }
             }
+            Op::Due { name } => {
+                self.timers.cancel(&name);
+                self.ready.push_back(name);
+            }
+            Op::Done { name } => {
+                self.ready.retain(|it| *it != name);
+                // `write.time` is the same on every replica, unlike a clock.
+                let next_run = write.time.0.saturating_add(self.every_ms[&name]);
+                self.timers.set(name, UnixMillis(next_run));
+            }
         }
+    }
+
+    fn next_timer(&self) -> Option<(UnixMillis, Op)> {
+        let (time, name) = self.timers.first()?;
+        Some((time, Op::Due { name: name.clone() }))
     }
 }
 
@@ -99,23 +95,16 @@ pub(crate) fn app(node: &Node) -> Router {
 /// Runs the jobs of one partition with `work`, one after the other, while this node owns it.
 pub(crate) async fn run_jobs<W: Future<Output = ()>>(
     jobs: OwnedPartition<InMemory<Jobs>>,
-    node: Node,
     work: impl Fn(String) -> W,
 ) -> Result<(), Error> {
     while !jobs.is_releasing() {
-        let next = jobs.read(Jobs::next_due).await?;
-        let now = node.cluster().wall();
-        let wait_ms = match next {
-            Some((name, due)) if due <= now => {
+        match jobs.read(|jobs| jobs.ready.front().cloned()).await? {
+            Some(name) => {
                 work(name.clone()).await;
                 jobs.write(Op::Done { name }).await?;
-                continue;
             }
-            Some((_, due)) => due.0 - now.0,
-            None => 60_000,
-        };
-        // A new job or a handover ends the wait early.
-        let _ = tokio::time::timeout(Duration::from_millis(wait_ms), jobs.changed()).await;
+            None => jobs.changed().await,
+        }
     }
     Ok(())
 }
@@ -146,10 +135,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let work = move |name| run_job(name, directory.clone());
     let node = Replica::start(Options::from_env()?, InMemory::default()).await?;
     node.cluster().serve(app(&node));
-    let run = {
-        let node = node.clone();
-        move |jobs| run_jobs(jobs, node.clone(), work.clone())
-    };
+    let run = move |jobs| run_jobs(jobs, work.clone());
     tokio::select! {
         result = node.run_until_signal() => result?,
         result = node.run_each(run) => {

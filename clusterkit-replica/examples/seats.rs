@@ -1,4 +1,4 @@
-//! Seat reservations: conditional writes, expiry, and a background job that runs on one node at a time.
+//! Seat reservations: conditional writes, request ids, timers, and a background job that runs on one node at a time.
 //!
 //! - `curl -X PUT localhost:8080/events/gala/seats/1 -d Ada` reserves a seat.
 //! - `curl -X POST localhost:8080/events/gala/seats/1/paid` pays for it.
@@ -8,153 +8,124 @@
 //! A seat that is not paid within a minute becomes free, and the node that owns the event calls the next waiting guest.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::{self, Path};
 use axum::http::StatusCode;
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
+use clusterkit_replica::idempotency::IdempotencyKey;
+use clusterkit_replica::timers::Timers;
 use clusterkit_replica::{
-    Error, Fresh, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State, Write,
+    Error, Fresh, InMemory, Options, OwnedKey, OwnedPartition, OwnerLayer, Replica, State,
+    UnixMillis, Write,
 };
 use serde::{Deserialize, Serialize};
 
 /// The events of one partition.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Events(BTreeMap<String, Event>);
+struct Events {
+    events: BTreeMap<String, Event>,
+    /// When the reservation of each unpaid seat expires, by event and seat.
+    unpaid: Timers<(String, String)>,
+    /// The outbox: calls that are still to be made, each with a unique number.
+    calls: BTreeMap<u64, String>,
+}
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Event {
-    seats: BTreeMap<String, Seat>,
+    /// The guest on each seat.
+    seats: BTreeMap<String, String>,
     waiting: VecDeque<String>,
-    /// The outbox: calls that are still to be made, each with a unique number.
-    calls: VecDeque<(u64, String)>,
-    last_call: u64,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Seat {
-    guest: String,
-    /// When the reservation expires, in milliseconds since 1970. `None`: it is paid.
-    ends: Option<u64>,
-}
-
-/// Every operation is idempotent, because a client retries after status 504, an unknown outcome.
 #[derive(Serialize, Deserialize)]
 enum Op {
     Reserve {
+        event: String,
         seat: String,
         guest: String,
         unpaid_ms: u64,
     },
-    Pay(String),
-    Wait(String),
-    /// Frees the seats whose reservations have expired.
-    End,
+    Pay {
+        event: String,
+        seat: String,
+    },
+    Wait {
+        event: String,
+        guest: String,
+    },
+    /// Frees an unpaid seat, and adds a call to the next waiting guest.
+    Expire {
+        event: String,
+        seat: String,
+    },
     /// Removes the call with this number from the outbox.
     Called(u64),
 }
 
 impl State for Events {
-    type Op = (String, Op);
+    type Op = Op;
     type Answer = Option<String>; // the guest who has the seat
 
-    fn apply(&mut self, write: Write<Self::Op>) -> Option<String> {
-        // Replicas have no common clock, but they all see this time.
-        let now = write.time.value();
-        let (event, op) = write.op;
-        let event = self.0.entry(event).or_default();
-        event.expire(now);
-        match op {
+    fn apply(&mut self, write: Write<Op>) -> Option<String> {
+        match write.op {
             Op::Reserve {
+                event,
                 seat,
                 guest,
                 unpaid_ms,
             } => {
-                let ends = Some(now + unpaid_ms);
-                let seat = event.seats.entry(seat).or_insert(Seat { guest, ends });
-                return Some(seat.guest.clone());
+                let seats = &mut self.events.entry(event.clone()).or_default().seats;
+                if !seats.contains_key(&seat) {
+                    // Replicas have no common clock, but they all see this time.
+                    let expiry = UnixMillis(write.time.0 + unpaid_ms);
+                    self.unpaid.set((event, seat.clone()), expiry);
+                }
+                return Some(seats.entry(seat).or_insert(guest).clone());
             }
-            Op::Pay(seat) => {
-                let seat = event.seats.get_mut(&seat)?;
-                seat.ends = None;
-                return Some(seat.guest.clone());
+            Op::Pay { event, seat } => {
+                let guest = self.events.get(&event)?.seats.get(&seat).cloned();
+                self.unpaid.cancel(&(event, seat));
+                return guest;
             }
-            Op::Wait(guest) if event.waiting.contains(&guest) => {}
-            Op::Wait(guest) => event.waiting.push_back(guest),
-            Op::End => {}
-            Op::Called(number) => event.calls.retain(|(id, _)| *id != number),
+            Op::Wait { event, guest } => {
+                let event = self.events.entry(event).or_default();
+                event.waiting.push_back(guest);
+            }
+            Op::Expire { event: name, seat } => {
+                self.unpaid.cancel(&(name.clone(), seat.clone()));
+                let event = self.events.get_mut(&name)?;
+                event.seats.remove(&seat);
+                let guest = event.waiting.pop_front()?;
+                let call = format!("{name}: {guest}, seat {seat} is free");
+                self.calls.insert(write.position.seq, call);
+            }
+            Op::Called(number) => drop(self.calls.remove(&number)),
         }
         None
     }
-}
 
-impl Event {
-    /// Frees the expired seats, and adds a call to the next waiting guest for each.
-    fn expire(&mut self, now: u64) {
-        let has_expired = |_: &String, seat: &mut Seat| seat.ends.is_some_and(|ends| ends <= now);
-        for (seat, _) in self.seats.extract_if(.., has_expired) {
-            if let Some(guest) = self.waiting.pop_front() {
-                self.last_call += 1;
-                let call = format!("{guest}, seat {seat} is free");
-                self.calls.push_back((self.last_call, call));
-            }
-        }
+    fn next_timer(&self) -> Option<(UnixMillis, Op)> {
+        let (expiry, unpaid) = self.unpaid.first()?;
+        let (event, seat) = unpaid.clone();
+        Some((expiry, Op::Expire { event, seat }))
     }
 }
 
-/// A call from the outbox of an event.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Call {
-    event: String,
-    number: u64,
-    text: String,
-}
-
-impl Events {
-    fn next_call(&self) -> Option<Call> {
-        let calls = self.0.iter().filter_map(|(name, event)| {
-            let (number, text) = event.calls.front()?;
-            Some(Call {
-                event: name.clone(),
-                number: *number,
-                text: text.clone(),
-            })
-        });
-        calls.min()
-    }
-
-    /// Returns when the next reservation expires, and in which event.
-    fn next_expiry(&self) -> Option<(u64, String)> {
-        let expiries = self.0.iter().flat_map(|(name, event)| {
-            let times = event.seats.values().filter_map(|seat| seat.ends);
-            times.map(|time| (time, name.clone()))
-        });
-        expiries.min()
-    }
-}
-
-/// Expires reservations and calls waiting guests, for one partition, while this node owns it.
-async fn run_box_office(events: OwnedPartition<InMemory<Events>>) -> Result<(), Error> {
+/// Calls the waiting guests of one partition, while this node owns it.
+async fn call_guests(events: OwnedPartition<InMemory<Events>>) -> Result<(), Error> {
+    let next_call = |events: &Events| {
+        let (number, call) = events.calls.first_key_value()?;
+        Some((*number, call.clone()))
+    };
     while !events.is_releasing() {
-        let pending = |events: &Events| (events.next_call(), events.next_expiry());
-        let (call, expiry) = events.read(pending).await?;
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        if let Some(call) = call {
-            // At least once: if this node is killed between the call and the write, the next owner calls again.
-            tracing::info!("{}: {}", call.event, call.text);
-            events.write((call.event, Op::Called(call.number))).await?;
-        } else if let Some((expires_at, event)) = expiry {
-            let remaining = Duration::from_millis(expires_at).saturating_sub(now);
-            // A write may add an earlier expiry, so it ends the wait.
-            if tokio::time::timeout(remaining, events.changed())
-                .await
-                .is_err()
-            {
-                events.write((event, Op::End)).await?;
+        match events.read(next_call).await? {
+            Some((number, call)) => {
+                // At least once: if this node is killed between the call and the write, the next owner calls again.
+                tracing::info!("{call}");
+                events.write(Op::Called(number)).await?;
             }
-        } else {
-            events.changed().await;
+            None => events.changed().await,
         }
     }
     Ok(())
@@ -175,11 +146,12 @@ async fn reserve(
     guest: String,
 ) -> Result<Result<(), (StatusCode, String)>, Error> {
     let op = Op::Reserve {
+        event,
         seat,
         guest: guest.clone(),
         unpaid_ms: app.unpaid_ms,
     };
-    let written = app.node.write(key.partition(), (event, op)).await?;
+    let written = app.node.write(key.partition(), op).await?;
     // `apply` has decided who gets the seat. A read before the write would race with other guests.
     Ok(match written.answer {
         Some(holder) if holder != guest => Err((StatusCode::CONFLICT, holder)),
@@ -194,7 +166,7 @@ async fn pay(
 ) -> Result<StatusCode, Error> {
     let written = app
         .node
-        .write(key.partition(), (event, Op::Pay(seat)))
+        .write(key.partition(), Op::Pay { event, seat })
         .await?;
     Ok(match written.answer {
         Some(_guest) => StatusCode::OK,
@@ -205,12 +177,13 @@ async fn pay(
 async fn join_waiting_list(
     app: extract::State<App>,
     key: OwnedKey,
+    id: Option<IdempotencyKey>,
     Path(event): Path<String>,
     guest: String,
 ) -> Result<(), Error> {
-    app.node
-        .write(key.partition(), (event, Op::Wait(guest)))
-        .await?;
+    // A client that retries with the same `Idempotency-Key` gets only one place.
+    let op = Op::Wait { event, guest };
+    app.node.write_once(key.partition(), id, op).await?;
     Ok(())
 }
 
@@ -220,14 +193,8 @@ async fn show(
     Path(event): Path<String>,
 ) -> Result<Json<BTreeMap<String, String>>, Error> {
     let guests = |events: &Events| {
-        let Some(event) = events.0.get(&event) else {
-            return BTreeMap::new();
-        };
-        event
-            .seats
-            .iter()
-            .map(|(name, seat)| (name.clone(), seat.guest.clone()))
-            .collect()
+        let event = events.events.get(&event);
+        event.map(|it| it.seats.clone()).unwrap_or_default()
     };
     let guests = app
         .node
@@ -240,7 +207,8 @@ async fn show(
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().init();
     let unpaid_ms = std::env::var("UNPAID_MS").map_or(Ok(60_000), |text| text.parse())?;
-    let node = Replica::start(Options::from_env()?, InMemory::<Events>::default()).await?;
+    let node = Replica::builder(Options::from_env()?, InMemory::<Events>::default());
+    let node = node.start().await?;
     let router = Router::new()
         .route("/events/{event}", get(show))
         .route("/events/{event}/seats/{seat}", put(reserve))
@@ -253,7 +221,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         });
     node.cluster().serve(router);
     // The jobs end when the node stops.
-    let (stopped, jobs) = tokio::join!(node.run_until_signal(), node.run_each(run_box_office));
+    let (stopped, jobs) = tokio::join!(node.run_until_signal(), node.run_each(call_guests));
     stopped?;
     jobs?;
     Ok(())

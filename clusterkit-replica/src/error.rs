@@ -1,6 +1,8 @@
 //! [`Error`]: why a call on a replicated partition failed.
 
-use clusterkit::{NoToken, PartitionId, StartError};
+use std::fmt::Display;
+
+use clusterkit::{ConfigError, NoToken, PartitionId, StartError};
 
 use crate::position::Position;
 use crate::store::StoreError;
@@ -101,6 +103,46 @@ pub enum Error {
         /// The partition.
         partition: PartitionId,
     },
+    /// An earlier write has the same request id, but another operation. Nothing was written.
+    #[error(
+        "the request id was already used for another operation, {position} of partition {partition}"
+    )]
+    RequestIdReused {
+        /// The partition.
+        partition: PartitionId,
+        /// The position of the earlier write.
+        position: Position,
+    },
+    /// The memory for request ids is full. Nothing was written; a retry can help when older ids have expired.
+    #[error("the request ids on this node take their limit of {limit} bytes: retry later")]
+    TooManyRequestIds {
+        /// See [`ReplicaBuilder::request_ids`](crate::states::ReplicaBuilder::request_ids).
+        limit: usize,
+    },
+    /// The change feed cannot continue in `partition` without a gap. Read the current data with
+    /// [`Replica::read_with_position`](crate::Replica::read_with_position), and continue at its position.
+    #[error(
+        "the cursor has expired in partition {partition}: it is older than the history, or from before a restore or a loss of data"
+    )]
+    CursorExpired {
+        /// The first partition in which it was found to be so.
+        partition: PartitionId,
+    },
+    /// Another node could not take part yet. Nothing was written; a retry helps when the rolling upgrade has ended.
+    #[error("the upgrade of the cluster is unfinished: {needs}")]
+    NotUpgraded {
+        /// What is missing.
+        needs: String,
+    },
+    /// The call needs something that the node was not [built](crate::Replica::builder) with. Nothing was written.
+    #[error("{needs}")]
+    NotConfigured {
+        /// What is missing.
+        needs: String,
+    },
+    /// A request id, a cursor or a parameter of a request is invalid. Nothing was written.
+    #[error(transparent)]
+    Invalid(ConfigError),
     /// The operation could not be encoded. Nothing was written.
     #[error("the operation cannot be encoded")]
     Encode(#[source] StoreError),
@@ -113,22 +155,31 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn invalid(field: &str, value: impl Display, limit: impl Display) -> Self {
+        Self::Invalid(ConfigError::new(field, value, limit))
+    }
+
     /// Returns the HTTP status for this error. Only 504 stands for an unknown outcome: after 421, 503 and 507, nothing
     /// was written.
     #[must_use]
     pub const fn status(&self) -> u16 {
         match self {
             Self::NotPrimary { .. } | Self::NoCopy { .. } => 421,
+            Self::Invalid(_) => 400,
+            Self::CursorExpired { .. } => 410,
             Self::TooLarge { .. } => 413,
+            Self::RequestIdReused { .. } => 422,
             Self::TooFewCopies { .. }
             | Self::Busy { .. }
             | Self::TooOld { .. }
             | Self::RestoreInProgress
             | Self::Damaged { .. }
+            | Self::TooManyRequestIds { .. }
+            | Self::NotUpgraded { .. }
             | Self::Stopped { .. } => 503,
             Self::Unknown { .. } => 504,
             Self::DiskFull { .. } => 507,
-            Self::Encode(_) | Self::Store(_) | Self::Start(_) => 500,
+            Self::NotConfigured { .. } | Self::Encode(_) | Self::Store(_) | Self::Start(_) => 500,
         }
     }
 }

@@ -34,5 +34,5 @@ pub fn records(directory: &Arc<dyn Directory>) -> Result<Vec<Vec<u8>>, StorageEr
 
 /// Opens the WAL as a node does at startup.
 pub fn replay(directory: &Arc<dyn Directory>) -> Result<(), StorageError> {
-    Disk::open(directory, Execution::Inline, |_| Ok(())).map(drop)
+    Disk::open(directory, Execution::Inline, &|_| Ok(())).map(drop)
 }

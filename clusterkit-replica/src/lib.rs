@@ -17,6 +17,8 @@
 //! - [`Replica::run_each`] runs a job for each partition, on one node at a time.
 //! - A [`State`] lives in memory. For data that is larger than memory, use `OnDisk` (feature `redb`), or implement
 //!   [`Store`] for a database of your own and test it with [`check_store`].
+//! - [`Replica::builder`] adds [request ids](idempotency), a [change feed](feed), further [states] and, with the feature
+//!   `axum`, locks. Any state can have [timers].
 //!
 //! Operations are ordered only within a partition: there are no transactions across partitions.
 
@@ -25,8 +27,13 @@ mod backup;
 mod check;
 mod engine;
 mod error;
+pub mod feed;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod idempotency;
+#[cfg(feature = "axum")]
+pub mod locks;
+mod machine;
 mod monitor;
 mod net;
 #[cfg(feature = "redb")]
@@ -35,9 +42,11 @@ mod persist;
 mod position;
 mod protocol;
 mod replica;
+pub mod states;
 mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod timers;
 
 pub use ack::Ack;
 pub use check::{StoreDefect, check_store};
@@ -48,5 +57,6 @@ pub use error::Error;
 #[cfg(feature = "redb")]
 pub use on_disk::{DiskState, DiskView, OnDisk, Transaction};
 pub use position::{Position, Write, Written};
-pub use replica::{Fresh, OwnedPartition, Replica};
+pub use replica::jobs::OwnedPartition;
+pub use replica::{Fresh, Replica};
 pub use store::{InMemory, Snapshot, State, Store, StoreError};

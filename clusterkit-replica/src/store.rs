@@ -43,6 +43,15 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
         false
     }
 
+    /// Returns the next timer: when the state wants an operation, and which one. The primary writes it once, not before
+    /// that time, and to exactly the data that has asked for it. The operation must move or remove the timer.
+    ///
+    /// It is called after every write, so it should be fast: see [`Timers`](crate::timers::Timers). The default is `None`.
+    #[doc(alias("expiry", "TTL", "reminder"))]
+    fn next_timer(&self) -> Option<(UnixMillis, Self::Op)> {
+        None
+    }
+
     /// Returns the data in a form that is serialized to the same bytes wherever the data is the same, so that
     /// `clusterkit verify` can compare replicas. That is `Some(self)`, unless it has a `HashMap` or a `HashSet`: sort
     /// those. The default is `None`.
@@ -107,6 +116,12 @@ pub trait Store: Send + Sync + 'static {
         false
     }
 
+    /// Returns the next timer of `partition`: see [`State::next_timer`]. Called between two operations. The default is
+    /// `None`.
+    fn next_timer(&self, _partition: PartitionId) -> Option<(UnixMillis, Self::Op)> {
+        None
+    }
+
     /// Calls `read` with the current data of `partition`.
     fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&Self::View) -> T) -> T;
 
@@ -122,6 +137,12 @@ pub trait Store: Send + Sync + 'static {
     #[doc(alias = "last_applied")]
     fn kept(&self, _partition: PartitionId) -> Option<Position> {
         None
+    }
+
+    /// Returns false if [`Self::kept`] always returns `None`.
+    #[doc(hidden)]
+    fn may_keep(&self) -> bool {
+        true
     }
 
     /// Makes the applied operations of `partition` durable, so that [`Self::kept`] returns the last of them. WAL
@@ -228,19 +249,6 @@ pub trait Snapshot: Send {
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
 }
 
-/// Decodes an operation of the log. Every replica runs this code, so all of them skip one that cannot be decoded.
-pub(crate) fn decode_write<Op: DeserializeOwned>(
-    partition: PartitionId,
-    position: Position,
-    time: UnixMillis,
-    op: &[u8],
-) -> Option<Write<Op>> {
-    let op = codec::decode("operation", op).inspect_err(|error| {
-        tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
-    });
-    Some(Write::new(position, time, op.ok()?))
-}
-
 /// Runs the application's `apply`. Returns `None` if it panics.
 pub(crate) fn catch_apply<A>(
     partition: PartitionId,
@@ -261,11 +269,11 @@ pub(crate) fn catch_apply<A>(
 ///
 /// [`Replica::start`](crate::Replica::start) also writes every operation to the WAL, and restores this store from it
 /// after a restart.
-pub struct InMemory<T>(RwLock<BTreeMap<PartitionId, Arc<Mutex<T>>>>);
+pub struct InMemory<T>(PerPartition<T>);
 
 impl<T> Default for InMemory<T> {
     fn default() -> Self {
-        Self(RwLock::default())
+        Self(PerPartition::default())
     }
 }
 
@@ -275,34 +283,13 @@ impl<T> fmt::Debug for InMemory<T> {
     }
 }
 
-impl<T: State> InMemory<T> {
-    fn of(&self, partition: PartitionId) -> Arc<Mutex<T>> {
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        if let Some(state) = known.get(&partition) {
-            return Arc::clone(state);
-        }
-        drop(known);
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(
-            all.entry(partition)
-                .or_insert_with(|| Arc::new(Mutex::new(T::default()))),
-        )
-    }
-
-    fn with<R>(&self, partition: PartitionId, work: impl FnOnce(&mut T) -> R) -> R {
-        let state = self.of(partition);
-        let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
-        work(&mut state)
-    }
-}
-
 impl<T: State> Store for InMemory<T> {
     type Op = T::Op;
     type Answer = T::Answer;
     type View = T;
 
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
-        self.with(partition, |state| state.apply(write))
+        self.0.with(partition, |state| state.apply(write))
     }
 
     fn is_blocking(&self) -> bool {
@@ -313,18 +300,27 @@ impl<T: State> Store for InMemory<T> {
         T::is_delete(op)
     }
 
+    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, T::Op)> {
+        let next = self.0.with_existing(partition, |state| state.next_timer());
+        next.unwrap_or_else(|| T::default().next_timer())
+    }
+
+    fn may_keep(&self) -> bool {
+        false
+    }
+
     fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&T) -> R) -> R {
-        self.with(partition, |state| read(state))
+        self.0.with(partition, |state| read(state))
     }
 
     fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
-        let state = self.with(partition, |state| state.clone());
+        let state = self.0.with(partition, |state| state.clone());
         Box::new(SinglePage(Some(move || codec::encode("state", &state))))
     }
 
     fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
         T::default().canonical()?;
-        let state = self.with(partition, |state| state.clone());
+        let state = self.0.with(partition, |state| state.clone());
         let encode = move || codec::encode("state", &state.canonical());
         Some(Box::new(SinglePage(Some(encode))))
     }
@@ -337,20 +333,67 @@ impl<T: State> Store for InMemory<T> {
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
-        let encoded = self.with(partition, |state| codec::encode("state", state))?;
+        let encoded = self
+            .0
+            .with(partition, |state| codec::encode("state", state))?;
         Ok(encoded == codec::encode("state", &T::default())?)
     }
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
         let restored = codec::decode("state", &page)?;
-        self.with(partition, |state| *state = restored);
+        self.0.with(partition, |state| *state = restored);
         Ok(())
     }
 
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
+        self.0.remove(partition);
+        Ok(())
+    }
+}
+
+/// A value for each partition, with a lock of its own.
+pub(crate) struct PerPartition<T>(RwLock<BTreeMap<PartitionId, Arc<Mutex<T>>>>);
+
+impl<T> Default for PerPartition<T> {
+    fn default() -> Self {
+        Self(RwLock::default())
+    }
+}
+
+impl<T: Default> PerPartition<T> {
+    fn get(&self, partition: PartitionId) -> Option<Arc<Mutex<T>>> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.get(&partition).cloned()
+    }
+
+    /// Calls `work` with the value of `partition`, which begins as the default.
+    pub(crate) fn with<R>(&self, partition: PartitionId, work: impl FnOnce(&mut T) -> R) -> R {
+        let value = self.get(partition).unwrap_or_else(|| {
+            let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(all.entry(partition).or_default())
+        });
+        work(&mut value.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn with_existing<R>(
+        &self,
+        partition: PartitionId,
+        work: impl FnOnce(&mut T) -> R,
+    ) -> Option<R> {
+        let value = self.get(partition)?;
+        Some(work(
+            &mut value.lock().unwrap_or_else(PoisonError::into_inner),
+        ))
+    }
+
+    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
+        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        all.keys().copied().collect()
+    }
+
+    pub(crate) fn remove(&self, partition: PartitionId) {
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
         all.remove(&partition);
-        Ok(())
     }
 }
 

@@ -19,12 +19,12 @@ use super::transfers::Digest;
 use super::{Request, Response, try_again, unexpected};
 use crate::engine::{Engine, Hold, LocalPartition};
 use crate::position::Position;
-use crate::store::{PAGE_BYTES, Snapshot, Store};
+use crate::store::{PAGE_BYTES, Snapshot};
 
 /// A follower ends a hold by itself after this time: its primary may have failed.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Starts the comparison `transfer` as the primary, or waits a moment for its result.
     pub(super) async fn compare(
         self: &Arc<Self>,
@@ -177,8 +177,8 @@ impl<S: Store> Engine<S> {
         let shared = shared.map_err(|error| try_again(partition, error))?;
         let taking = self.call_store(move |engine| {
             let _shared = shared;
-            let applied = |local: &mut LocalPartition<_>| local.replica.applied();
-            let take = |position| Some((position, engine.store.canonical_snapshot(partition)?));
+            let applied = |local: &mut LocalPartition| local.replica.applied();
+            let take = |position| Some((position, engine.machine.canonical_snapshot(partition)?));
             Ok(engine
                 .between_operations(partition, applied, take)
                 .flatten())

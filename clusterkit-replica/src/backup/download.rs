@@ -10,15 +10,16 @@ use super::format::{encode_chunk, encode_header};
 use super::transfers::Download;
 use super::try_again;
 use crate::engine::Engine;
+use crate::machine::pages::Purpose;
 use crate::net::outgoing::Chunks;
 use crate::position::Position;
 use crate::protocol::NotFollowed;
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 /// How many snapshots this node keeps open for backups.
 const DOWNLOADS_MAX: usize = 32;
 
-impl<S: Store> Engine<S> {
+impl Engine {
     pub(super) fn store_problem(&self, partition: PartitionId, error: &StoreError) -> Problem {
         // Another replica takes over from a damaged one.
         if error.is::<NotFollowed>() || self.is_damaged(partition) {
@@ -66,7 +67,7 @@ impl<S: Store> Engine<S> {
         let shared = shared.map_err(|error| try_again(partition, error))?;
         let asking = self.call_store(move |engine| {
             let _shared = shared;
-            let ask = |()| engine.store.is_partition_empty(partition);
+            let ask = |()| engine.machine.is_partition_empty(partition);
             let is_empty = engine.between_operations(partition, |_| (), ask);
             is_empty.ok_or(NotFollowed::NotPrimary)?
         });
@@ -120,7 +121,7 @@ impl<S: Store> Engine<S> {
         }
         let (epoch, _) = self.catch_up_as_owner(partition).await?;
         self.refuse_during_restore()?;
-        let opening = self.open_snapshot(partition, (), move |replica| {
+        let opening = self.open_snapshot((partition, Purpose::Backup), (), move |replica| {
             let is_current = replica.is_primary_in(epoch) && replica.is_established();
             is_current.then_some(()).ok_or(NotFollowed::NotPrimary)
         });

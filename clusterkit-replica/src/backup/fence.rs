@@ -6,9 +6,8 @@ use clusterkit_http::api::{Problem, ProblemCode};
 
 use crate::engine::{Engine, WAIT_TIMEOUT, awaits_restore};
 use crate::error::Error;
-use crate::store::Store;
 
-impl<S: Store> Engine<S> {
+impl Engine {
     fn awaits_restore(&self) -> bool {
         awaits_restore(&self.running().log_view())
     }

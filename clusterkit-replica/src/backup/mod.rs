@@ -29,7 +29,6 @@ use self::replace::Replacement;
 use self::transfers::{Digest, Job, Transfers, stopped};
 use crate::engine::Engine;
 use crate::position::Position;
-use crate::store::Store;
 
 /// The name under which members exchange these messages. Builds without backups refuse it.
 pub(crate) const PROTOCOL: &str = "replica-backup-1";
@@ -93,7 +92,7 @@ fn unexpected(response: &Response) -> Problem {
     Problem::new(ProblemCode::Internal, message)
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     fn spawn_job<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Problem>> + Send + 'static,
@@ -202,9 +201,9 @@ impl<S: Store> Engine<S> {
 }
 
 /// Receives the requests of this node's endpoints, and those of other nodes.
-pub(crate) struct BackupHandler<S: Store>(pub(crate) Weak<Engine<S>>);
+pub(crate) struct BackupHandler(pub(crate) Weak<Engine>);
 
-impl<S: Store> BackupHandler<S> {
+impl BackupHandler {
     async fn on_primary(
         &self,
         partition: PartitionId,
@@ -227,7 +226,7 @@ impl<S: Store> BackupHandler<S> {
 }
 
 #[async_trait]
-impl<S: Store> Snapshots for BackupHandler<S> {
+impl Snapshots for BackupHandler {
     async fn is_empty(&self, partition: PartitionId) -> Result<bool, Problem> {
         match self.on_primary(partition, Request::IsEmpty).await? {
             Response::Empty(is_empty) => Ok(is_empty),
@@ -305,7 +304,7 @@ impl<S: Store> Snapshots for BackupHandler<S> {
 }
 
 #[async_trait]
-impl<S: Store> Answerer for BackupHandler<S> {
+impl Answerer for BackupHandler {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let engine = self.0.upgrade().ok_or_else(|| stopped().message)?;
         engine.node().await;

@@ -15,9 +15,10 @@ use super::transfers::Receiving;
 use super::{Request, Response, try_again};
 use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
+use crate::machine::pages::Purpose;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 /// How long an installation waits for another replica: to catch up, or to have a slot for a transfer.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +39,7 @@ pub(super) fn no_space(partition: PartitionId) -> Problem {
     try_again(partition, "the disk of its primary has no space for it")
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Returns the problem of a partition that cannot take a snapshot now, and what its members report.
     pub(super) fn not_ready(&self, partition: PartitionId) -> Problem {
         let state = &self.running().log_view().state;
@@ -63,11 +64,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
-    pub(super) fn is_whole(
-        &self,
-        partition: PartitionId,
-        local: &LocalPartition<S::Answer>,
-    ) -> bool {
+    pub(super) fn is_whole(&self, partition: PartitionId, local: &LocalPartition) -> bool {
         let view = self.running().log_view();
         let behind = view.state.partition(partition).into_iter();
         let mut behind = behind.flat_map(|record| &record.behind);
@@ -145,7 +142,9 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         position: Position,
     ) -> Result<(FetchedSnapshot, Position), StoreError> {
-        let snapshot = self.open_snapshot(partition, (), |_| Ok(())).await?;
+        let snapshot = self
+            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .await?;
         let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
         let (mut chunks, mut page) = (snapshot.chunks, BytesMut::new());
         loop {
@@ -171,7 +170,7 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         replacement: Replacement,
     ) {
-        let is_needed = |local: &mut LocalPartition<S::Answer>| {
+        let is_needed = |local: &mut LocalPartition| {
             local.replica.epoch() == replacement.position.epoch
                 && local.replica.promotable().contains(&follower)
         };
@@ -262,7 +261,7 @@ impl<S: Store> Engine<S> {
             return Ok(());
         };
         let is_reset = |replica: &ReplicaState| replica.last() == Position::START;
-        let next_attempt = |local: &mut LocalPartition<S::Answer>| {
+        let next_attempt = |local: &mut LocalPartition| {
             let accepts = local.replica.accepts_replacement(fallback);
             let position = if accepts { fallback } else { Position::START };
             (local.is_restoring && is_reset(&local.replica)).then_some(position)

@@ -12,14 +12,14 @@ use super::transfers::{Receiving, Upload};
 use super::try_again;
 use crate::engine::Engine;
 use crate::engine::fetched::FetchedSnapshot;
-use crate::store::Store;
+use crate::machine::pages::{is_tagged, lists_names};
 
 fn malformed(partition: PartitionId, reason: &str) -> Problem {
     let message = format_args!("the snapshot of partition {partition} is malformed: {reason}");
     Problem::new(ProblemCode::InvalidArgument, message)
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Takes the next chunk. An empty one installs the snapshot. Returns whether that is committed.
     pub(super) async fn upload(
         self: &Arc<Self>,
@@ -121,17 +121,21 @@ impl<S: Store> Engine<S> {
             _ => return Err(try_again(partition, "this node does not know the transfer")),
         };
         decoder.push(&chunk);
-        match decoder
+        while let Some(page) = decoder
             .next_page()
             .map_err(|it| malformed(partition, &it))?
         {
-            Some(page) => self.check_page(partition, page).await.map(|_| true),
-            None if decoder.is_complete() => Ok(true),
-            None => {
-                checks.keep(partition, transfer, (end, decoder), self.now());
-                Ok(false)
+            let is_of_store = !lists_names(&page);
+            self.check_page(partition, page).await?;
+            if is_of_store {
+                return Ok(true);
             }
         }
+        let is_complete = decoder.is_complete();
+        if !is_complete {
+            checks.keep(partition, transfer, (end, decoder), self.now());
+        }
+        Ok(is_complete)
     }
 
     async fn check_page(
@@ -139,7 +143,11 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         page: Bytes,
     ) -> Result<bool, Problem> {
-        let checked = self.call_store(move |engine| engine.store.check_page(page));
+        if is_tagged(&page) {
+            let allowed = self.require_level("a backup with request ids or named states");
+            allowed.map_err(|error| Problem::new(ProblemCode::Rejected, error))?;
+        }
+        let checked = self.call_store(move |engine| engine.machine.check_page(&page));
         checked.await.map_err(|error| {
             let error = describe(&*error);
             let message = format_args!(

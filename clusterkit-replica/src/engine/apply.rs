@@ -10,18 +10,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis, describe};
+use clusterkit::{PartitionId, describe};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{OwnedRwLockReadGuard, oneshot};
+use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::engine::tasks::run_on_thread;
 use crate::engine::{Engine, LocalPartition, WAIT_TIMEOUT};
 use crate::error::Error;
+use crate::machine::Due;
 use crate::position::Position;
-use crate::protocol::log::Entry;
-use crate::store::{Store, StoreError, catch_apply, decode_write};
+use crate::store::StoreError;
 
 /// A batch takes further operations while it has fewer bytes, and fewer operations.
 const BATCH_BYTES: usize = 1 << 20;
@@ -33,40 +32,12 @@ const BACKLOG_MAX_BYTES: usize = 32 << 20;
 /// How long a request with entries waits for the backlog to shrink.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An operation that is due, and the writer that waits for its result.
-struct Due<A> {
-    position: Position,
-    time: UnixMillis,
-    op: Bytes,
-    writer: Option<oneshot::Sender<A>>,
-}
-
-impl<A> LocalPartition<A> {
+impl LocalPartition {
     fn can_apply(&self) -> bool {
         let is_held = self
             .hold
             .is_some_and(|it| it.seq <= self.replica.applied().seq);
         !self.is_restoring && (!is_held || self.replica.is_primary()) && self.replica.can_apply()
-    }
-
-    /// Returns the next operation to apply, and counts it as applied.
-    fn next_due(&mut self) -> Option<Due<A>> {
-        while self.can_apply() {
-            let (position, Entry(_, time, op)) = self.replica.next_to_apply()?;
-            let Some(op) = op else { continue };
-            // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
-            let waiting = self.in_flight.get_mut(&position.seq);
-            let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
-            let waiting = waiting.filter(|(_, ack)| self.replica.isr_size() >= self.needs(*ack));
-            let writer = waiting.map(|(writer, _)| writer);
-            return Some(Due {
-                position,
-                time,
-                op,
-                writer,
-            });
-        }
-        None
     }
 
     /// Returns whether a read that needs `position` may see the data.
@@ -75,30 +46,58 @@ impl<A> LocalPartition<A> {
     }
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
+    /// Returns the next entry to apply, and counts it as applied.
+    fn next_due(&self, local: &mut LocalPartition) -> Option<Due> {
+        if !local.can_apply() {
+            return None;
+        }
+        let (position, entry) = local.replica.next_to_apply()?;
+        let prepared = self
+            .machine
+            .prepare(position, entry)
+            .inspect_err(|missing| {
+                local.is_restoring = true;
+                self.fail(missing.to_string());
+            });
+        let mut due = prepared.ok()?;
+        // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
+        let waiting = local.in_flight.get_mut(&position.seq);
+        let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
+        let waiting = waiting.filter(|(_, ack)| local.replica.isr_size() >= local.needs(*ack));
+        due.writer = waiting.map(|(writer, _)| writer);
+        Some(due)
+    }
+
+    /// Records an entry that its store has applied, and acknowledges it.
+    fn complete(&self, partition: PartitionId, due: Due) {
+        self.machine.record(partition, &due);
+        if let Some(disk) = &self.disk
+            && self.machine.must_log_answer(&due)
+            && self.has_level()
+        {
+            disk.submit_answer(partition, &due);
+        }
+        due.reply();
+    }
+
     /// Applies the committed entries of `local`, or queues them for a blocking store. Then releases what is complete.
-    pub(super) fn apply_committed(
-        &self,
-        partition: PartitionId,
-        local: &mut LocalPartition<S::Answer>,
-    ) {
+    pub(super) fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
         if self.is_blocking {
             self.queue_committed(partition, local);
         } else {
-            while let Some(due) = local.next_due() {
-                let Some(write) = decode_write(partition, due.position, due.time, &due.op) else {
-                    continue;
-                };
-                let answer = catch_apply(partition, due.position, || {
-                    self.store.apply(partition, write)
-                });
-                // The writer may have stopped waiting.
-                drop(
-                    due.writer
-                        .zip(answer)
-                        .map(|(writer, answer)| writer.send(answer)),
-                );
+            let mut applied = None;
+            while let Some(mut due) = self.next_due(local) {
+                applied = Some(due.position);
+                self.machine.apply(partition, &mut due);
+                self.complete(partition, due);
             }
+            if let Some(applied) = applied.filter(|_| local.replica.is_primary()) {
+                self.set_timer(partition, local, self.next_timer(partition, applied));
+            }
+        }
+        if !local.replica.is_primary() {
+            self.set_timer(partition, local, None);
         }
         local.replica.trim_as_follower();
         while let Some(first) = local.in_flight.first_entry()
@@ -115,7 +114,7 @@ impl<S: Store> Engine<S> {
         }
     }
 
-    fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition<S::Answer>) {
+    fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
         if !local.awaits_apply && local.can_apply() {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
@@ -156,7 +155,6 @@ impl<S: Store> Engine<S> {
                     Some(applied) = waiting.next() => if let Err(error) = applied {
                         break describe(&*error);
                     },
-                    () = engine.store_has_failed.notified() => break engine.store.failure().unwrap_or_default(),
                     () = engine.unapplied.filled() => {}
                 }
                 // A cancellation point, even if entries never stop coming.
@@ -164,9 +162,20 @@ impl<S: Store> Engine<S> {
             }
         };
         let ended = run_on_thread(self.execution, "clusterkit-store", applying).await;
-        let error = ended.unwrap_or_else(|error| describe(&error));
+        self.fail(ended.unwrap_or_else(|error| describe(&error)));
+    }
+
+    /// Records that no further operation can be applied, which stops the node.
+    pub(crate) fn fail(&self, error: String) {
+        if self.store_failure.set(error).is_ok() {
+            self.store_has_failed.notify_one();
+        }
+    }
+
+    pub(super) async fn stop_when_failed(self: Arc<Self>) {
+        self.store_has_failed.notified().await;
+        let error = self.store_failure.get();
         tracing::error!(error, "the store has failed; stopping this node");
-        drop(self.store_failure.set(error));
         // Fail the writes that would never be applied.
         self.partitions().for_each(|it| _ = self.update(it, |_| ()));
         self.running().shutdown().await;
@@ -175,50 +184,41 @@ impl<S: Store> Engine<S> {
     async fn apply_batch(self: &Arc<Self>, partition: PartitionId) -> Result<(), StoreError> {
         let _data = self.locks(partition)?.data.write().await;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        self.update(partition, |local| {
+        let taken = self.update(partition, |local| {
             local.awaits_apply = false;
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_OPERATIONS
-                && let Some(due) = local.next_due()
+                && let Some(due) = self.next_due(local)
             {
-                bytes += due.op.len();
+                // The log may drop the entry before the store has it.
+                self.machine.remember(partition, &due, true);
+                bytes += due.record().len();
                 batch.push(due);
             }
+            (local.replica.is_primary(), local.timing.is_some())
         });
-        let applied = catch_unwind(AssertUnwindSafe(|| {
-            let decode = |due: Due<_>| {
-                Some((
-                    decode_write(partition, due.position, due.time, &due.op)?,
-                    due.writer,
-                ))
-            };
-            let (writes, writers): (Vec<_>, Vec<_>) = batch.into_iter().filter_map(decode).unzip();
-            if writes.is_empty() {
-                return Ok(());
-            }
-            let answers = self.store.apply_batch(partition, writes)?;
-            let (found, expected) = (answers.len(), writers.len());
-            if found != expected {
-                return Err(format!(
-                    "apply_batch returned {found} results for {expected} operations"
-                )
-                .into());
-            }
-            for (writer, answer) in writers.into_iter().zip(answers) {
-                drop(
-                    writer
-                        .zip(answer)
-                        .map(|(writer, answer)| writer.send(answer)),
-                );
-            }
-            Ok(())
-        }));
-        let applied = applied.unwrap_or_else(|_| Err("apply_batch panicked".into()));
-        if applied.is_err() {
+        let applying = AssertUnwindSafe(|| self.machine.apply_batch(partition, &mut batch));
+        let applied = catch_unwind(applying).unwrap_or_else(|_| Err("apply_batch panicked".into()));
+        if let Err(error) = applied {
             self.update(partition, |local| local.is_restoring = true);
+            // `repair` replaces a damaged replica, and the others continue.
+            return self.is_damaged(partition).then_some(()).ok_or(error);
         }
-        // `repair` replaces a damaged replica, and the others continue.
-        applied.or_else(|error| self.is_damaged(partition).then_some(()).ok_or(error))
+        let (last, has_ids) = (batch.last(), batch.iter().any(|it| it.id.is_some()));
+        let last = last.map(|it| it.position);
+        batch
+            .into_iter()
+            .for_each(|it| self.complete(partition, it));
+        let (is_primary, had_timer) = taken.unwrap_or_default();
+        let Some(last) = last.filter(|_| is_primary) else {
+            return Ok(());
+        };
+        let timer = self.next_timer(partition, last);
+        // Repetitions wait for an update.
+        if timer.is_some() || had_timer || has_ids {
+            self.update(partition, |local| self.set_timer(partition, local, timer));
+        }
+        Ok(())
     }
 
     /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied in between. The
@@ -226,7 +226,7 @@ impl<S: Store> Engine<S> {
     pub(crate) fn between_operations<P, T>(
         self: &Arc<Self>,
         partition: PartitionId,
-        prepare: impl FnOnce(&mut LocalPartition<S::Answer>) -> P,
+        prepare: impl FnOnce(&mut LocalPartition) -> P,
         call: impl FnOnce(P) -> T,
     ) -> Option<T> {
         match self.is_blocking {
@@ -241,7 +241,7 @@ impl<S: Store> Engine<S> {
         partition: PartitionId,
         position: Position,
     ) -> Result<OwnedRwLockReadGuard<()>, Error> {
-        let is_readable = |local: &mut LocalPartition<_>| local.is_readable(position).then_some(());
+        let is_readable = |local: &mut LocalPartition| local.is_readable(position).then_some(());
         let sharing = async {
             let data = &self.locks(partition).ok()?.data;
             loop {

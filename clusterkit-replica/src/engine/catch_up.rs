@@ -13,11 +13,12 @@ use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
 use crate::engine::Engine;
 use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::install::NOT_NEEDED;
+use crate::machine::pages::is_unlogged;
 use crate::net::envelope::{Request, Response};
 use crate::persist::space::needs_full_replicas;
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 /// The timeout of one request to the primary.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +41,7 @@ const REPLACED: &str = "another node has become the primary";
 #[error("the disk has no space for a snapshot of this partition")]
 struct NoSpace;
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
     pub(super) async fn catch_up(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
@@ -180,12 +181,12 @@ impl<S: Store> Engine<S> {
                     } else if position != data.position {
                         return Err("the chunk belongs to another snapshot".into());
                     }
-                    size += bytes.len();
+                    page.extend_from_slice(&bytes);
+                    size += if is_unlogged(&page) { 0 } else { bytes.len() };
                     // Reconciliation is exempt: the partition is unavailable without this snapshot.
                     if stage.is_some() && !self.has_space_for_snapshot(partition, size) {
                         return Err(NoSpace.into());
                     }
-                    page.extend_from_slice(&bytes);
                     if ends_page {
                         let page = std::mem::take(&mut page).freeze();
                         self.add_page(partition, &mut data, page).await?;

@@ -1,5 +1,7 @@
 //! [`FetchedSnapshot`]: a snapshot on its way into this node. `install` adds its pages, and installs it.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use clusterkit::UnixMillis;
 
@@ -12,9 +14,12 @@ use crate::protocol::log::Entry;
 pub(crate) struct FetchedSnapshot {
     pub(crate) position: Position,
     pub(crate) time: UnixMillis,
-    /// The pages, unless they are in `spool`.
+    /// The pages for the WAL, and those that stay out of it.
     pub(super) pages: Vec<Bytes>,
+    pub(super) unlogged: Vec<Bytes>,
+    /// The pages of the stores that keep snapshots, and their states.
     pub(super) spool: Option<Spool>,
+    pub(super) spooled: BTreeSet<usize>,
     /// The log after it.
     pub(crate) entries: Vec<Entry>,
 }

@@ -8,19 +8,17 @@ use bytes::Bytes;
 use clusterkit::{Answerer, Execution, RaftId};
 use clusterkit_raft::codec;
 
-use crate::engine::Engine;
+use crate::engine::{Engine, STOPPED};
 use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
 use crate::net::relay;
 use crate::position::Position;
 use crate::protocol::{Append, NotFollowed, Reply};
-use crate::store::{PAGE_BYTES, Store};
+use crate::store::PAGE_BYTES;
 
 /// How long the response is delayed when the disk has no space for entries. The primary sends them again at once.
 const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
 
-pub(super) const STOPPED: &str = "the replica has stopped";
-
-impl<S: Store> Engine<S> {
+impl Engine {
     fn handle_request(self: &Arc<Self>, from: RaftId, request: Request) -> Response {
         let follow = |(partition, stage, positions): Follow| {
             let followed = self.update(partition, |local| {
@@ -108,10 +106,10 @@ impl<S: Store> Engine<S> {
 }
 
 /// Receives the requests of other nodes.
-pub(super) struct RequestHandler<S: Store>(pub(super) Weak<Engine<S>>);
+pub(super) struct RequestHandler(pub(super) Weak<Engine>);
 
 #[async_trait]
-impl<S: Store> Answerer for RequestHandler<S> {
+impl Answerer for RequestHandler {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let decode = |it: &[u8]| codec::decode_own(PROTOCOL, it).map_err(|error| error.to_string());
         let engine = self.0.upgrade().ok_or(STOPPED)?;

@@ -11,12 +11,12 @@ use clusterkit::{
 
 use crate::backup::{self, BackupHandler};
 use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::handlers::{RequestHandler, STOPPED};
-use crate::engine::{Engine, WAIT_TIMEOUT};
+use crate::engine::handlers::RequestHandler;
+use crate::engine::{Engine, STOPPED, WAIT_TIMEOUT};
 use crate::net::envelope::PROTOCOL;
-use crate::store::Store;
+use crate::net::queries::{self, QueryHandler};
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Starts the node on which this engine runs.
     pub(crate) async fn start_node(
         self: &Arc<Self>,
@@ -32,18 +32,19 @@ impl<S: Store> Engine<S> {
             })
             .answer(PROTOCOL, RequestHandler(Arc::downgrade(self)))
             .answer(backup::PROTOCOL, BackupHandler(Arc::downgrade(self)))
+            .answer(queries::PROTOCOL, QueryHandler(Arc::downgrade(self)))
             .snapshots(BackupHandler(Arc::downgrade(self)));
         ClusterKit::start(options).await
     }
 }
 
 /// Handles the partition changes of this node, and forwards every hook to the application's subscriber.
-struct ReplicationHooks<S: Store> {
-    engine: Weak<Engine<S>>,
+struct ReplicationHooks {
+    engine: Weak<Engine>,
     application: Arc<dyn Subscriber>,
 }
 
-impl<S: Store> ReplicationHooks<S> {
+impl ReplicationHooks {
     async fn handle_change(&self, change: &PartitionChange) -> HookResult {
         let engine = &self.engine.upgrade().ok_or(STOPPED)?;
         engine.node().await;
@@ -71,7 +72,7 @@ impl<S: Store> ReplicationHooks<S> {
 }
 
 #[async_trait]
-impl<S: Store> Subscriber for ReplicationHooks<S> {
+impl Subscriber for ReplicationHooks {
     fn handles(&self, hook: HookKind) -> bool {
         hook == HookKind::PartitionChange || self.application.handles(hook)
     }

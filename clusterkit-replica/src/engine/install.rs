@@ -13,18 +13,19 @@ use tokio::sync::oneshot;
 
 use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
-use crate::persist::record::Change;
+use crate::machine::MissingState;
+use crate::machine::pages::is_unlogged;
+use crate::persist::record::{Change, Layout};
 use crate::persist::spool::Spool;
-use crate::position::Position;
 use crate::protocol::ReplicaState;
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 /// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the disk.
 const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) const NOT_NEEDED: &str = "the replica is no longer needed";
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Adds the next page to `data`, which has its position. After an error, `data` is of no use.
     pub(crate) async fn add_page(
         self: &Arc<Self>,
@@ -32,10 +33,20 @@ impl<S: Store> Engine<S> {
         data: &mut FetchedSnapshot,
         page: Bytes,
     ) -> Result<(), StoreError> {
-        let Some(disk) = self.disk.as_ref().filter(|_| self.store.keeps_snapshots()) else {
-            data.pages.push(page);
+        let state = self.machine.state_of(&page).inspect_err(|error| {
+            if error.is::<MissingState>() {
+                self.fail(error.to_string());
+            }
+        });
+        let keeper = state?.filter(|it| self.machine.states[*it].store.keeps_snapshots());
+        let Some((disk, keeper)) = self.disk.as_ref().zip(keeper) else {
+            match is_unlogged(&page) {
+                true => data.unlogged.push(page),
+                false => data.pages.push(page),
+            }
             return Ok(());
         };
+        data.spooled.insert(keeper);
         let (spools, spool, position) =
             (Arc::clone(&disk.spools), data.spool.take(), data.position);
         let adding = self.call_store(move |_| {
@@ -92,7 +103,7 @@ impl<S: Store> Engine<S> {
     fn reset_to_snapshot(
         &self,
         partition: PartitionId,
-        local: &mut LocalPartition<S::Answer>,
+        local: &mut LocalPartition,
         data: &mut FetchedSnapshot,
     ) {
         local.is_restoring = true;
@@ -102,13 +113,18 @@ impl<S: Store> Engine<S> {
             .replica
             .merge_entries(data.position, std::mem::take(&mut data.entries));
         let Some(disk) = &self.disk else { return };
-        let change = match &mut data.spool {
-            Some(spool) => {
-                spool.retain();
-                Change::Kept(partition, data.position, data.time)
-            }
-            None => Change::Data(partition, data.position, data.time, data.pages.clone()),
+        data.spool.iter_mut().for_each(Spool::retain);
+        let name = |state: &usize| self.machine.states[*state].name.clone();
+        let layout = Layout {
+            pages_at: data.position,
+            kept: data
+                .spooled
+                .iter()
+                .map(|it| (name(it), data.position))
+                .collect(),
         };
+        let start = (partition, data.position, data.time);
+        let change = Change::snapshot(start, layout, data.pages.clone(), Change::Data);
         disk.submit(partition, &mut local.replica, Some(change));
     }
 
@@ -116,13 +132,11 @@ impl<S: Store> Engine<S> {
     async fn restore_snapshot(
         self: &Arc<Self>,
         partition: PartitionId,
-        data: FetchedSnapshot,
+        mut data: FetchedSnapshot,
     ) -> Result<(), StoreError> {
         self.flushed().await?;
-        let spool = data.spool.map(|it| Arc::new(Mutex::new(it)));
-        let restored = self
-            .fill(partition, data.position, data.pages, spool.as_ref())
-            .await;
+        let spool = data.spool.take().map(|it| Arc::new(Mutex::new(it)));
+        let restored = self.fill(partition, data, spool.as_ref()).await;
         self.update(partition, |local| match restored {
             Ok(()) => local.is_restoring = false,
             // Pages that the application cannot read would prevent its next start.
@@ -141,38 +155,41 @@ impl<S: Store> Engine<S> {
         restored
     }
 
-    /// Replaces the data of `partition` in the store by `pages`, or by those in `spool`.
+    /// Replaces the data of `partition` in the stores by the pages of `data`, and by those in `spool`.
     async fn fill(
         self: &Arc<Self>,
         partition: PartitionId,
-        position: Position,
-        pages: Vec<Bytes>,
+        data: FetchedSnapshot,
         spool: Option<&Arc<Mutex<Spool>>>,
     ) -> Result<(), StoreError> {
-        self.call_store(move |engine| engine.store.clear(partition))
+        let position = data.position;
+        self.call_store(move |engine| engine.machine.clear(partition, position))
             .await?;
-        for page in pages {
+        for page in data.pages.into_iter().chain(data.unlogged) {
             let _filling = self.filling.lock().await;
-            self.call_store(move |engine| engine.store.restore(partition, page))
+            self.call_store(move |engine| engine.machine.restore(partition, &page))
                 .await?;
         }
         let Some(spool) = spool else { return Ok(()) };
         // One call for each page, so that a shutdown need not wait for all of them.
         loop {
             let spool = Arc::clone(spool);
-            let is_done = self.call_store(move |engine| {
+            let restored = self.call_store(move |engine| {
                 let page = spool.lock().map_err(|_| "a read panicked")?.next_page()?;
-                match page {
-                    Some(page) => engine.store.restore(partition, page).map(|()| false),
-                    None => engine
-                        .store
-                        .keep_snapshot(partition, position)
-                        .map(|()| true),
-                }
+                page.map(|it| engine.machine.restore(partition, &it))
+                    .transpose()
             });
-            if is_done.await? {
-                return Ok(());
+            if restored.await?.is_none() {
+                break;
             }
         }
+        for state in data.spooled {
+            let keep = move |engine: &Arc<Self>| {
+                let store = &engine.machine.states[state].store;
+                store.keep_snapshot(partition, position)
+            };
+            self.call_store(keep).await?;
+        }
+        Ok(())
     }
 }

@@ -10,12 +10,11 @@ use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::time::Instant;
 
 use crate::engine::Engine;
-use crate::store::Store;
 
 /// The time between two checks. A peer that has not responded for as long counts as unresponsive.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Sleeps for `period`, and returns the time up to which the silence of a peer counts: the current time, less the
     /// grace for the scheduling delay of the node, or of the calling task, which `health` tracks.
     pub(crate) async fn sleep_with_grace(

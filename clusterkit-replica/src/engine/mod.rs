@@ -4,8 +4,11 @@
 //! applies committed entries and schedules the IO. `persist` writes the WAL, and `net` sends entries to followers.
 //!
 //! `requests` serves the application, `handlers` other nodes, and `hooks` the control plane. `apply` has the rules
-//! for calling the store. `snapshots` sends snapshots, `install` takes them in, and `repair` asks for one.
+//! for calling the store. `snapshots` sends snapshots, `install` takes them in, and `repair` asks for one. `repeats`
+//! and `timers` decide about writes that must happen once, and `adoption` about those that other nodes may not know.
 
+mod adoption;
+mod alarms;
 mod apply;
 pub(crate) mod budget;
 pub(crate) mod catch_up;
@@ -17,16 +20,18 @@ pub(crate) mod lag;
 pub(crate) mod orphans;
 pub(crate) mod reconcile;
 mod repair;
-mod requests;
+mod repeats;
+pub(crate) mod requests;
 mod snapshots;
+mod start;
 pub(crate) mod tasks;
+mod timers;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clusterkit::{ClusterKit, Execution, PartitionId, RaftId, View};
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::backup::RESTORE_KEY;
@@ -36,9 +41,12 @@ use tokio::sync::{
 
 use crate::ack::Ack;
 use crate::backup::transfers::Backups;
+use crate::engine::alarms::{Alarms, Timing};
 use crate::engine::budget::WriteBudget;
 use crate::engine::tasks::Tasks;
-use crate::monitor::calls::Watched;
+use crate::feed::watches::Watches;
+pub(crate) use crate::machine::operation::Encoded;
+use crate::machine::{AnyAnswer, Machine};
 use crate::monitor::metrics::Metrics;
 use crate::net::envelope::{Request, Response};
 use crate::net::outgoing::{Outbox, QueuedFollow, SnapshotTransfer};
@@ -47,7 +55,9 @@ use crate::persist::record::Change;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::{Assignment, ReplicaState};
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
+
+pub(crate) const STOPPED: &str = "the replica has stopped";
 
 /// The largest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
 pub(crate) const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);
@@ -67,14 +77,14 @@ pub(crate) const STORE_CALLS_MAX: u32 = 64;
 /// The timeout of a read. A write waits as long for write budget, and then again for its acknowledgement.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Engine<S: Store> {
-    pub(crate) store: Watched<S>,
-    /// See [`Store::is_blocking`].
+pub(crate) struct Engine {
+    pub(crate) machine: Machine,
+    /// Whether any of the stores [may block](crate::Store::is_blocking).
     pub(crate) is_blocking: bool,
     /// Why the store cannot apply operations any more.
     pub(crate) store_failure: OnceLock<String>,
-    /// Notifies that the store reports a [failure](Store::failure).
-    pub(crate) store_has_failed: Notify,
+    /// Notifies that `store_failure` is set.
+    store_has_failed: Notify,
     pub(crate) store_calls: Arc<Semaphore>,
     /// The partitions with entries for a blocking store.
     unapplied: Outbox,
@@ -87,7 +97,7 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) execution: Execution,
     /// The WAL and its writer. `None`: the data is only in memory.
     pub(crate) disk: Option<Arc<Disk>>,
-    started: OnceLock<Started<S::Answer>>,
+    started: OnceLock<Started>,
     starting: Notify,
     /// The write budget of the partitions whose replicas respond.
     responsive: WriteBudget,
@@ -113,6 +123,10 @@ pub(crate) struct Engine<S: Store> {
     pub(crate) damaged: Outbox,
     stranded: Outbox,
     routes: Routes,
+    alarms: Alarms,
+    /// Held while other nodes are asked for a state.
+    adopting: AsyncMutex<()>,
+    pub(crate) watches: Watches,
     /// When the last warning about lagging replicas was logged.
     pub(crate) lag_warned_at: Mutex<Option<Instant>>,
     pub(crate) metrics: Metrics,
@@ -120,14 +134,14 @@ pub(crate) struct Engine<S: Store> {
 }
 
 /// What exists once the node has started.
-struct Started<A> {
+struct Started {
     node: ClusterKit,
     /// One slot for each partition.
-    slots: Box<[Slot<A>]>,
+    slots: Box<[Slot]>,
 }
 
-struct Slot<A> {
-    local: Mutex<LocalPartition<A>>,
+struct Slot {
+    local: Mutex<LocalPartition>,
     /// Signals every access that may have changed the replica.
     changed: Notify,
     /// Most partitions never need them.
@@ -145,16 +159,9 @@ pub(crate) struct Locks {
     pub(crate) data: Arc<RwLock<()>>,
 }
 
-/// An encoded operation.
-pub(crate) struct Encoded {
-    pub(crate) bytes: Bytes,
-    /// See [`Store::is_delete`].
-    pub(crate) is_delete: bool,
-}
-
-struct InFlight<A> {
+struct InFlight {
     /// `None`: the write uses [`Ack::Primary`], or its result was sent.
-    writer: Option<oneshot::Sender<A>>,
+    writer: Option<oneshot::Sender<AnyAnswer>>,
     ack: Ack,
     permit: OwnedSemaphorePermit,
 }
@@ -167,7 +174,7 @@ pub(crate) struct Hold {
 }
 
 /// The replica of one partition on this node, with the engine's bookkeeping for it.
-pub(crate) struct LocalPartition<A> {
+pub(crate) struct LocalPartition {
     pub(crate) replica: ReplicaState,
     /// The version of the last view that the replica has seen.
     version: u64,
@@ -175,7 +182,7 @@ pub(crate) struct LocalPartition<A> {
     /// The number of members, in sync or not.
     members: u32,
     /// The operations that this primary has accepted and not completed yet, by sequence number.
-    in_flight: BTreeMap<u64, InFlight<A>>,
+    in_flight: BTreeMap<u64, InFlight>,
     /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
     pub(crate) cached_read_index: Option<(Instant, Position)>,
     /// Whether the data is incomplete, because a snapshot is being restored or the store could not apply an operation.
@@ -195,12 +202,15 @@ pub(crate) struct LocalPartition<A> {
     pub(crate) awaits_checkpoint: bool,
     /// Whether writes wait for an unresponsive peer.
     pub(crate) is_stalled: bool,
+    /// Only a primary with timers has it.
+    timing: Option<Box<Timing>>,
 }
 
-impl<S: Store> Engine<S> {
-    pub(crate) fn new(store: S, disk: Option<Arc<Disk>>, execution: Execution) -> Self {
+impl Engine {
+    fn new(machine: Machine, disk: Option<Arc<Disk>>, execution: Execution) -> Self {
+        let is_blocking = machine.stores().any(|it| it.is_blocking());
         Self {
-            is_blocking: store.is_blocking(),
+            is_blocking,
             store_failure: OnceLock::new(),
             store_has_failed: Notify::new(),
             store_calls: Arc::new(Semaphore::new(STORE_CALLS_MAX as usize)),
@@ -208,10 +218,7 @@ impl<S: Store> Engine<S> {
             backlog: watch::Sender::new(0),
             opening: Arc::default(),
             filling: AsyncMutex::new(()),
-            store: Watched {
-                inner: store,
-                calls: Arc::default(),
-            },
+            machine,
             execution,
             disk,
             started: OnceLock::new(),
@@ -231,6 +238,9 @@ impl<S: Store> Engine<S> {
             damaged: Outbox::default(),
             stranded: Outbox::default(),
             routes: Routes::default(),
+            alarms: Alarms::default(),
+            adopting: AsyncMutex::new(()),
+            watches: Watches::default(),
             lag_warned_at: Mutex::default(),
             metrics: Metrics::new(),
             tasks: Tasks::new(),
@@ -239,22 +249,25 @@ impl<S: Store> Engine<S> {
 
     /// Attaches the engine to `node`, which has just started, with the `replicas` from the WAL. Empties all other
     /// partitions of the store.
-    pub(crate) async fn begin(
+    async fn begin(
         self: &Arc<Self>,
         node: ClusterKit,
         mut replicas: BTreeMap<PartitionId, ReplicaState>,
     ) -> Result<(), StoreError> {
         let mut others: Vec<PartitionId> = node.topology().partitions().collect();
         others.retain(|it| !replicas.contains_key(it));
-        self.call_store(|engine| others.into_iter().try_for_each(|it| engine.store.clear(it)))
-            .await?;
+        let clear = |engine: &Arc<Self>| {
+            let mut others = others.into_iter();
+            others.try_for_each(|it| engine.machine.clear(it, Position::START))
+        };
+        self.call_store(clear).await?;
         let mut recover = |number| match self.disk {
             Some(_) => replicas
                 .remove(&PartitionId(number))
                 .unwrap_or_else(|| ReplicaState::from_wal(Position::START, Vec::new())),
             None => ReplicaState::default(),
         };
-        let damaged = self.store.damaged();
+        let damaged = self.machine.damaged();
         let slot = |number| Slot {
             local: Mutex::new(LocalPartition {
                 replica: recover(number),
@@ -273,11 +286,13 @@ impl<S: Store> Engine<S> {
                 is_active: false,
                 awaits_checkpoint: false,
                 is_stalled: false,
+                timing: None,
             }),
             changed: Notify::new(),
             locks: OnceLock::new(),
         };
         let slots = (0..node.topology().partition_count()).map(slot).collect();
+        self.metrics.sample(&self.machine);
         node.register_metrics(self.metrics.all());
         let _ = self.started.set(Started { node, slots });
         self.starting.notify_waiters();
@@ -301,7 +316,7 @@ impl<S: Store> Engine<S> {
         &started.expect("invariant: the node has started").node
     }
 
-    fn slot(&self, partition: PartitionId) -> Option<&Slot<S::Answer>> {
+    fn slot(&self, partition: PartitionId) -> Option<&Slot> {
         self.started.get()?.slots.get(partition.index())
     }
 
@@ -310,7 +325,7 @@ impl<S: Store> Engine<S> {
         Ok(slot.locks.get_or_init(Box::default))
     }
 
-    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<S> {
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let count = self.started.get().map_or(0, |started| started.slots.len());
         (0..count).map(PartitionId::from_index)
     }
@@ -344,7 +359,7 @@ impl<S: Store> Engine<S> {
     pub(crate) fn update<T>(
         self: &Arc<Self>,
         partition: PartitionId,
-        work: impl FnOnce(&mut LocalPartition<S::Answer>) -> T,
+        work: impl FnOnce(&mut LocalPartition) -> T,
     ) -> Option<T> {
         let Started { node, slots } = self.started.get()?;
         let slot = slots.get(partition.index())?;
@@ -397,7 +412,7 @@ impl<S: Store> Engine<S> {
     pub(crate) fn peek<T>(
         &self,
         partition: PartitionId,
-        work: impl FnOnce(&mut LocalPartition<S::Answer>) -> T,
+        work: impl FnOnce(&mut LocalPartition) -> T,
     ) -> Option<T> {
         let local = &self.slot(partition)?.local;
         Some(work(
@@ -406,11 +421,7 @@ impl<S: Store> Engine<S> {
     }
 
     /// As [`Self::peek`], but does nothing while another thread uses the replica.
-    pub(crate) fn try_peek(
-        &self,
-        partition: PartitionId,
-        work: impl FnOnce(&mut LocalPartition<S::Answer>),
-    ) {
+    pub(crate) fn try_peek(&self, partition: PartitionId, work: impl FnOnce(&mut LocalPartition)) {
         match self.slot(partition).map(|slot| slot.local.try_lock()) {
             Some(Ok(mut local)) => work(&mut local),
             Some(Err(TryLockError::Poisoned(local))) => work(&mut local.into_inner()),
@@ -454,7 +465,7 @@ impl<S: Store> Engine<S> {
         self: &Arc<Self>,
         partition: PartitionId,
         timeout: Duration,
-        mut condition: impl FnMut(&mut LocalPartition<S::Answer>) -> Option<T>,
+        mut condition: impl FnMut(&mut LocalPartition) -> Option<T>,
     ) -> Option<T> {
         let slot = self.slot(partition)?;
         let waiting = async {
@@ -493,7 +504,7 @@ impl<S: Store> Engine<S> {
     }
 }
 
-impl<A> LocalPartition<A> {
+impl LocalPartition {
     /// Returns the ISR size that a write needs when it is accepted, and again when it is acknowledged.
     fn needs(&self, ack: Ack) -> u32 {
         ack.needs(self.min_in_sync, self.members)
@@ -512,6 +523,7 @@ impl<A> LocalPartition<A> {
     /// Returns whether another operation may be in flight.
     fn has_room(&self) -> bool {
         self.replica.has_in_flight_at_most(IN_FLIGHT_MAX_BYTES)
+            && self.timing.as_ref().is_none_or(|it| !it.holds_writes)
     }
 
     /// Returns the last operation in flight whose writer has stopped waiting: after a timeout, after [`Ack::Primary`],
@@ -519,7 +531,7 @@ impl<A> LocalPartition<A> {
     /// `min_in_sync`, reads do not wait for the operations that are held back.
     fn last_abandoned(&self) -> u64 {
         let will_complete =
-            |it: &InFlight<A>| it.ack == Ack::Primary || !self.replica.is_below_minimum();
+            |it: &InFlight| it.ack == Ack::Primary || !self.replica.is_below_minimum();
         let mut waiting = self
             .in_flight
             .iter()

@@ -12,12 +12,11 @@ use futures_util::future::join_all;
 use crate::engine::fetched::FetchedSnapshot;
 use crate::engine::{Engine, LocalPartition};
 use crate::position::Position;
-use crate::store::Store;
 
 /// The backoff after a deletion has failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Deletes orphans from the store and the WAL, whenever the state shows some.
     pub(crate) async fn delete_orphans(self: Arc<Self>) {
         let node = self.running();
@@ -52,7 +51,7 @@ impl<S: Store> Engine<S> {
     }
 
     fn has_data(&self, partition: PartitionId) -> bool {
-        let has_data = |local: &mut LocalPartition<_>| {
+        let has_data = |local: &mut LocalPartition| {
             local.is_restoring || local.replica.last() != Position::default()
         };
         self.peek(partition, has_data) == Some(true)

@@ -16,7 +16,7 @@ use crate::net::envelope::{Request, Response};
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::protocol::log::Entry;
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 /// How long after startup the partitions of this node wait for members that do not respond yet.
 const STARTUP_GRACE: Duration = Duration::from_secs(3);
@@ -77,7 +77,7 @@ impl Reconciliation {
     }
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
         let (mut deadline, mut warn_at) = (None, None);
@@ -193,7 +193,7 @@ impl<S: Store> Engine<S> {
         newest: Option<(Position, RaftId)>,
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
-        let has_all = |local: &LocalPartition<_>| {
+        let has_all = |local: &LocalPartition| {
             !local.is_restoring && newest.is_none_or(|(last, _)| last <= local.replica.last())
         };
         if let Some((last, node)) = newest

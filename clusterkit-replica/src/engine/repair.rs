@@ -1,6 +1,6 @@
 //! Takes a replica out of the ISR that cannot continue with its data, so that `catch_up` replaces it by a snapshot:
 //!
-//! - The store has found it [damaged](Store::damaged). `monitor::watchdog` queues it, and reports the node as unhealthy.
+//! - The store has found it [damaged](crate::Store::damaged). `monitor::watchdog` queues it, and reports the node as unhealthy.
 //! - It is *stranded*: the log of the primary cannot continue it, as after a restore that it has missed. The primary
 //!   itself may not remove a replica that `min_in_sync` needs.
 //!
@@ -15,7 +15,6 @@ use clusterkit_core::planted;
 use crate::engine::Engine;
 use crate::net::envelope::{Request, Response};
 use crate::position::Position;
-use crate::store::Store;
 
 /// How long a repair waits until the cluster has recorded the node as unhealthy, which is an event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +24,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Reports damaged and stranded replicas as lost.
     pub(crate) async fn report_lost_replicas(self: Arc<Self>) {
         let (node, mut listed) = (self.running(), self.recheck_listed_damage().await);
@@ -41,7 +40,7 @@ impl<S: Store> Engine<S> {
                 let _ = tokio::time::timeout(EVENT_TIMEOUT, self.known_as_unhealthy()).await;
             }
             let mut lost = self.damaged.take(usize::MAX);
-            let damaged = self.store.damaged();
+            let damaged = self.machine.damaged();
             lost.retain(|it| damaged.contains(it));
             lost.extend(self.stranded.take(usize::MAX));
             let view = node.log_view();
@@ -74,7 +73,7 @@ impl<S: Store> Engine<S> {
     }
 
     pub(crate) fn is_damaged(&self, partition: PartitionId) -> bool {
-        self.store.damaged().contains(&partition)
+        self.machine.damaged().contains(&partition)
     }
 
     /// Tells `node` that the logs of this primary cannot continue its `replicas`. Returns those that it does not give up.

@@ -2,20 +2,49 @@
 
 use std::sync::Arc;
 
-use clusterkit::{Epoch, NoToken, PartitionId};
+use bytes::Bytes;
+use clusterkit::{Epoch, NoToken, PartitionId, UnixMillis};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack::Ack;
 use crate::engine::budget::WriteBudget;
-use crate::engine::{Encoded, Engine, InFlight, LocalPartition, WAIT_TIMEOUT};
+use crate::engine::{Encoded, Engine, InFlight, LocalPartition, OPERATION_MAX_BYTES, WAIT_TIMEOUT};
 use crate::error::Error;
+use crate::machine::AnyAnswer;
+use crate::machine::ids::IdHash;
+use crate::machine::operation::Operation;
 use crate::persist::space::Admission;
 use crate::position::{Position, Written};
 use crate::protocol::log::Entry;
-use crate::store::Store;
 
-impl<S: Store> Engine<S> {
+/// What a repeated write gets in place of an answer: that of the first one, as a record.
+pub(crate) struct FirstAnswer(pub(crate) Bytes);
+
+/// The position of a write, and the receiver of its answer. A repetition has none.
+type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
+
+impl Engine {
+    /// Returns the entry for `record`, an operation of `state`.
+    pub(crate) fn encode(
+        &self,
+        state: usize,
+        id: Option<IdHash>,
+        record: &[u8],
+        is_delete: bool,
+    ) -> Result<Encoded, Error> {
+        let (bytes, limit) = (record.len(), OPERATION_MAX_BYTES);
+        if bytes > limit {
+            return Err(Error::TooLarge { bytes, limit });
+        }
+        let state = &self.machine.states[state].name;
+        Ok(Encoded {
+            bytes: Operation { state, id, record }.encode(),
+            id,
+            is_delete,
+        })
+    }
+
     /// Appends an operation as the primary of `epoch`, and waits until it is applied.
     pub(crate) async fn submit(
         self: &Arc<Self>,
@@ -23,11 +52,23 @@ impl<S: Store> Engine<S> {
         epoch: Epoch,
         op: Encoded,
         ack: Ack,
-    ) -> Result<Written<S::Answer>, Error> {
+    ) -> Result<Written<AnyAnswer>, Error> {
+        let id = op.id;
         let (position, answer) = self.append(partition, epoch, op, ack).await?;
-        match tokio::time::timeout(WAIT_TIMEOUT, answer).await {
-            Ok(Ok(answer)) => Ok(Written::new(position, answer)),
-            _ => Err(Error::Unknown {
+        let answer = match (answer, id) {
+            (Some(answer), _) => {
+                let answer = tokio::time::timeout(WAIT_TIMEOUT, answer).await;
+                answer.ok().and_then(Result::ok)
+            }
+            (None, Some(id)) => {
+                let first = Box::pin(self.first_answer(partition, epoch, (id, position))).await;
+                first.map(|it| Box::new(FirstAnswer(it)) as _)
+            }
+            (None, None) => None,
+        };
+        match answer {
+            Some(answer) => Ok(Written::new(position, answer)),
+            None => Err(Error::Unknown {
                 partition,
                 position,
             }),
@@ -63,7 +104,7 @@ impl<S: Store> Engine<S> {
         epoch: Epoch,
     ) -> Result<Position, Error> {
         let mut last_abandoned = None;
-        let mut outcome = |local: &mut LocalPartition<_>| {
+        let mut outcome = |local: &mut LocalPartition| {
             let replica = &local.replica;
             let has_data = replica.is_established() && !local.is_restoring;
             let is_ready = replica.is_primary_in(epoch) && has_data && {
@@ -93,10 +134,10 @@ impl<S: Store> Engine<S> {
         epoch: Epoch,
         op: Encoded,
         ack: Ack,
-    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
+    ) -> Result<Appended, Error> {
         let mut appended = self.try_append(partition, epoch, &op, ack, None);
         // Another thread may have finished the reconciliation since the rejection.
-        let is_due = |local: &mut LocalPartition<_>| {
+        let is_due = |local: &mut LocalPartition| {
             local.replica.needs_reconciliation() || local.replica.is_primary_in(epoch)
         };
         if matches!(appended, Err(Error::NotPrimary { .. }))
@@ -134,8 +175,8 @@ impl<S: Store> Engine<S> {
         appended
     }
 
-    /// Appends an operation as the primary of `epoch`, without waiting. Returns its position and the receiver of its
-    /// result. Without a permit in `reserved`, takes one from the write budget.
+    /// Appends an operation as the primary of `epoch`, without waiting. Without a permit in `reserved`, takes one from
+    /// the write budget.
     fn try_append(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -143,66 +184,81 @@ impl<S: Store> Engine<S> {
         op: &Encoded,
         ack: Ack,
         reserved: Option<OwnedSemaphorePermit>,
-    ) -> Result<(Position, oneshot::Receiver<S::Answer>), Error> {
-        let (wall, view) = (self.running().wall(), self.running().log_view());
-        let (sender, answer) = oneshot::channel();
+    ) -> Result<Appended, Error> {
+        let wall = self.running().wall();
         let appended = self.update(partition, |local| {
-            if local.awaits_restore {
-                return Err(Error::RestoreInProgress);
-            }
-            if !local.replica.is_primary_in(epoch) {
-                let reason = NoToken::NotPrimary { partition };
-                return Err(Error::NotPrimary { partition, reason });
-            }
-            if local.is_restoring && self.is_damaged(partition) {
-                return Err(Error::Damaged { partition });
-            }
-            let waits_as = match ack {
-                Ack::Primary if local.replica.is_held_back() => Ack::All,
-                ack => ack,
-            };
-            let (have, need) = (local.replica.isr_size(), local.needs(waits_as));
-            if have < need {
-                return Err(Error::TooFewCopies {
-                    partition,
-                    have,
-                    need,
-                });
-            }
-            let (full, others) = view.state.full_replicas(partition);
-            if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
-                return Err(Error::DiskFull { partition });
-            }
-            match self.admit(op) {
-                Admission::Accept => {}
-                Admission::Wait => return Err(Error::Busy { partition }),
-                Admission::Refuse => return Err(Error::DiskFull { partition }),
-            }
-            let permit = self
-                .budget(local.is_stalled)
-                .try_acquire(&op.bytes, reserved);
-            let permit = permit.filter(|_| local.has_room());
-            let permit = permit.ok_or(Error::Busy { partition })?;
-            let position = local.replica.append(Some(op.bytes.clone()), wall);
-            match ack {
-                Ack::All => {}
-                Ack::Quorum => local.replica.mark_quorum_write(),
-                Ack::Primary => local.replica.mark_primary_write(),
-            }
-            let writer = (ack != Ack::Primary).then_some(sender);
-            local.in_flight.insert(
-                position.seq,
-                InFlight {
-                    writer,
-                    ack,
-                    permit,
-                },
-            );
-            Ok(position)
+            self.append_to(partition, local, (epoch, wall), (op, ack), reserved)
         });
         let reason = NoToken::NotPrimary { partition };
-        let position = appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))?;
-        Ok((position, answer))
+        appended.unwrap_or(Err(Error::NotPrimary { partition, reason }))
+    }
+
+    /// The part of [`Self::try_append`] for which the replica is locked.
+    pub(super) fn append_to(
+        &self,
+        partition: PartitionId,
+        local: &mut LocalPartition,
+        (epoch, wall): (Epoch, UnixMillis),
+        (op, ack): (&Encoded, Ack),
+        reserved: Option<OwnedSemaphorePermit>,
+    ) -> Result<Appended, Error> {
+        if local.awaits_restore {
+            return Err(Error::RestoreInProgress);
+        }
+        if !local.replica.is_primary_in(epoch) {
+            let reason = NoToken::NotPrimary { partition };
+            return Err(Error::NotPrimary { partition, reason });
+        }
+        if local.is_restoring && self.is_damaged(partition) {
+            return Err(Error::Damaged { partition });
+        }
+        let waits_as = match ack {
+            Ack::Primary if local.replica.is_held_back() => Ack::All,
+            ack => ack,
+        };
+        let (have, need) = (local.replica.isr_size(), local.needs(waits_as));
+        if have < need {
+            return Err(Error::TooFewCopies {
+                partition,
+                have,
+                need,
+            });
+        }
+        if let Some(first) = self.find_first(partition, local, op)? {
+            return Ok((first, None));
+        }
+        let view = self.running().log_view();
+        let (full, others) = view.state.full_replicas(partition);
+        if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
+            return Err(Error::DiskFull { partition });
+        }
+        match self.admit(op) {
+            Admission::Accept => {}
+            Admission::Wait => return Err(Error::Busy { partition }),
+            Admission::Refuse => return Err(Error::DiskFull { partition }),
+        }
+        let permit = self
+            .budget(local.is_stalled)
+            .try_acquire(&op.bytes, reserved);
+        let permit = permit.filter(|_| local.has_room());
+        let permit = permit.ok_or(Error::Busy { partition })?;
+        let position = local.replica.append(Some(op.bytes.clone()), wall);
+        match ack {
+            Ack::All => {}
+            Ack::Quorum => local.replica.mark_quorum_write(),
+            Ack::Primary => local.replica.mark_primary_write(),
+        }
+        let (sender, answer) = oneshot::channel();
+        let writer = (ack != Ack::Primary).then_some(sender);
+        local.in_flight.insert(
+            position.seq,
+            InFlight {
+                writer,
+                ack,
+                permit,
+            },
+        );
+        Ok((position, Some(answer)))
     }
 
     fn admit(&self, op: &Encoded) -> Admission {

@@ -8,11 +8,12 @@ use std::time::Duration;
 use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
 
 use crate::engine::{Engine, LocalPartition};
+use crate::machine::pages::Purpose;
 use crate::net::envelope::Response;
 use crate::net::outgoing::{Chunks, SnapshotTransfer};
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
-use crate::store::{Store, StoreError};
+use crate::store::{Snapshot, StoreError};
 
 /// How long a node may take to request the next chunk of a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,19 +38,31 @@ pub(crate) struct OpenSnapshot {
     pub(crate) chunks: Chunks,
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
+    /// See [`Machine::snapshot`](crate::machine::Machine::snapshot).
+    pub(crate) fn snapshot(
+        &self,
+        partition: PartitionId,
+        purpose: Purpose,
+        kept: &[usize],
+    ) -> Box<dyn Snapshot> {
+        let count = self.running().topology().partition_count();
+        let count = self.has_level().then_some(count);
+        self.machine.snapshot(partition, purpose, count, kept)
+    }
+
     /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at that moment. Holds
     /// `guard` until the first page is read, even if the future is dropped.
     pub(crate) async fn open_snapshot(
         self: &Arc<Self>,
-        partition: PartitionId,
+        (partition, purpose): (PartitionId, Purpose),
         guard: impl Send + 'static,
         check: impl FnOnce(&mut ReplicaState) -> Result<(), NotFollowed> + Send + 'static,
     ) -> Result<OpenSnapshot, StoreError> {
         let data = Arc::clone(&self.locks(partition)?.data).read_owned().await;
         self.call_store(move |engine| {
             let _guard = guard;
-            let prepare = |local: &mut LocalPartition<_>| {
+            let prepare = |local: &mut LocalPartition| {
                 if local.is_restoring {
                     return Err(NotFollowed::NeedsData);
                 }
@@ -57,7 +70,7 @@ impl<S: Store> Engine<S> {
                 Ok((local.replica.applied(), local.replica.time()))
             };
             let taken = engine.between_operations(partition, prepare, |prepared| {
-                prepared.map(|it| (it, engine.store.snapshot(partition)))
+                prepared.map(|it| (it, engine.snapshot(partition, purpose, &[])))
             });
             drop(data);
             let ((position, time), snapshot) = taken.ok_or(NotFollowed::NotPrimary)??;
@@ -133,7 +146,7 @@ impl<S: Store> Engine<S> {
             None => Ok(()),
         };
         let snapshot = self
-            .open_snapshot(partition, Arc::clone(&opening), pin)
+            .open_snapshot((partition, Purpose::Transfer), Arc::clone(&opening), pin)
             .await?;
         let transfer = SnapshotTransfer {
             stage,

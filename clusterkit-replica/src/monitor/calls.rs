@@ -1,14 +1,8 @@
 //! [`Calls`]: the calls of the WAL and of the application's store that are in progress. `watchdog` finds those that
 //! hang.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use bytes::Bytes;
-use clusterkit::PartitionId;
-
-use crate::position::{Position, Write};
-use crate::store::{Snapshot, Store, StoreError};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The calls in progress. Its lock is never held during a call.
 ///
@@ -57,119 +51,5 @@ impl Calls {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.calls.table().running.remove(&self.id);
-    }
-}
-
-/// A store or a snapshot whose calls are recorded.
-pub(crate) struct Watched<T> {
-    pub(crate) inner: T,
-    pub(crate) calls: Arc<Calls>,
-}
-
-impl<S: Store> Store for Watched<S> {
-    type Op = S::Op;
-    type Answer = S::Answer;
-    type View = S::View;
-
-    fn apply(&self, partition: PartitionId, write: Write<S::Op>) -> S::Answer {
-        let _call = self.calls.begin("Store::apply");
-        self.inner.apply(partition, write)
-    }
-
-    fn apply_batch(
-        &self,
-        partition: PartitionId,
-        writes: Vec<Write<S::Op>>,
-    ) -> Result<Vec<Option<S::Answer>>, StoreError> {
-        let _call = self.calls.begin("Store::apply_batch");
-        self.inner.apply_batch(partition, writes)
-    }
-
-    fn is_blocking(&self) -> bool {
-        self.inner.is_blocking()
-    }
-
-    fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
-        let _call = self.calls.begin("Store::sync");
-        self.inner.sync(partition)
-    }
-
-    fn keeps_snapshots(&self) -> bool {
-        self.inner.keeps_snapshots()
-    }
-
-    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
-        let _call = self.calls.begin("Store::keep_snapshot");
-        self.inner.keep_snapshot(partition, position)
-    }
-
-    fn is_delete(op: &S::Op) -> bool {
-        S::is_delete(op)
-    }
-
-    fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&S::View) -> T) -> T {
-        let _call = self.calls.begin("Store::view");
-        self.inner.view(partition, read)
-    }
-
-    fn kept(&self, partition: PartitionId) -> Option<Position> {
-        let _call = self.calls.begin("Store::kept");
-        self.inner.kept(partition)
-    }
-
-    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
-        let _call = self.calls.begin("Store::snapshot");
-        Box::new(Watched {
-            inner: self.inner.snapshot(partition),
-            calls: Arc::clone(&self.calls),
-        })
-    }
-
-    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
-        let _call = self.calls.begin("Store::canonical_snapshot");
-        Some(Box::new(Watched {
-            inner: self.inner.canonical_snapshot(partition)?,
-            calls: Arc::clone(&self.calls),
-        }))
-    }
-
-    fn damaged(&self) -> BTreeSet<PartitionId> {
-        self.inner.damaged()
-    }
-
-    fn failure(&self) -> Option<String> {
-        self.inner.failure()
-    }
-
-    fn reclaim_space(&self) -> Result<(), StoreError> {
-        let _call = self.calls.begin("Store::reclaim_space");
-        self.inner.reclaim_space()
-    }
-
-    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
-        let _call = self.calls.begin("Store::check_page");
-        self.inner.check_page(page)
-    }
-
-    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
-        let _call = self.calls.begin("Store::is_partition_empty");
-        self.inner.is_partition_empty(partition)
-    }
-
-    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
-        let _call = self.calls.begin("Store::restore");
-        self.inner.restore(partition, page)
-    }
-
-    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
-        let _call = self.calls.begin("Store::clear");
-        self.inner.clear(partition)
-    }
-}
-
-impl Snapshot for Watched<Box<dyn Snapshot>> {
-    fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
-        let _call = self.calls.begin("Snapshot::next_page");
-        self.inner.next_page(max_bytes)
     }
 }

@@ -1,6 +1,7 @@
 //! [`Metrics`]: what this crate adds to `GET /metrics` of its node. `docs/metrics.md` lists it.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use clusterkit::metrics::{Counters, Durations, Gauges};
 use clusterkit::{Instant, NodeId};
 
 use crate::error::Error;
+use crate::machine::Machine;
 
 /// The upper bounds of the buckets, in seconds.
 const BOUNDS: &[f64] = &[
@@ -39,6 +41,11 @@ pub(crate) struct Metrics {
     damaged: Gauges,
     restoring: Gauges,
     lag: Gauges,
+    applied: Counters,
+    timers: Counters,
+    repeats: Counters,
+    ids: Gauges,
+    feeds: Gauges,
     warned_at: Mutex<Option<Instant>>,
 }
 
@@ -73,11 +80,29 @@ impl Metrics {
                 "replica_lag_entries",
                 "Entries of the primaries on this node that a peer has not acknowledged",
             ),
+            applied: Counters::new(
+                "replica_operations_applied",
+                "Operations that the replicas on this node have applied",
+            ),
+            timers: Counters::new(
+                "replica_timers_fired",
+                "Operations that timers have submitted",
+            ),
+            repeats: Counters::new(
+                "replica_writes_repeated",
+                "Writes whose request id was known",
+            ),
+            ids: Gauges::new("replica_request_ids_bytes", "Memory of the request ids"),
+            feeds: Gauges::new(
+                "replica_feed_bytes",
+                "Memory of the history of a change feed",
+            ),
             warned_at: Mutex::default(),
         };
         for reason in REASONS {
             metrics.refused.add(&[("reason", reason)], 0);
         }
+        metrics.repeats.add(&[], 0);
         metrics.set_wal(0);
         metrics.set_full(false);
         metrics.set_damaged(0);
@@ -85,7 +110,7 @@ impl Metrics {
         metrics
     }
 
-    pub(crate) fn all(&self) -> [Metric; 8] {
+    pub(crate) fn all(&self) -> [Metric; 13] {
         [
             Metric::Durations(self.writes.clone()),
             Metric::Counters(self.refused.clone()),
@@ -95,7 +120,34 @@ impl Metrics {
             Metric::Gauges(self.damaged.clone()),
             Metric::Gauges(self.restoring.clone()),
             Metric::Gauges(self.lag.clone()),
+            Metric::Counters(self.applied.clone()),
+            Metric::Counters(self.timers.clone()),
+            Metric::Counters(self.repeats.clone()),
+            Metric::Gauges(self.ids.clone()),
+            Metric::Gauges(self.feeds.clone()),
         ]
+    }
+
+    /// Takes the figures that `machine` counts itself.
+    pub(crate) fn sample(&self, machine: &Machine) {
+        let signed = |bytes: usize| bytes.try_into().unwrap_or(i64::MAX);
+        self.ids.set(&[], signed(machine.ids.bytes()));
+        for state in &machine.states {
+            let labels = [("state", &*state.name)];
+            self.applied
+                .add(&labels, state.applied.swap(0, Ordering::Relaxed));
+            self.timers.add(&labels, 0);
+            let feed = state.history.as_ref().map_or(0, |it| it.bytes());
+            self.feeds.set(&labels, signed(feed));
+        }
+    }
+
+    pub(crate) fn record_timer(&self, state: &str) {
+        self.timers.add(&[("state", state)], 1);
+    }
+
+    pub(crate) fn record_repeat(&self) {
+        self.repeats.add(&[], 1);
     }
 
     /// Records a write that ended after `took`, with or without an `error`.
@@ -110,6 +162,7 @@ impl Metrics {
             Some(Error::Busy { .. } | Error::TooOld { .. }) => "busy",
             Some(Error::TooLarge { .. }) => "too_large",
             Some(Error::DiskFull { .. }) => "disk_full",
+            Some(Error::TooManyRequestIds { .. }) => "too_many_request_ids",
             Some(_) => "other",
         };
         self.refused.add(&[("reason", reason)], 1);

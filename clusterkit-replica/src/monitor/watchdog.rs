@@ -10,22 +10,21 @@ use std::time::Duration;
 use crate::engine::Engine;
 use crate::engine::tasks::repeat;
 use crate::persist::space::FULL_REASON;
-use crate::store::Store;
 
 const TICK: Duration = Duration::from_millis(250);
 
 /// A call that lasts this long hangs. A write to the WAL has at most two fsyncs, so one second for each is only slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Starts the watchdog. It runs until the tasks of the engine end.
     pub(crate) fn start_watchdog(self: &Arc<Self>) -> io::Result<()> {
         let engine = Arc::clone(self);
         let (mut reported, mut was_full) = (None, false);
         let watchdog = repeat(self.execution, "clusterkit-watchdog", TICK, move || {
-            let oldest = engine.store.calls.tick();
+            let oldest = engine.machine.calls.tick();
             let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
-            let damaged = engine.store.damaged();
+            let damaged = engine.machine.damaged();
             let reason = match hung {
                 Some((what, _)) => Some(format!("{what} has hung for more than {STALL_TIMEOUT:?}")),
                 None => damaged.first().map(|first| match damaged.len() {
@@ -43,8 +42,9 @@ impl<S: Store> Engine<S> {
             }
             engine.metrics.set_damaged(damaged.len());
             engine.damaged.add(damaged);
-            if engine.store.failure().is_some() {
-                engine.store_has_failed.notify_one();
+            engine.metrics.sample(&engine.machine);
+            if let Some(error) = engine.machine.stores().find_map(|it| it.failure()) {
+                engine.fail(error);
             }
             let Some(disk) = &engine.disk else { return };
             disk.space().tick();

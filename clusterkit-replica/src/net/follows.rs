@@ -11,7 +11,6 @@ use tokio::sync::{mpsc, oneshot};
 use crate::engine::Engine;
 use crate::net::envelope::{Follow, Request, Response};
 use crate::net::outgoing::QueuedFollow;
-use crate::store::Store;
 
 /// The most partitions in one request, and in the queue for the next one.
 const BATCH_PARTITIONS: usize = 512;
@@ -19,7 +18,7 @@ const BATCH_PARTITIONS: usize = 512;
 /// The timeout of a batch. The next one waits for it.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone: an older build reads
     /// no batch, and a repeated request does no harm.
     pub(crate) async fn request_follow(

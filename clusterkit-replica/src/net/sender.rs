@@ -14,7 +14,6 @@ use crate::engine::Engine;
 use crate::net::envelope::{Request, Response};
 use crate::net::outgoing::Outbox;
 use crate::protocol::Reply;
-use crate::store::Store;
 
 /// The size of a request, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
@@ -34,7 +33,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How often followers are sent the commit index when there are no new entries.
 const TICK: Duration = Duration::from_millis(20);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Returns the outbox for `node`, whose task runs from the first call on.
     pub(crate) fn outbox(self: &Arc<Self>, node: RaftId) -> Arc<Outbox> {
         let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);

@@ -24,12 +24,8 @@ use crate::persist::wal::{self, refuse_older_format};
 use crate::position::Position;
 use crate::store::StoreError;
 
-const FILE: &str = "replica.store";
-
-/// The name of a new file until its database is complete.
-const NEW_FILE: &str = "replica.store.new";
-
-const LOCK: &str = "replica.store.lock";
+/// The file of the default state.
+pub(super) const FILE: &str = "replica.store";
 
 /// The size of redb's cache, in bytes. The operating system caches the file too.
 const CACHE_BYTES: usize = 32 << 20;
@@ -56,6 +52,8 @@ pub(super) const POSITIONS: Positions = TableDefinition::new("positions");
 pub(super) const CHECKSUMMED: Positions = TableDefinition::new("checksummed");
 
 pub(super) struct Database {
+    /// The name of the file.
+    name: String,
     /// Exclusive while the file is compacted.
     database: RwLock<redb::Database>,
     /// Locked for the whole of each write transaction, and before `database`.
@@ -91,22 +89,28 @@ pub(super) enum Commit {
 }
 
 impl Database {
-    pub(super) fn open(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
-        refuse_older_format(directory, FILE)?;
-        let lock = lock(&**directory, LOCK)?;
-        let opened = guarded(|| Self::open_locked(&**directory, lock));
+    pub(super) fn open(directory: &Arc<dyn Directory>, name: &str) -> Result<Self, StoreError> {
+        refuse_older_format(directory, name)?;
+        let lock = lock(&**directory, &format!("{name}.lock"))?;
+        let opened = guarded(|| Self::open_locked(&**directory, name.to_owned(), lock));
         opened.map_err(|fault| match fault {
             Fault::Io(error) | Fault::Failed(error) => {
-                format!("cannot open {FILE}: {error}").into()
+                format!("cannot open {name}: {error}").into()
             }
-            damaged @ Fault::Damaged(_) => with_advice(damaged),
+            damaged @ Fault::Damaged(_) => with_advice(name, damaged),
         })
     }
 
-    fn open_locked(directory: &dyn Directory, lock: Box<dyn DirectoryLock>) -> Result<Self, Fault> {
-        let found = directory.open(FILE)?;
+    fn open_locked(
+        directory: &dyn Directory,
+        name: String,
+        lock: Box<dyn DirectoryLock>,
+    ) -> Result<Self, Fault> {
+        // A new file has this name until its database is complete.
+        let new_name = format!("{name}.new");
+        let found = directory.open(&name)?;
         let is_new = found.is_none();
-        let file = found.map_or_else(|| directory.create(NEW_FILE), Ok)?;
+        let file = found.map_or_else(|| directory.create(&new_name), Ok)?;
         // A process that was killed may have left writes that it did not sync. Later ones depend on them.
         file.sync()?;
         let mut database = redb::Database::builder()
@@ -115,10 +119,11 @@ impl Database {
         let durable = add_checksums(&mut database)?;
         commit_durably(database.begin_write()?)?;
         if is_new {
-            directory.rename(NEW_FILE, FILE)?;
+            directory.rename(&new_name, &name)?;
         }
         directory.sync()?;
         Ok(Self {
+            name,
             database: RwLock::new(database),
             writer: Mutex::new(Writer {
                 unsynced_bytes: 0,
@@ -269,7 +274,7 @@ impl Database {
                 .any(|it| is_abandoned(it.name()));
             // A compaction follows the pointers of every table.
             if has_abandoned || !self.damage.partitions().is_empty() {
-                return Err(Fault::Failed(format!("{FILE} has damaged pages")));
+                return Err(Fault::Failed(format!("{} has damaged pages", self.name)));
             }
             database.compact()?;
             commit_durably(database.begin_write()?)
@@ -287,7 +292,7 @@ impl Database {
     /// Runs `call`, whose fault concerns the whole file.
     fn guarded<T>(&self, call: impl FnOnce() -> Result<T, Fault>) -> Result<T, StoreError> {
         let result = guarded(call).inspect_err(|fault| self.damage.note_io_error(fault));
-        result.map_err(with_advice)
+        result.map_err(|fault| with_advice(&self.name, fault))
     }
 
     /// Records that all transactions so far are durable.
@@ -300,11 +305,11 @@ impl Database {
 }
 
 /// Describes a fault of the whole file, which the node cannot repair.
-fn with_advice(fault: Fault) -> StoreError {
+fn with_advice(name: &str, fault: Fault) -> StoreError {
     match fault {
         Fault::Io(_) | Fault::Failed(_) => fault.into(),
-        Fault::Damaged(_) => format!(
-            "{fault}; if other nodes have all partitions, move {FILE} and {} aside, and this node fetches them again",
+        Fault::Damaged(detail) => format!(
+            "{name} is damaged: {detail}; if other nodes have all partitions, move {name}, the stores of any other states and {} aside, and this node fetches them again",
             wal::FILE
         )
         .into(),

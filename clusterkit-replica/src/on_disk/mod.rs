@@ -15,14 +15,16 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use clusterkit::disk::Directory;
-use clusterkit::{Options, PartitionId, StartError};
+use clusterkit::{Options, PartitionId, StartError, UnixMillis};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::database::{Commit, Database};
+use self::database::{Commit, Database, FILE};
 pub use self::view::{DiskView, Transaction};
 use crate::error::Error;
+use crate::machine::DEFAULT;
 use crate::position::{Position, Write};
+use crate::states::check_name;
 use crate::store::{Snapshot, Store, StoreError, catch_apply};
 
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.
@@ -43,6 +45,15 @@ pub trait DiskState: 'static {
     /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
     fn is_delete(_op: &Self::Op) -> bool {
         false
+    }
+
+    /// Returns the next timer of the partition with this `data`: see [`State::next_timer`](crate::State::next_timer).
+    /// Keys that begin with the big-endian time make it the first one of a scan. The default is `None`.
+    ///
+    /// # Errors
+    /// That of `data`. The node then replaces the replica, or stops.
+    fn next_timer(_data: &DiskView) -> Result<Option<(UnixMillis, Self::Op)>, Error> {
+        Ok(None)
     }
 }
 
@@ -104,10 +115,29 @@ impl<T: DiskState> OnDisk<T> {
     /// # Cancel safety
     /// If the future is dropped, the file may stay in use for a moment.
     pub async fn open(options: &Options) -> Result<Self, Error> {
+        Self::open_named(options, DEFAULT).await
+    }
+
+    /// Opens the store of the [state](crate::states::ReplicaBuilder::state) `name`, which is the file
+    /// `replica.<name>.store`. That of the state `default` is the one of [`Self::open`].
+    ///
+    /// # Errors
+    /// As [`Self::open`], and when `name` is invalid.
+    ///
+    /// # Cancel safety
+    /// As [`Self::open`].
+    pub async fn open_named(options: &Options, name: &str) -> Result<Self, Error> {
+        check_name(name)?;
+        let file = match name {
+            DEFAULT => String::from(FILE),
+            name => format!("replica.{name}.store"),
+        };
         let settings = options.validate_for_start().map_err(StartError::Config)?;
         let directory = settings.directory();
         let path = directory.path();
-        let opened = settings.execution().run(move || Self::open_in(&directory));
+        let opened = settings
+            .execution()
+            .run(move || Self::open_file(&directory, &file));
         let opened = opened.await.unwrap_or_else(|panic| Err(panic.into()));
         opened.map_err(|source| StartError::Storage { path, source }.into())
     }
@@ -117,8 +147,12 @@ impl<T: DiskState> OnDisk<T> {
     /// # Errors
     /// The file is in use, damaged or cannot be written.
     pub fn open_in(directory: &Arc<dyn Directory>) -> Result<Self, StoreError> {
+        Self::open_file(directory, FILE)
+    }
+
+    fn open_file(directory: &Arc<dyn Directory>, file: &str) -> Result<Self, StoreError> {
         Ok(Self {
-            database: Database::open(directory)?,
+            database: Database::open(directory, file)?,
             state: PhantomData,
         })
     }
@@ -166,6 +200,12 @@ impl<T: DiskState> Store for OnDisk<T> {
 
     fn is_delete(op: &T::Op) -> bool {
         T::is_delete(op)
+    }
+
+    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, T::Op)> {
+        let next = self.view(partition, T::next_timer);
+        next.inspect_err(|error| tracing::warn!(%partition, %error, "cannot read the next timer"))
+            .ok()?
     }
 
     fn view<R>(&self, partition: PartitionId, read: impl FnOnce(&DiskView) -> R) -> R {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::engine::Engine;
 use crate::persist::record::Change;
-use crate::store::Store;
 
 /// The time between two rounds of checkpoints. Each round is one WAL record.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -13,7 +12,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The backoff before the declaration is proposed again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Tells the cluster that `min_in_sync` is enforced, and then keeps the checkpoints current.
     pub(crate) async fn keep_checkpoints(self: Arc<Self>) {
         while let Err(error) = self.running().enforce_min_in_sync().await {

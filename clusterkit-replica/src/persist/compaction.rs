@@ -8,32 +8,37 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, describe};
+use clusterkit::{PartitionId, UnixMillis, describe};
 
 use crate::engine::tasks::run_on_thread;
 use crate::engine::{Engine, LocalPartition};
-use crate::persist::record::{Change, encode};
+use crate::machine::adapter::AnyStore;
+use crate::machine::pages::Purpose;
+use crate::persist::record::{Change, Layout, encode};
 use crate::persist::wal::SYNC_BYTES;
 use crate::persist::writer::Disk;
 use crate::position::Position;
-use crate::store::{PAGE_BYTES, Snapshot, Store, StoreError};
+use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
 /// A durable store is asked to fsync if the WAL would otherwise keep more of a partition's log, in bytes.
 const UNSYNCED_MAX_BYTES: usize = 64 << 10;
 
-/// The shortest pause between two calls of [`Store::reclaim_space`].
+/// The shortest pause between two calls of [`Store::reclaim_space`](crate::Store::reclaim_space).
 const RECLAIM_PAUSE: Duration = Duration::from_secs(1);
 
 const CANCELLED: &str = "the compaction was cancelled";
 
-/// Where the log of a partition starts in the compacted file, and the data before that unless the store has kept it.
+/// Where the log of a partition starts in the compacted file, and the data that no store has kept.
 struct Start {
-    change: Change,
     position: Position,
+    time: UnixMillis,
+    layout: Layout,
+    /// Whether the stores of all states have kept their data.
+    is_all_kept: bool,
     snapshot: Option<Box<dyn Snapshot>>,
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Runs each compaction that the writer asks for.
     pub(crate) async fn compact_when_due(self: Arc<Self>, disk: Arc<Disk>) {
         let (execution, shared) = (self.execution, Arc::clone(&disk));
@@ -53,7 +58,9 @@ impl<S: Store> Engine<S> {
         loop {
             disk.space_needed.notified().await;
             let begun = self.now();
-            let reclaimed = self.call_store(|it| it.store.reclaim_space()).await;
+            let reclaim =
+                |it: &Arc<Self>| it.machine.stores().try_for_each(AnyStore::reclaim_space);
+            let reclaimed = self.call_store(reclaim).await;
             if let (Err(error), false) = (&reclaimed, has_warned) {
                 tracing::warn!(%error, "the store could not reclaim the space of deleted data; retrying");
             }
@@ -142,52 +149,78 @@ impl<S: Store> Engine<S> {
             Some(true) => return Err("the store has failed".into()),
             Some(false) => {}
         }
-        if let Some(start) = self.start_at_kept(partition, UNSYNCED_MAX_BYTES) {
-            return Ok(Some(start));
+        let (mut kept, mut states, mut starts) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, state) in self.machine.used() {
+            if let Some((position, start)) = self.find_kept(&*state.store, partition)? {
+                kept.push((state.name.clone(), position));
+                states.push(index);
+                starts.push(start);
+            }
         }
-        self.store.sync(partition)?;
-        if let Some(start) = self.start_at_kept(partition, usize::MAX) {
-            return Ok(Some(start));
+        let retain = |local: &mut LocalPartition| {
+            let applied = local.replica.applied();
+            local.replica.retain_log_after(Some(applied.seq));
+            (applied, local.replica.time())
+        };
+        let start = |(pages_at, time)| Start {
+            position: starts.into_iter().min().unwrap_or(pages_at),
+            time,
+            is_all_kept: states.len() == self.machine.used().count(),
+            layout: Layout { pages_at, kept },
+            snapshot: (pages_at != Position::START)
+                .then(|| self.snapshot(partition, Purpose::Compaction, &states)),
+        };
+        Ok(self.between_operations(partition, retain, start))
+    }
+
+    /// Returns the position that `store` has kept, and that after which it needs the log. `None`: it needs a snapshot.
+    fn find_kept(
+        self: &Arc<Self>,
+        store: &dyn AnyStore,
+        partition: PartitionId,
+    ) -> Result<Option<(Position, Position)>, StoreError> {
+        if let Some(found) = self.retain_for(store, partition, UNSYNCED_MAX_BYTES) {
+            return Ok(Some(found));
+        }
+        store.sync(partition)?;
+        if let Some(found) = self.retain_for(store, partition, usize::MAX) {
+            return Ok(Some(found));
         }
         // A no-op may have pushed `kept` out of the log, and the next operation brings it back. Until then, a snapshot of
         // such a store could be larger than memory.
-        if self.store.keeps_snapshots() {
-            let kept = self.between_operations(partition, |_| (), |()| self.store.kept(partition));
+        if store.keeps_snapshots() {
+            let kept = self.between_operations(partition, |_| (), |()| store.kept(partition));
             let is_behind = self.peek(partition, |it| it.replica.last() > it.replica.applied());
             if kept.flatten().is_some() && is_behind == Some(true) {
                 return Err("the position of the store is not in the log yet".into());
             }
         }
-        let retain = |local: &mut LocalPartition<_>| {
-            let applied = local.replica.applied();
-            local.replica.retain_log_after(Some(applied.seq));
-            (applied, local.replica.time())
-        };
-        Ok(
-            self.between_operations(partition, retain, |(position, time)| Start {
-                change: Change::Again(partition, position, time, Vec::new()),
-                position,
-                snapshot: (position != Position::START).then(|| self.store.snapshot(partition)),
-            }),
-        )
+        Ok(None)
     }
 
-    /// Starts at the position that the store has kept, if the log has the entries after it, of at most `max_bytes`.
-    fn start_at_kept(self: &Arc<Self>, partition: PartitionId, max_bytes: usize) -> Option<Start> {
-        let kept =
-            self.between_operations(partition, |_| (), |()| self.store.kept(partition))??;
-        self.peek(partition, |local| {
+    /// As [`Self::find_kept`], if the log that `store` needs has at most `max_bytes`. Retains that log.
+    fn retain_for(
+        self: &Arc<Self>,
+        store: &dyn AnyStore,
+        partition: PartitionId,
+        max_bytes: usize,
+    ) -> Option<(Position, Position)> {
+        let kept = self.between_operations(partition, |_| (), |()| store.kept(partition))??;
+        let start = self.peek(partition, |local| {
             let replica = &mut local.replica;
             let is_usable = replica.log_contains(kept) && kept <= replica.applied();
-            (is_usable && replica.applied_bytes_after(kept.seq) <= max_bytes).then(|| {
-                replica.retain_log_after(Some(kept.seq));
-                Start {
-                    change: Change::Kept(partition, kept, replica.time()),
-                    position: kept,
-                    snapshot: None,
-                }
-            })
-        })?
+            let start = if is_usable && replica.applied_bytes_after(kept.seq) <= max_bytes {
+                kept
+            } else if self.has_level() && store.ends_at(partition, kept) {
+                // The later entries are no-ops, or belong to other states.
+                replica.applied()
+            } else {
+                return None;
+            };
+            replica.retain_log_after(Some(start.seq));
+            Some(start)
+        });
+        Some((kept, start??))
     }
 }
 
@@ -198,21 +231,25 @@ async fn write_start(
     mut start: Start,
     unsynced: &mut usize,
 ) -> Result<u64, StoreError> {
-    if let (Change::Again(.., pages), Some(mut snapshot)) = (&mut start.change, start.snapshot) {
+    let (position, mut pages) = (start.position, Vec::new());
+    if let Some(mut snapshot) = start.snapshot {
         while let Some(page) = unless_panic(|| snapshot.next_page(PAGE_BYTES))? {
             pages.push(page);
         }
     }
-    let mut left = start.change.size();
+    if start.is_all_kept && pages.is_empty() {
+        // Earlier builds can read this form.
+        start.layout.pages_at = position;
+    }
+    let at = (partition, position, start.time);
+    let change = Change::snapshot(at, start.layout, pages, Change::Again);
+    let mut left = change.size();
     if !disk.space().can_compact(partition, left) {
         return Err(format!("the disk has no space for its {left} bytes").into());
     }
     disk.space().snapshotted(partition, left);
     let writing = async {
-        let mut frame = disk
-            .wal()
-            .reserve(&encode(&[start.change])?)?
-            .ok_or(CANCELLED)?;
+        let mut frame = disk.wal().reserve(&encode(&[change])?)?.ok_or(CANCELLED)?;
         while let written @ 1.. = frame.write_chunk()? {
             disk.record_copied(written.min(left));
             left = left.saturating_sub(written);
@@ -228,7 +265,7 @@ async fn write_start(
                 return Err(StoreError::from(CANCELLED));
             }
         }
-        Ok(start.position.seq)
+        Ok(position.seq)
     };
     let written = writing.await;
     disk.record_copied(left);

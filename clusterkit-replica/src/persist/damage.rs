@@ -9,12 +9,13 @@ use std::sync::Arc;
 use clusterkit::{PartitionId, describe};
 
 use crate::engine::Engine;
-use crate::store::{Store, StoreError};
+use crate::machine::pages::Purpose;
+use crate::store::StoreError;
 
 /// Has one decimal partition number on each line.
 const FILE: &str = "replica.repairs";
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// Reads the partitions that an earlier process has listed, so that the store finds their damage. Returns them.
     pub(crate) async fn recheck_listed_damage(self: &Arc<Self>) -> BTreeSet<PartitionId> {
         let Some(directory) = self.disk.as_ref().map(|it| Arc::clone(&it.directory)) else {
@@ -37,7 +38,9 @@ impl<S: Store> Engine<S> {
     }
 
     async fn read_all(self: &Arc<Self>, partition: PartitionId) -> Result<(), StoreError> {
-        let snapshot = self.open_snapshot(partition, (), |_| Ok(())).await?;
+        let snapshot = self
+            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .await?;
         let mut rest = Some(snapshot.chunks);
         while let Some(mut chunks) = rest {
             let reading =
@@ -49,7 +52,7 @@ impl<S: Store> Engine<S> {
 
     /// Makes the file, which has `listed`, name the partitions that are damaged now. After a failure, `listed` stays.
     pub(crate) async fn list_damage(self: &Arc<Self>, listed: &mut BTreeSet<PartitionId>) {
-        let damaged = self.store.damaged();
+        let damaged = self.machine.damaged();
         let Some(disk) = self.disk.as_ref().filter(|_| damaged != *listed) else {
             return;
         };

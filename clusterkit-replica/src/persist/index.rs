@@ -1,17 +1,19 @@
 //! [`Index`]: the first pass over the WAL at startup. It finds out which changes are still valid, and keeps none of
-//! their data. `restore` is the second pass, which streams them into the store.
+//! their data but the answers. `restore` is the second pass, which streams them into the store.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, UnixMillis};
 
-use crate::persist::record::{Change, Owner};
+use crate::machine::DEFAULT;
+use crate::persist::record::{Change, Layout, Owner};
 use crate::position::Position;
 use crate::protocol::log::Entry;
 use crate::protocol::{Checkpoint, Quorum};
 
 /// Checks that the application can decode an operation.
-pub(crate) type CheckOperation = fn(&[u8]) -> Result<(), String>;
+pub(crate) type CheckOperation<'a> = &'a dyn Fn(&[u8]) -> Result<(), String>;
 
 /// What the WAL has.
 #[derive(Debug, Default)]
@@ -29,8 +31,9 @@ pub(crate) struct Indexed {
     pub(super) since: u64,
     pub(super) position: Position,
     pub(super) time: UnixMillis,
-    /// Whether the store has the data, and the WAL has no pages.
-    pub(super) is_in_store: bool,
+    pub(super) layout: Layout,
+    /// The answers of the entries, as far as the WAL has them.
+    pub(super) answers: BTreeMap<Position, Bytes>,
     /// Whether the replica was deleted before these entries. A crash may have undone that in the store.
     pub(super) was_emptied: bool,
     pub(super) count: u64,
@@ -48,7 +51,7 @@ pub(crate) struct Indexed {
 }
 
 impl Index {
-    pub(super) fn add(&mut self, change: Change, check: CheckOperation) {
+    pub(super) fn add(&mut self, change: Change, check: CheckOperation<'_>) {
         self.changes += 1;
         let (number, size) = (self.changes, change.size());
         let empty = |was_emptied| Indexed {
@@ -67,12 +70,20 @@ impl Index {
             }
             Change::Data(partition, position, time, _)
             | Change::Again(partition, position, time, _)
-            | Change::Kept(partition, position, time) => {
+            | Change::Kept(partition, position, time)
+            | Change::Mixed(partition, position, time, ..) => {
+                let (pages_at, kept) = match &change {
+                    Change::Mixed(.., layout, _) => (layout.pages_at, layout.kept.clone()),
+                    Change::Kept(..) => (position, vec![(DEFAULT.into(), position)]),
+                    _ => (position, Vec::new()),
+                };
                 let replica = self.replicas.entry(partition).or_default();
                 *replica = Indexed {
                     position,
                     time,
-                    is_in_store: matches!(change, Change::Kept(..)),
+                    layout: Layout { pages_at, kept },
+                    // Entries are applied while a compaction reads its snapshot.
+                    answers: replica.answers.split_off(&pages_at),
                     snapshot_bytes: size,
                     quorum: replica.quorum,
                     ..empty(matches!(change, Change::Data(..)) && position == Position::START)
@@ -88,6 +99,12 @@ impl Index {
                     replica.checkpoint = Some(checkpoint);
                 }
             }
+            Change::Answer(partition, position, answer) => {
+                let replica = self.replicas.entry(partition);
+                let replica = replica.or_insert_with(|| empty(false));
+                replica.answers.insert(position, answer);
+                replica.log_bytes += size;
+            }
             Change::Owner(owner) => {
                 if owner.cluster != self.owner.cluster {
                     self.replicas.clear();
@@ -99,7 +116,7 @@ impl Index {
 }
 
 impl Indexed {
-    fn push(&mut self, entry: &Entry, check: CheckOperation) {
+    fn push(&mut self, entry: &Entry, check: CheckOperation<'_>) {
         if self.epochs.last().is_none_or(|it| it.1 != entry.epoch()) {
             self.epochs.push((self.count, entry.epoch()));
         }

@@ -7,6 +7,7 @@ use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
+use crate::machine::DEFAULT;
 use crate::persist::space::Space;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -33,12 +34,48 @@ pub(crate) enum Change {
     Quorum(PartitionId, Option<Quorum>),
     /// The commit index. Written from feature level 5 on.
     Checkpoint(PartitionId, Checkpoint),
+    /// A snapshot that is partly in stores and partly in its pages. Written from feature level 7 on.
+    Mixed(PartitionId, Position, UnixMillis, Layout, Vec<Bytes>),
+    /// The answer of an operation that a durable store has applied: a restart cannot compute it again. Written from
+    /// feature level 7 on.
+    Answer(PartitionId, Position, Bytes),
+}
+
+/// Where the data of a snapshot is. The log has at least the entries up to every position here.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    /// The last entry that the pages have.
+    pub(crate) pages_at: Position,
+    /// The states without pages, each with the position that its store has kept. No later operation of that state
+    /// precedes the log.
+    pub(crate) kept: Vec<(String, Position)>,
 }
 
 impl Change {
+    /// Returns the change for a snapshot after which the log starts at `position`, in the oldest form that can hold it.
+    /// That of one in pages alone is `whole`.
+    pub(crate) fn snapshot(
+        (partition, position, time): (PartitionId, Position, UnixMillis),
+        layout: Layout,
+        pages: Vec<Bytes>,
+        whole: fn(PartitionId, Position, UnixMillis, Vec<Bytes>) -> Self,
+    ) -> Self {
+        match &layout.kept[..] {
+            [] => whole(partition, position, time, pages),
+            [(name, kept)]
+                if name == DEFAULT
+                    && [*kept, layout.pages_at] == [position; 2]
+                    && pages.is_empty() =>
+            {
+                Self::Kept(partition, position, time)
+            }
+            _ => Self::Mixed(partition, position, time, layout, pages),
+        }
+    }
+
     fn pages(&self) -> &[Bytes] {
         match self {
-            Self::Data(.., pages) | Self::Again(.., pages) => pages,
+            Self::Data(.., pages) | Self::Again(.., pages) | Self::Mixed(.., pages) => pages,
             _ => &[],
         }
     }
@@ -47,14 +84,20 @@ impl Change {
     pub(super) fn size(&self) -> usize {
         match self {
             Self::Log(.., entries) => entries.iter().map(Entry::size).sum(),
+            Self::Answer(.., answer) => size_of::<Entry>() + answer.len(),
             _ => self.pages().iter().map(Bytes::len).sum(),
         }
     }
 
     pub(super) fn count_in(&self, space: &mut Space) {
         match self {
-            Self::Log(partition, ..) => space.appended(*partition, self.size()),
-            Self::Data(partition, ..) | Self::Again(partition, ..) | Self::Kept(partition, ..) => {
+            Self::Log(partition, ..) | Self::Answer(partition, ..) => {
+                space.appended(*partition, self.size());
+            }
+            Self::Data(partition, ..)
+            | Self::Again(partition, ..)
+            | Self::Kept(partition, ..)
+            | Self::Mixed(partition, ..) => {
                 space.replaced(*partition, self.size());
             }
             Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) => {}
@@ -85,7 +128,9 @@ pub(super) fn encode(changes: &[Change]) -> io::Result<Vec<Bytes>> {
     let mut pieces = vec![version, header(ARRAY_32, changes.len())?];
     for change in changes {
         let mut bare = change.clone();
-        let (Change::Data(.., pages) | Change::Again(.., pages)) = &mut bare else {
+        let (Change::Data(.., pages) | Change::Again(.., pages) | Change::Mixed(.., pages)) =
+            &mut bare
+        else {
             pieces.push(encode_whole(change)?.slice(1..));
             continue;
         };

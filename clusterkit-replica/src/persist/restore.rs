@@ -1,13 +1,17 @@
-//! Restores the store from the WAL at startup, or checks that a durable store matches the WAL.
+//! Restores the stores from the WAL at startup, or checks that durable ones match the WAL.
 //!
 //! This is the second pass over the WAL, after `index`. It has one record in memory at a time, and applies committed
-//! entries as it meets them. Of each log, only the tail stays in memory.
+//! entries as it meets them. Of each log, only the tail stays in memory. The stores of a partition may be at different
+//! positions: each gets the entries that it lacks, up to the newest one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use bytes::Bytes;
 use clusterkit::PartitionId;
 
+use crate::machine::adapter::AnyStore;
+use crate::machine::{DEFAULT, Machine, NamedState};
 use crate::persist::index::Indexed;
 use crate::persist::record::{self, Change};
 use crate::persist::spool::Spool;
@@ -16,47 +20,55 @@ use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::protocol::log::{Entry, Log};
-use crate::store::{Store, StoreError, decode_write};
+use crate::store::StoreError;
 
 /// What an operator can do about a store that does not match the WAL.
 const ADVICE: &str = "start the node with the store and the data directory that belong together";
 
 /// A replica during the second pass.
 struct Replay {
+    partition: PartitionId,
     index: Indexed,
     log: Log,
-    /// The last entry that the store has.
+    /// The last entry that all stores have.
     applied: Position,
-    /// Whether the store takes the snapshot from the WAL.
-    needs_snapshot: bool,
+    /// Where the store of each state starts.
+    sources: Vec<Source>,
 }
 
-/// Restores the replicas of the WAL into `store`, and returns them. Changes nothing if the store does not match them,
+/// Where a store gets its data from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// It has kept the entries up to this one.
+    Itself(u64),
+    Spool,
+    Pages,
+}
+
+/// Restores the replicas of the WAL into `machine`, and returns them. Changes nothing if a store does not match them,
 /// or cannot decode their operations.
 pub(crate) fn restore(
-    store: &impl Store,
+    machine: &Machine,
     disk: &Disk,
     indexed: BTreeMap<PartitionId, Indexed>,
 ) -> Result<BTreeMap<PartitionId, ReplicaState>, StoreError> {
-    let mut spools = match store.keeps_snapshots() {
+    let mut spools = match machine.stores().any(AnyStore::keeps_snapshots) {
         true => disk.spools.recover()?,
         false => Vec::new(),
     };
     let mut replicas = BTreeMap::new();
     for (partition, index) in indexed {
         let is_spooled = spools.iter().any(|it| it.has(partition, index.position));
-        replicas.insert(partition, Replay::new(store, partition, index, is_spooled)?);
+        replicas.insert(
+            partition,
+            Replay::new(machine, partition, index, is_spooled)?,
+        );
     }
-    for (&partition, replica) in replicas.iter().filter(|(_, it)| it.needs_snapshot) {
-        let Indexed {
-            position,
-            is_in_store,
-            ..
-        } = replica.index;
-        let spool = spools
-            .iter_mut()
-            .find(|it| is_in_store && it.has(partition, position));
-        refill(store, partition, position, spool).map_err(|error| unreadable(partition, &error))?;
+    for (&partition, replica) in &replicas {
+        let position = replica.index.position;
+        let spool = spools.iter_mut().find(|it| it.has(partition, position));
+        let reset = replica.reset(machine, spool);
+        reset.map_err(|error| unreadable(partition, &error))?;
     }
     spools.into_iter().for_each(Spool::delete);
 
@@ -68,7 +80,8 @@ pub(crate) fn restore(
             number += 1;
             let (Change::Log(partition, ..)
             | Change::Data(partition, ..)
-            | Change::Again(partition, ..)) = change
+            | Change::Again(partition, ..)
+            | Change::Mixed(partition, ..)) = change
             else {
                 continue;
             };
@@ -78,29 +91,27 @@ pub(crate) fn restore(
             };
             match change {
                 Change::Log(_, after, entries) => {
-                    replica.append(store, partition, (number, after), entries)?;
+                    replica.append((machine, disk), (number, after), entries)?;
                     replica
                         .log
                         .trim(replica.committed().min(replica.applied.seq), count);
                 }
-                Change::Data(_, position, _, pages) | Change::Again(_, position, _, pages)
-                    if replica.needs_snapshot =>
-                {
-                    let filled = fill(store, partition, position, pages);
+                Change::Data(.., pages) | Change::Again(.., pages) | Change::Mixed(.., pages) => {
+                    let filled = replica.fill(machine, Source::Pages, pages.into_iter().map(Ok));
                     filled.map_err(|error| unreadable(partition, &error))?;
                 }
                 _ => {}
             }
         }
     }
-    let finish = |(partition, replica): (_, Replay)| Ok((partition, replica.finish(partition)?));
+    let finish = |(partition, replica): (_, Replay)| Ok((partition, replica.finish()?));
     replicas.into_iter().map(finish).collect()
 }
 
 impl Replay {
-    /// Checks that `store` matches `index`. If `is_spooled`, a spool file has the snapshot.
+    /// Checks that the stores match `index`. If `is_spooled`, a spool file has the snapshot.
     fn new(
-        store: &impl Store,
+        machine: &Machine,
         partition: PartitionId,
         index: Indexed,
         is_spooled: bool,
@@ -108,30 +119,66 @@ impl Replay {
         if let Some((_, error)) = &index.unreadable {
             return Err(unreadable(partition, error));
         }
-        let kept = store.kept(partition);
-        // Pages may bring the position with them, before the last page has arrived.
-        let applied = kept.filter(|kept| {
-            (index.is_in_store && !is_spooled && *kept == index.position) || index.has_entry(*kept)
-        });
-        let is_newer = kept > Some(index.last()) && !index.was_emptied;
-        let is_mismatch = is_newer || (index.is_in_store && applied.is_none());
-        if is_mismatch && !(index.is_in_store && is_spooled) {
-            let has = kept.map_or_else(|| String::from("nothing"), |it| format!("operation {it}"));
-            let (after, count) = (index.position, index.count);
-            return Err(format!(
-                "the store has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
-                 operation {after}: {ADVICE}; if other nodes have all partitions, you can also move the store and {FILE} aside"
-            )
-            .into());
+        for (name, _) in &index.layout.kept {
+            machine.mark_used(name)?;
         }
+        let states = machine.states.iter();
+        let sources = states.map(|it| find_source(it, partition, &index, is_spooled));
+        let sources = sources.collect::<Result<_, _>>()?;
         let mut log = Log::after(index.position);
         log.advance_time(index.time);
         Ok(Self {
+            partition,
             log,
-            applied: applied.unwrap_or(index.position),
-            needs_snapshot: applied.is_none(),
+            applied: index.position,
+            sources,
             index,
         })
+    }
+
+    /// Empties the stores that need a snapshot, and restores it if it is in a `spool`.
+    fn reset(&self, machine: &Machine, spool: Option<&mut Spool>) -> Result<(), StoreError> {
+        machine.forget(self.partition, self.index.layout.pages_at);
+        for (store, source) in machine.stores().zip(&self.sources) {
+            if !matches!(source, Source::Itself(_)) {
+                store.clear(self.partition)?;
+            }
+        }
+        let Some(spool) = spool.filter(|_| self.sources.contains(&Source::Spool)) else {
+            return Ok(());
+        };
+        let pages = std::iter::from_fn(|| spool.next_page().transpose());
+        self.fill(machine, Source::Spool, pages)
+    }
+
+    /// Restores `pages`, except into the stores that have another `source`.
+    fn fill(
+        &self,
+        machine: &Machine,
+        source: Source,
+        pages: impl Iterator<Item = io::Result<Bytes>>,
+    ) -> Result<(), StoreError> {
+        let mut filled = BTreeSet::new();
+        for page in pages {
+            let page = page?;
+            let state = machine.state_of(&page)?;
+            if state.is_none_or(|it| self.sources[it] == source) {
+                machine.restore(self.partition, &page)?;
+                filled.extend(state);
+            }
+        }
+        let stores = filled.into_iter().map(|it| &machine.states[it].store);
+        stores
+            .filter(|it| it.keeps_snapshots())
+            .try_for_each(|it| it.keep_snapshot(self.partition, self.index.layout.pages_at))
+    }
+
+    /// Returns the last entry that the store of `state` has before the log is replayed.
+    fn start_of(&self, state: usize) -> u64 {
+        match self.sources[state] {
+            Source::Itself(seq) => seq,
+            Source::Spool | Source::Pages => self.index.layout.pages_at.seq,
+        }
     }
 
     /// Returns the last entry that is known to be committed.
@@ -144,37 +191,55 @@ impl Replay {
     /// Appends those `entries` of the change `number` that no later change replaces, and applies the committed ones.
     fn append(
         &mut self,
-        store: &impl Store,
-        partition: PartitionId,
+        (machine, disk): (&Machine, &Disk),
         (number, after): (u64, u64),
         entries: Vec<Entry>,
     ) -> Result<(), StoreError> {
         let last_valid = self.index.position.seq + self.index.surviving(number);
-        let (committed, mut writes) = (self.committed(), Vec::new());
+        let (partition, pages_at) = (self.partition, self.index.layout.pages_at.seq);
+        // What one store has applied is committed, or a quorum has it.
+        let starts = (0..self.sources.len()).map(|it| self.start_of(it));
+        let (target, mut batch) = (
+            starts.fold(self.committed().max(pages_at), u64::max),
+            Vec::new(),
+        );
         for entry in entries.into_iter().skip(self.index.covered(after)) {
             let (epoch, seq) = (entry.epoch(), self.log.last().seq + 1);
             if seq > last_valid {
                 break;
             }
-            if self.applied.seq < seq && seq <= committed {
+            if seq <= target {
                 self.applied = Position { epoch, seq };
-                let op = entry.op();
-                writes.extend(op.and_then(|op| decode_write(partition, self.applied, entry.1, op)));
+                let mut due = machine.prepare(self.applied, entry.clone())?;
+                due.was_kept = due.state.is_some_and(|it| seq <= self.start_of(it));
+                batch.push(due);
             }
             self.log.push(entry);
         }
         // The node starts without a damaged replica, and fetches it again.
-        let is_damaged = || store.damaged().contains(&partition);
-        if writes.is_empty() || is_damaged() {
+        let is_damaged = || machine.damaged().contains(&partition);
+        if batch.is_empty() || is_damaged() {
             return Ok(());
         }
-        match store.apply_batch(partition, writes) {
-            Err(error) if !is_damaged() => Err(error),
-            _ => Ok(()),
+        if let Err(error) = machine.apply_batch(partition, &mut batch) {
+            return is_damaged().then_some(()).ok_or(error);
         }
+        for due in batch.iter_mut().filter(|it| it.position.seq > pages_at) {
+            match self.index.answers.remove(&due.position) {
+                Some(answer) if due.was_kept => due.encoded = Some(answer),
+                // Only a cluster at feature level 7 has request ids.
+                None if due.id.is_some() && machine.must_log_answer(due) => {
+                    disk.submit_answer(partition, due);
+                }
+                _ => {}
+            }
+            machine.record(partition, due);
+        }
+        Ok(())
     }
 
-    fn finish(self, partition: PartitionId) -> Result<ReplicaState, StoreError> {
+    fn finish(self) -> Result<ReplicaState, StoreError> {
+        let partition = self.partition;
         let (found, expected) = (self.log.last(), self.index.last());
         if found != expected {
             return Err(format!(
@@ -192,35 +257,41 @@ impl Replay {
     }
 }
 
-/// Empties `partition`, and restores the snapshot at `position` if it is in a `spool`.
-fn refill(
-    store: &impl Store,
+/// Checks that the store of `state` matches `index`, and returns where it gets its data from.
+fn find_source(
+    state: &NamedState,
     partition: PartitionId,
-    position: Position,
-    spool: Option<&mut Spool>,
-) -> Result<(), StoreError> {
-    store.clear(partition)?;
-    let Some(spool) = spool else { return Ok(()) };
-    while let Some(page) = spool.next_page()? {
-        store.restore(partition, page)?;
+    index: &Indexed,
+    is_spooled: bool,
+) -> Result<Source, StoreError> {
+    let expected = index.layout.kept.iter().find(|it| it.0 == state.name);
+    let (kept, expected) = (state.store.kept(partition), expected.map(|it| it.1));
+    // Pages may bring the position with them, before the last page has arrived.
+    let is_usable = |kept: &Position| match expected {
+        Some(expected) => (!is_spooled && *kept == expected) || index.has_entry(*kept),
+        None => *kept != index.layout.pages_at && index.has_entry(*kept),
+    };
+    let is_newer = kept > Some(index.last()) && !index.was_emptied;
+    match (kept.filter(is_usable), expected) {
+        (Some(kept), _) => Ok(Source::Itself(kept.seq)),
+        (None, Some(_)) if is_spooled => Ok(Source::Spool),
+        (None, None) if !is_newer => Ok(Source::Pages),
+        (None, _) => {
+            let has = kept.map_or_else(|| String::from("nothing"), |it| format!("operation {it}"));
+            let (store, after, count) = (describe(state), index.position, index.count);
+            Err(format!(
+                "{store} has kept {has} of partition {partition}, but {FILE} has only the {count} entries after \
+                 operation {after}: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states and {FILE} aside"
+            )
+            .into())
+        }
     }
-    store.keep_snapshot(partition, position)
 }
 
-/// Restores the `pages` of the snapshot at `position` into the empty `partition`.
-fn fill(
-    store: &impl Store,
-    partition: PartitionId,
-    position: Position,
-    pages: Vec<Bytes>,
-) -> Result<(), StoreError> {
-    let is_kept = store.keeps_snapshots() && !pages.is_empty();
-    for page in pages {
-        store.restore(partition, page)?;
-    }
-    match is_kept {
-        true => store.keep_snapshot(partition, position),
-        false => Ok(()),
+fn describe(state: &NamedState) -> String {
+    match &*state.name {
+        DEFAULT => String::from("the store"),
+        name => format!("the store of the state `{name}`"),
     }
 }
 
@@ -228,15 +299,18 @@ fn unreadable(partition: PartitionId, error: &dyn std::fmt::Display) -> StoreErr
     format!("the application cannot read its data of partition {partition}: {error}").into()
 }
 
-/// Checks that `store` has no durable data of `partitions`, of which the WAL knows nothing.
+/// Checks that no store has durable data of `partitions`, of which the WAL knows nothing.
 pub(crate) fn expect_empty(
-    store: &impl Store,
-    mut partitions: impl Iterator<Item = PartitionId>,
+    machine: &Machine,
+    partitions: impl Iterator<Item = PartitionId>,
 ) -> Result<(), StoreError> {
-    match partitions.find_map(|it| Some((it, store.kept(it)?))) {
-        Some((partition, kept)) => Err(format!(
-            "the store has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
-             another cluster: {ADVICE}; if other nodes have all partitions, you can also move the store aside"
+    let mut replicas =
+        partitions.flat_map(|it| machine.states.iter().map(move |state| (state, it)));
+    match replicas.find_map(|(state, it)| Some((state, it, state.store.kept(it)?))) {
+        Some((state, partition, kept)) => Err(format!(
+            "{} has kept operation {kept} of partition {partition}, but {FILE} is missing, damaged or from \
+             another cluster: {ADVICE}; if other nodes have all partitions, you can also move the stores of all states aside",
+            describe(state)
         )
         .into()),
         None => Ok(()),

@@ -15,6 +15,9 @@ use super::record::{Change, decode, encode};
 use super::restore::restore;
 use super::wal::FILE;
 use super::writer::Disk;
+use crate::machine::adapter::{Adapter, AnyStore as _};
+use crate::machine::ids::IdLimits;
+use crate::machine::{DEFAULT, Machine, NamedState};
 use crate::protocol::log::Entry;
 use crate::protocol::{Checkpoint, ReplicaState};
 use crate::store::StoreError;
@@ -57,12 +60,12 @@ impl Fixture {
     }
 
     fn open(&self) -> Disk {
-        open(&self.1, &InMemory::<Letters>::default()).0
+        open(&self.1, InMemory::<Letters>::default()).0
     }
 
     /// Returns the letters of each replica: those in the store, `+`, and those that are only in the log.
     fn content(&self) -> Vec<(PartitionId, String)> {
-        let store = InMemory::<Letters>::default();
+        let (_, replicas, store) = open(&self.1, InMemory::<Letters>::default());
         let letters = |(partition, replica): (_, ReplicaState)| {
             let mut letters = store.view(partition, |it| format!("{}+", it.0));
             for entry in replica
@@ -73,7 +76,7 @@ impl Fixture {
             }
             (partition, letters)
         };
-        open(&self.1, &store).1.into_iter().map(letters).collect()
+        replicas.into_iter().map(letters).collect()
     }
 
     fn assert_content(&self, expected: &[(PartitionId, &str)]) {
@@ -83,13 +86,16 @@ impl Fixture {
     }
 }
 
-fn open(
+fn open<S: Store>(
     directory: &Arc<dyn Directory>,
-    store: &impl Store,
-) -> (Disk, BTreeMap<PartitionId, ReplicaState>) {
-    let (disk, indexed) = Disk::open(directory, Execution::Inline, |_| Ok(())).unwrap();
-    let replicas = restore(store, &disk, indexed).unwrap();
-    (disk, replicas)
+    store: S,
+) -> (Disk, BTreeMap<PartitionId, ReplicaState>, Arc<Adapter<S>>) {
+    let store = Adapter::new(store, &Arc::default(), None);
+    let states = vec![NamedState::new(DEFAULT, Arc::clone(&store) as _)];
+    let machine = Machine::new(states, IdLimits::default(), Arc::default());
+    let (disk, indexed) = Disk::open(directory, Execution::Inline, &|_| Ok(())).unwrap();
+    let replicas = restore(&machine, &disk, indexed).unwrap();
+    (disk, replicas, store)
 }
 
 fn entry(epoch: u64, op: &str) -> Entry {
@@ -194,9 +200,10 @@ fn a_restart_holds_neither_the_log_nor_all_snapshots_in_memory() {
         disk.write(&[log, checkpoint(P, at(seq + 1))]).unwrap();
     }
     drop(disk);
-    let store = InMemory::<Letters>::default();
-    let memory = allocation_counter::measure(|| drop(open(&fixture.1, &store)));
-    assert_eq!(store.view(P, |it| it.0.len()), value.len() + 32);
+    let memory = allocation_counter::measure(|| {
+        let (.., store) = open(&fixture.1, InMemory::<Letters>::default());
+        assert_eq!(store.view(P, |it| it.0.len()), value.len() + 32);
+    });
     // The store has 4.5 MiB, and the WAL 12 MiB.
     assert!(memory.bytes_max < 6 * MIB, "{memory:?}");
 }
@@ -302,7 +309,7 @@ fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_n
     for crashes in 0.. {
         let machine = SimDisk::new("disk", Rng::new(crashes));
         let store = filled(&machine.directory(), "ab");
-        let (disk, _) = Disk::open(&machine.directory(), Execution::Inline, |_| Ok(())).unwrap();
+        let (disk, _) = Disk::open(&machine.directory(), Execution::Inline, &|_| Ok(())).unwrap();
         disk.write(&[Change::Kept(P, at(2), TIME)]).unwrap();
         machine.crash_after(crashes);
         let mut has_switched = false;
@@ -314,7 +321,8 @@ fn a_crash_during_the_installation_of_a_snapshot_leaves_the_old_replica_or_the_n
 
         let directory = machine.directory();
         let store = OnDisk::<Letters>::open_in(&directory).unwrap();
-        let applied = open(&directory, &store).1[&P].applied();
+        let (_, replicas, store) = open(&directory, store);
+        let applied = replicas[&P].applied();
         let keys: Vec<u8> = store.view(P, |it| it.scan("").flat_map(|it| it.unwrap().0).collect());
         let found = (applied, store.kept(P), &*keys);
         let is_new = found == (at(5), Some(at(5)), &b"vwxyz"[..]);

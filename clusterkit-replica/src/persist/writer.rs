@@ -16,13 +16,14 @@ use tokio::sync::{Notify, watch};
 
 use crate::engine::Engine;
 use crate::engine::tasks::run_on_thread;
+use crate::machine::Due;
 use crate::persist::index::{CheckOperation, Index, Indexed};
 use crate::persist::record::{Change, Owner, decode, encode, encode_whole};
 use crate::persist::space::Space;
 use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
 use crate::protocol::{Mark, ReplicaState};
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 
 pub(crate) struct Disk {
     file: Arc<File>,
@@ -47,6 +48,8 @@ pub(crate) struct Disk {
 #[derive(Default)]
 struct Batch {
     changes: Vec<Change>,
+    /// They wait for the next record, and cause none.
+    answers: Vec<Change>,
     marks: BTreeMap<PartitionId, Mark>,
     /// The number of all changes so far.
     count: u64,
@@ -65,7 +68,7 @@ impl File {
     /// Opens the WAL, and returns the replicas in it.
     fn open(
         directory: &Arc<dyn Directory>,
-        check: CheckOperation,
+        check: CheckOperation<'_>,
     ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
         let mut index = Index::default();
         let wal = Wal::open(directory, |record| {
@@ -115,7 +118,7 @@ impl Disk {
     pub(crate) fn open(
         directory: &Arc<dyn Directory>,
         execution: Execution,
-        check: CheckOperation,
+        check: CheckOperation<'_>,
     ) -> Result<(Self, BTreeMap<PartitionId, Indexed>), StorageError> {
         let opened = match File::open(directory, check) {
             Err(StorageError::Corrupted { path, detail }) => {
@@ -217,6 +220,32 @@ impl Disk {
         self.changed.notify_one();
     }
 
+    /// Adds the answer of `due` to the next record. Only one for a request id causes a record: for a feed, other
+    /// replicas can step in.
+    pub(crate) fn submit_answer(&self, partition: PartitionId, due: &Due) {
+        let Some(answer) = due.encoded.clone() else {
+            return;
+        };
+        let change = Change::Answer(partition, due.position, answer);
+        let mut batch = self.batch();
+        change.count_in(&mut self.space());
+        batch.answers.push(change);
+        drop(batch);
+        if due.id.is_some() {
+            self.flush_answers();
+        }
+    }
+
+    /// Causes a record for the answers that wait for one.
+    pub(crate) fn flush_answers(&self) {
+        let batch = &mut *self.batch();
+        if !batch.answers.is_empty() {
+            batch.changes.append(&mut batch.answers);
+            batch.count += 1;
+            self.changed.notify_one();
+        }
+    }
+
     /// Returns why no further change will be durable, if the disk has failed.
     pub(crate) fn failure(&self) -> Option<Arc<str>> {
         self.written.borrow().as_ref().err().cloned()
@@ -283,7 +312,7 @@ impl Disk {
     }
 }
 
-impl<S: Store> Engine<S> {
+impl Engine {
     /// The writer loop. Stops the node when the disk fails.
     pub(crate) async fn write_changes(self: Arc<Self>, disk: Arc<Disk>) {
         let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
@@ -313,7 +342,7 @@ impl<S: Store> Engine<S> {
         disk: &Disk,
         work: impl FnOnce(&Disk) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let _call = self.store.calls.begin("a write or fsync of the WAL");
+        let _call = self.machine.calls.begin("a write or fsync of the WAL");
         let done = work(disk)?;
         disk.latency().await;
         Ok(done)
@@ -322,13 +351,15 @@ impl<S: Store> Engine<S> {
     /// Waits for changes, and writes them as one record. Then starts a compaction if one is due.
     async fn write_next(self: &Arc<Self>, disk: &Disk) -> Result<(), StoreError> {
         let Batch {
-            changes,
+            mut changes,
+            answers,
             marks,
             count,
             copied,
             compacted,
         } = disk.take().await;
         let compacted = compacted.transpose()?;
+        changes.extend(answers);
         if !changes.is_empty() {
             let mut begun = self.now();
             while !self.on_file(disk, |disk| disk.write(&changes)).await? {

@@ -11,8 +11,11 @@ use serde::de::DeserializeOwned;
 
 use super::log::Entry;
 use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
+use crate::feed::history::{Found, Record, Slice};
+use crate::machine::ids::Remembered;
 use crate::net::envelope::{Request, Response};
-use crate::persist::record::{Change, Owner};
+use crate::net::queries::{Query, QueryReply};
+use crate::persist::record::{Change, Layout, Owner};
 use crate::position::Position;
 
 const P: PartitionId = PartitionId(3);
@@ -141,6 +144,56 @@ fn files_of_every_level_are_read() {
                 held_back: Some(AT),
             },
         ),
+        Change::Mixed(
+            P,
+            AT,
+            UnixMillis(7),
+            Layout {
+                pages_at: AT,
+                kept: vec![("accounts".into(), AT)],
+            },
+            vec![Bytes::from_static(b"page")],
+        ),
+        Change::Answer(P, AT, Bytes::from_static(b"answer")),
     ];
     check("change", &changes);
+}
+
+#[test]
+fn queries_and_pages_of_every_level_are_read() {
+    let (name, answer) = (|| String::from("accounts"), Bytes::from_static(b"answer"));
+    let record = Record::new(AT, UnixMillis(7), "op".into(), answer.clone());
+    let write = Remembered {
+        id: [1, 2],
+        op: 3,
+        at: AT,
+        time: UnixMillis(7),
+        answer: Some(answer),
+        is_pending: false,
+    };
+    let queries = [
+        Query::State(name()),
+        Query::Changes(name(), vec![(P, Some(AT)), (P, None)]),
+        Query::Version(name(), 9),
+        Query::Write(P, [1, 2]),
+    ];
+    check("query", &queries);
+    let changes = Found::Changes(AT, vec![record.clone()]);
+    let found = [changes, Found::Behind, Found::Evicted, Found::Foreign];
+    let replies = [
+        QueryReply::State(true),
+        QueryReply::Changes((0..).map(PartitionId).zip(found).collect(), false),
+        QueryReply::Version(9),
+        QueryReply::Write(write.clone()),
+        QueryReply::Missing,
+    ];
+    check("query-reply", &replies);
+    check("ids", &[vec![write]]);
+    let slice = Slice {
+        base: Position::START,
+        head: AT,
+        ends: vec![Position::START],
+        records: [record].into(),
+    };
+    check("history", &[slice]);
 }

@@ -179,9 +179,10 @@ impl ReplicaState {
         self.log.size_after(seq) - self.log.size_after(self.applied.seq)
     }
 
-    /// Keeps the entries after `seq` in memory, for a compaction. `None` ends that.
-    pub(crate) const fn retain_log_after(&mut self, seq: Option<u64>) {
-        self.log.retained_after = seq;
+    /// Keeps the entries after `seq` in memory too, for a compaction. `None` ends that.
+    pub(crate) fn retain_log_after(&mut self, seq: Option<u64>) {
+        let known = self.log.retained_after;
+        self.log.retained_after = seq.map(|seq| known.map_or(seq, |it| it.min(seq)));
     }
 
     /// Drops the completed entries except for a tail, unless this is the primary: see [`Self::trim`].
@@ -200,6 +201,12 @@ impl ReplicaState {
     pub(crate) fn entries_after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
         self.log_contains(position)
             .then(|| self.log.slice(position.seq, max_bytes))
+    }
+
+    /// Returns the operations after the applied position.
+    pub(crate) fn unapplied(&self) -> impl Iterator<Item = (Position, &[u8])> {
+        (self.applied.seq + 1..=self.log.last().seq)
+            .filter_map(|seq| Some((self.log.position(seq)?, self.log.entry(seq)?.op()?)))
     }
 
     /// Returns the lower bound for the timestamp of the next entry.

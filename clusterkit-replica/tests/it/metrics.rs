@@ -9,7 +9,7 @@ use crate::faulty::{Machine, cluster, get, shutdown, until, value};
 const PREFIX: &str = "clusterkit_replica_";
 
 /// Returns the value of `series`, whose name is given without the prefix.
-fn sample(text: &str, series: &str) -> f64 {
+pub(crate) fn sample(text: &str, series: &str) -> f64 {
     let (name, text) = (format!("{PREFIX}{series} "), text.replace("{}", ""));
     let value = text.lines().find_map(|line| line.strip_prefix(&name));
     value.map_or(0.0, |it| it.parse().unwrap())

@@ -3,6 +3,8 @@
 //! - `PUT /lists/{list}/{item}` adds an item, and `DELETE` removes it.
 //! - `GET /lists/{list}` returns the items as JSON.
 //!
+//! A write with the header `Idempotency-Key` is applied once, however often the client repeats it.
+//!
 //! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the test at the end of this file.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::{self, Path};
 use axum::routing::{get, put};
 use axum::{Json, Router};
+use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::{
     Error, Fresh, InMemory, Options, OwnedKey, OwnerLayer, Replica, State, Write,
 };
@@ -53,19 +56,22 @@ type Node = Replica<InMemory<Lists>>;
 async fn add(
     node: extract::State<Node>,
     key: OwnedKey,
+    id: Option<IdempotencyKey>,
     Path((list, item)): Path<(String, String)>,
 ) -> Result<(), Error> {
-    node.write(key.partition(), Op::Add { list, item }).await?;
+    let op = Op::Add { list, item };
+    node.write_once(key.partition(), id, op).await?;
     Ok(())
 }
 
 async fn remove(
     node: extract::State<Node>,
     key: OwnedKey,
+    id: Option<IdempotencyKey>,
     Path((list, item)): Path<(String, String)>,
 ) -> Result<(), Error> {
     let op = Op::Remove { list, item };
-    node.write(key.partition(), op).await?;
+    node.write_once(key.partition(), id, op).await?;
     Ok(())
 }
 
@@ -89,7 +95,9 @@ fn routes(node: &Node) -> Router {
 
 /// Starts a node that serves the routes on the cluster port, where other nodes forward requests to.
 async fn start(options: Options) -> Result<Node, Error> {
-    let node = Replica::start(options, InMemory::default()).await?;
+    let node = Replica::builder(options, InMemory::default())
+        .start()
+        .await?;
     node.cluster().serve(routes(&node));
     Ok(node)
 }
@@ -132,7 +140,7 @@ mod tests {
         let client = clusterkit::client::Client::connect(seeds).await?;
         let http = HttpClient::default();
         let send = async |method, path: &str| {
-            let call = client.call(b"shopping").idempotent(true);
+            let call = client.call(b"shopping").deduplicated();
             let call = call.deadline(Duration::from_secs(60));
             call.send_http(&http, HttpRequest::new(method, path)).await
         };

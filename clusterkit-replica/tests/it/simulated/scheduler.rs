@@ -74,11 +74,11 @@ impl Program for Scheduler {
         let node = Replica::start(options, InMemory::default()).await?;
         process.started(node.cluster());
         node.cluster().serve(example::app(&node));
-        let (seen, observer, jobs) = (Arc::clone(&self.0), process.observer(), node.clone());
+        let (seen, observer) = (Arc::clone(&self.0), process.observer());
         let work = move |job| work(Arc::clone(&seen), observer.clone(), job);
         tokio::select! {
             () = process.stopped() => {}
-            ended = node.run_each(move |owned| example::run_jobs(owned, jobs.clone(), work.clone())) => ended?,
+            ended = node.run_each(move |owned| example::run_jobs(owned, work.clone())) => ended?,
         }
         node.shutdown().await;
         Ok(())

@@ -1,0 +1,78 @@
+//! Keeps operations out of the log until the other nodes can apply them, so that an application can adopt request ids
+//! and further states by a rolling upgrade.
+//!
+//! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets the data of that
+//! state: see `apply` and `install`.
+
+use std::time::Duration;
+
+use clusterkit_core::level::REPLICA_STATES;
+use futures_util::future::join_all;
+
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::machine::NamedState;
+use crate::net::queries::{Query, QueryReply};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Engine {
+    /// Returns whether all members read what feature level 7 has added.
+    pub(crate) fn has_level(&self) -> bool {
+        self.running().log_view().state.feature_level() >= REPLICA_STATES
+    }
+
+    pub(crate) fn require_level(&self, what: &str) -> Result<(), Error> {
+        self.has_level().then_some(()).ok_or_else(|| {
+            let needs = format!("{what} needs feature level {REPLICA_STATES} on every member");
+            Error::NotUpgraded { needs }
+        })
+    }
+
+    /// Lets a write to `state` pass.
+    pub(crate) async fn admit_state(&self, state: usize) -> Result<(), Error> {
+        self.pass_fence().await?;
+        self.adopt(state).await
+    }
+
+    /// Allows writes to `state` once all live members have it, or one of them has allowed them.
+    pub(crate) async fn adopt(&self, state: usize) -> Result<(), Error> {
+        match &self.machine.states[state] {
+            state if state.is_used() => Ok(()),
+            state => Box::pin(self.ask_members(state)).await,
+        }
+    }
+
+    async fn ask_members(&self, state: &NamedState) -> Result<(), Error> {
+        self.require_level("a named state")?;
+        // One write at a time asks, and the others need not if it succeeds.
+        let alone = tokio::time::timeout(QUERY_TIMEOUT, self.adopting.lock()).await;
+        let _alone = alone.ok();
+        if state.is_used() {
+            return Ok(());
+        }
+        let (view, query) = (self.running().log_view(), Query::State(state.name.clone()));
+        let me = self.running().node_id();
+        let others = view.state.nodes();
+        let others = others.filter(|it| it.status.is_live() && it.id != *me);
+        let replies = join_all(others.map(async |node| {
+            let reply = self.query(node.raft_id, &query, QUERY_TIMEOUT).await;
+            (&node.id, reply)
+        }));
+        let (mut is_used, mut obstacle) = (false, None);
+        for (node, reply) in replies.await {
+            match reply {
+                Some(QueryReply::State(has_data)) => is_used |= has_data,
+                Some(_) => obstacle = Some((node, "lacks it")),
+                None => obstacle = obstacle.or(Some((node, "does not respond"))),
+            }
+        }
+        if let Some((node, why)) = obstacle.filter(|_| !is_used) {
+            let name = &state.name;
+            let needs = format!("every node must have the state `{name}`, but `{node}` {why}");
+            return Err(Error::NotUpgraded { needs });
+        }
+        state.mark_used();
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! Recognises the repetition of a write by its request id, and finds the first answer. `machine::ids` remembers both.
+//!
+//! The primary decides before it appends, so the log never has a repetition. Its log has every write that may still be
+//! committed, so it misses none.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clusterkit::{Epoch, PartitionId};
+use clusterkit_core::planted;
+use futures_util::future::join_all;
+
+use crate::engine::{Encoded, Engine, LocalPartition, WAIT_TIMEOUT};
+use crate::error::Error;
+use crate::machine::fingerprint;
+use crate::machine::ids::IdHash;
+use crate::machine::operation::Operation;
+use crate::net::queries::{Query, QueryReply};
+use crate::position::Position;
+
+/// How soon after its window an id is forgotten, if no later write does that.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Engine {
+    /// Returns the position of the first write with the id of `op`, or `None` if `op` may be appended.
+    pub(super) fn find_first(
+        &self,
+        partition: PartitionId,
+        local: &LocalPartition,
+        op: &Encoded,
+    ) -> Result<Option<Position>, Error> {
+        let Some(id) = op.id else { return Ok(None) };
+        self.require_level("a request id")?;
+        // The ids come with the snapshot.
+        if local.is_restoring {
+            return Err(Error::TooOld { partition });
+        }
+        let ids = &self.machine.ids;
+        let in_flight = || {
+            planted!(IgnoreIdsInFlight => return None);
+            let mut entries = local.replica.unapplied();
+            let (position, bytes) = entries.find(|it| Operation::decode(it.1).id == Some(id))?;
+            Some((position, fingerprint(bytes)))
+        };
+        let applied = ids.get(partition, id).map(|it| (it.at, it.op));
+        match applied.or_else(in_flight) {
+            Some((position, first)) if first == fingerprint(&op.bytes) => Ok(Some(position)),
+            Some((position, _)) => Err(Error::RequestIdReused {
+                partition,
+                position,
+            }),
+            None if ids.bytes() >= ids.limits.max_bytes => Err(Error::TooManyRequestIds {
+                limit: ids.limits.max_bytes,
+            }),
+            None => Ok(None),
+        }
+    }
+
+    /// Waits until the write with `id` at `position` is acknowledged, and returns its answer as a record.
+    pub(super) async fn first_answer(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        epoch: Epoch,
+        (id, position): (IdHash, Position),
+    ) -> Option<Bytes> {
+        self.metrics.record_repeat();
+        let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+            if !local.replica.is_primary_in(epoch) || local.is_restoring {
+                return Some(None);
+            }
+            let write = self.machine.ids.get(partition, id);
+            let write = write.filter(|it| it.at == position && !it.is_pending)?;
+            Some(local.has_min_in_sync().then_some(write))
+        });
+        if let Some(answer) = applied.await??.answer {
+            return Some(answer);
+        }
+        // The store has kept the operation, and this node crashed before its WAL had the answer.
+        let (view, query) = (self.running().log_view(), Query::Write(partition, id));
+        let me = self.member_in(&view);
+        let others = view.state.partition(partition)?.members();
+        let others = others.filter(|it| Some(*it) != me);
+        let replies = join_all(others.map(|it| self.query(it, &query, QUERY_TIMEOUT))).await;
+        replies.into_iter().find_map(|reply| match reply? {
+            QueryReply::Write(write) if write.at == position => write.answer,
+            _ => None,
+        })
+    }
+
+    /// Frees the memory of the ids whose window has ended.
+    pub(crate) async fn expire_ids(self: Arc<Self>) {
+        loop {
+            self.machine.ids.filled().await;
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            self.machine.ids.expire(self.running().wall());
+        }
+    }
+}

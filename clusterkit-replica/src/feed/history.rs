@@ -1,0 +1,365 @@
+//! [`History`]: the last operations of one state with their answers, for all replicas on this node.
+//!
+//! The oldest operation of the node leaves first, whichever partition it belongs to. So one busy partition can use all
+//! of the memory, and a cursor in an idle partition never expires.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_core::planted;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use crate::position::Position;
+use crate::store::PAGE_BYTES;
+
+/// What a record takes in memory besides its operation and its answer, in bytes.
+const RECORD_BYTES: usize = 200;
+
+/// A position stays valid for so many changes of its partition's primary.
+const EPOCHS_MAX: usize = 256;
+
+/// A partition, and the position after which its changes are wanted. `None`: only its newest position is.
+pub(crate) type Wanted = (PartitionId, Option<Position>);
+
+/// An applied operation.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(super) at: Position,
+    pub(super) time: UnixMillis,
+    pub(super) op: Bytes,
+    /// Empty: `apply` has panicked.
+    pub(super) answer: Bytes,
+    /// The [`ChangeEvent`](super::ChangeEvent), which all subscribers on this node share.
+    #[serde(skip)]
+    pub(super) decoded: OnceLock<Arc<dyn Any + Send + Sync>>,
+}
+
+impl Record {
+    pub(crate) fn new(at: Position, time: UnixMillis, op: Bytes, answer: Bytes) -> Arc<Self> {
+        Arc::new(Self {
+            at,
+            time,
+            op,
+            answer,
+            decoded: OnceLock::new(),
+        })
+    }
+
+    fn size(&self) -> usize {
+        RECORD_BYTES + self.op.len() + self.answer.len()
+    }
+}
+
+/// All operations of one partition after `base` and up to `head`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Slice {
+    pub(crate) base: Position,
+    pub(crate) head: Position,
+    /// The last position of each earlier epoch. It tells the positions of this log from those of a lost one.
+    pub(crate) ends: Vec<Position>,
+    pub(crate) records: VecDeque<Arc<Record>>,
+}
+
+/// What a replica has after a position.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Found {
+    /// All operations up to this position.
+    Changes(Position, Vec<Arc<Record>>),
+    /// It has not applied the position yet.
+    Behind,
+    /// Its history starts later. That of another replica may not.
+    Evicted,
+    /// The position is not in the log of the partition.
+    Foreign,
+}
+
+impl Slice {
+    fn advance(&mut self, position: Position) {
+        if position.epoch != self.head.epoch {
+            self.ends.push(self.head);
+            self.ends.retain(|it| *it >= self.base);
+        }
+        if self.ends.len() > EPOCHS_MAX {
+            self.ends.remove(0);
+        }
+        self.head = position;
+    }
+
+    /// Returns the operations after `after`, while there is `room` for them. `None`: the position is the newest one.
+    fn read(&self, after: Position, room: &mut usize) -> Option<Found> {
+        planted!(FeedSkipsEvicted => let after = after.max(self.base));
+        let mut ends = self.ends.iter().chain([&self.head]);
+        if after == self.head {
+            return None;
+        } else if after > self.head {
+            return Some(Found::Behind);
+        } else if after < self.base {
+            return Some(Found::Evicted);
+        } else if !ends.any(|end| end.epoch == after.epoch && after.seq <= end.seq) {
+            return Some(Found::Foreign);
+        }
+        let first = self.records.partition_point(|it| it.at <= after);
+        let (mut until, mut records) = (self.head, Vec::<Arc<Record>>::new());
+        for record in self.records.range(first..) {
+            if *room == 0 {
+                until = records.last()?.at;
+                break;
+            }
+            *room = room.saturating_sub(record.size());
+            records.push(Arc::clone(record));
+        }
+        Some(Found::Changes(until, records))
+    }
+}
+
+pub(crate) struct History {
+    max_bytes: usize,
+    inner: Mutex<Inner>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct Inner {
+    slices: BTreeMap<PartitionId, Slice>,
+    /// The time of the first record of each slice.
+    oldest: BTreeSet<(UnixMillis, PartitionId)>,
+    bytes: usize,
+    /// Rises with every change that a subscriber must see.
+    version: u64,
+}
+
+impl History {
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self {
+            max_bytes,
+            inner: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.inner().bytes
+    }
+
+    /// Changes the slice of `partition` by `change`, which returns how many bytes it has added and removed.
+    fn change(&self, partition: PartitionId, change: impl FnOnce(&mut Slice) -> (usize, usize)) {
+        let mut guard = self.inner();
+        let inner = &mut *guard;
+        let first = |slice: &Slice, partition| slice.records.front().map(|it| (it.time, partition));
+        let slice = inner.slices.entry(partition).or_default();
+        let (before, (added, removed)) = (first(slice, partition), change(slice));
+        if before != first(slice, partition) {
+            before.map(|it| inner.oldest.remove(&it));
+            inner.oldest.extend(first(slice, partition));
+        }
+        inner.bytes = inner.bytes + added - removed;
+        while inner.bytes > self.max_bytes
+            && let Some((_, partition)) = inner.oldest.pop_first()
+            && let Some(slice) = inner.slices.get_mut(&partition)
+            && let Some(evicted) = slice.records.pop_front()
+        {
+            slice.base = evicted.at;
+            if slice.records.len() < slice.records.capacity() / 4 {
+                slice.records.shrink_to(slice.records.len() * 2);
+            }
+            inner.bytes -= evicted.size();
+            inner.oldest.extend(first(slice, partition));
+        }
+        inner.version += 1;
+        drop(guard);
+        self.changed.notify_waiters();
+    }
+
+    /// Adds the next entry of `partition`, which is an operation of this state.
+    pub(crate) fn push(&self, partition: PartitionId, record: Arc<Record>) {
+        self.change(partition, |slice| {
+            let size = record.size();
+            slice.advance(record.at);
+            slice.records.push_back(record);
+            (size, 0)
+        });
+    }
+
+    /// Passes the next entry of `partition`, which is no operation of this state.
+    pub(crate) fn advance(&self, partition: PartitionId, position: Position) {
+        let mut inner = self.inner();
+        inner.slices.entry(partition).or_default().advance(position);
+    }
+
+    /// Lets the history of `partition` begin after `position`.
+    pub(crate) fn reset(&self, partition: PartitionId, position: Position) {
+        self.change(partition, |slice| {
+            let old = std::mem::take(slice);
+            (slice.base, slice.head) = (position, position);
+            (0, old.records.iter().map(|it| it.size()).sum())
+        });
+    }
+
+    /// Returns the history of `partition` for a snapshot: the last `newest_bytes`, and with `has_all` then the rest
+    /// from the newest to the oldest.
+    pub(crate) fn slices(
+        &self,
+        partition: PartitionId,
+        newest_bytes: usize,
+        has_all: bool,
+    ) -> Vec<Slice> {
+        let inner = self.inner();
+        let Some(all) = inner.slices.get(&partition) else {
+            return Vec::new();
+        };
+        let (mut older, mut slices) = (all.records.iter().rev().peekable(), Vec::new());
+        let (mut head, mut ends, mut room) = (all.head, all.ends.clone(), newest_bytes);
+        loop {
+            let mut records = VecDeque::new();
+            let may_exceed = |records: &VecDeque<_>| records.is_empty() && !slices.is_empty();
+            while let Some(record) = older.next_if(|it| it.size() <= room || may_exceed(&records)) {
+                room = room.saturating_sub(record.size());
+                records.push_front(Arc::clone(record));
+            }
+            let base = older.peek().map_or(all.base, |it| it.at);
+            slices.push(Slice {
+                base,
+                head,
+                ends: std::mem::take(&mut ends),
+                records,
+            });
+            if older.peek().is_none() || !has_all {
+                return slices;
+            }
+            (head, room) = (base, PAGE_BYTES);
+        }
+    }
+
+    /// Extends the history of `partition` into the past, by the next one of [`Self::slices`].
+    pub(crate) fn restore(&self, partition: PartitionId, older: Slice) {
+        self.change(partition, |slice| {
+            // An eviction since the last one has left a gap.
+            if older.head != slice.base {
+                return (0, 0);
+            }
+            let size = older.records.iter().map(|it| it.size()).sum();
+            slice.base = older.base;
+            slice.ends.extend(older.ends);
+            for record in older.records.into_iter().rev() {
+                slice.records.push_front(record);
+            }
+            (size, 0)
+        });
+    }
+
+    /// Returns what follows each position, unless that is nothing. Also returns whether there may be more.
+    pub(super) fn read(
+        &self,
+        cursor: impl Iterator<Item = (PartitionId, Position)>,
+    ) -> (BTreeMap<PartitionId, Found>, bool) {
+        let (inner, empty, mut room) = (self.inner(), Slice::default(), PAGE_BYTES);
+        let found = cursor.filter_map(|(partition, after)| {
+            let slice = inner.slices.get(&partition).unwrap_or(&empty);
+            Some((partition, slice.read(after, &mut room)?))
+        });
+        (found.collect(), room == 0)
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.inner().version
+    }
+
+    /// Waits until the version is not `seen`.
+    pub(super) async fn changed(&self, seen: u64) {
+        let changed = self.changed.notified();
+        if self.version() == seen {
+            changed.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clusterkit::Epoch;
+
+    use super::*;
+
+    const P: PartitionId = PartitionId(1);
+    const Q: PartitionId = PartitionId(2);
+
+    fn at(epoch: u64, seq: u64) -> Position {
+        let epoch = Epoch(epoch);
+        Position { epoch, seq }
+    }
+
+    fn push(history: &History, partition: PartitionId, at: Position, bytes: usize) {
+        let op = vec![0; bytes - RECORD_BYTES].into();
+        history.push(
+            partition,
+            Record::new(at, UnixMillis(at.seq), op, Bytes::new()),
+        );
+    }
+
+    /// Returns the positions of the operations after `after`, or why there are none.
+    fn read(history: &History, partition: PartitionId, mut after: Position) -> String {
+        let mut text = String::new();
+        while let Some((_, found)) = history.read([(partition, after)].into_iter()).0.pop_first() {
+            let Found::Changes(until, records) = found else {
+                return format!("{found:?}");
+            };
+            text.extend(records.iter().map(|it| format!("{} ", it.at)));
+            after = until;
+        }
+        text
+    }
+
+    #[test]
+    fn the_oldest_operation_of_the_node_is_evicted_first() {
+        let history = History::new(3_000);
+        for (partition, seq) in [(P, 1), (Q, 2), (Q, 3), (Q, 4), (Q, 5)] {
+            push(&history, partition, at(1, seq), 1_000);
+        }
+        assert_eq!(history.bytes(), 3_000);
+        assert_eq!(read(&history, Q, at(1, 2)), "1.3 1.4 1.5 ");
+        assert_eq!(read(&history, Q, at(1, 1)), "Evicted");
+        assert_eq!(read(&history, P, Position::START), "Evicted");
+        history.advance(P, at(2, 2));
+        assert_eq!(read(&history, P, at(1, 1)), "", "nothing was missed");
+    }
+
+    #[test]
+    fn a_position_of_a_lost_log_is_refused() {
+        let history = History::new(usize::MAX);
+        for position in [at(1, 1), at(1, 2), at(3, 3), at(3, 4)] {
+            push(&history, P, position, 1_000);
+        }
+        assert_eq!(read(&history, P, at(1, 2)), "3.3 3.4 ");
+        assert_eq!(read(&history, P, at(1, 3)), "Foreign");
+        assert_eq!(read(&history, P, at(2, 3)), "Foreign");
+        assert_eq!(read(&history, P, at(3, 5)), "Behind");
+    }
+
+    #[test]
+    fn a_copy_has_the_newest_operations_or_all_of_them() {
+        let history = History::new(usize::MAX);
+        for (seq, bytes) in (1..).zip([500, 2 * PAGE_BYTES, 500, PAGE_BYTES, 500, 500]) {
+            push(&history, P, at(1 + seq / 4, seq), bytes);
+        }
+        let copy = |has_all| {
+            let copy = History::new(usize::MAX);
+            copy.reset(P, at(2, 6));
+            for slice in history.slices(P, 1_200, has_all) {
+                copy.restore(P, slice);
+            }
+            copy
+        };
+        let all = read(&copy(true), P, Position::START);
+        assert_eq!(all, "1.1 1.2 1.3 2.4 2.5 2.6 ");
+        assert_eq!(copy(true).bytes(), history.bytes());
+        assert_eq!(read(&copy(false), P, at(2, 4)), "2.5 2.6 ");
+        assert_eq!(read(&copy(false), P, at(1, 3)), "Evicted");
+    }
+}

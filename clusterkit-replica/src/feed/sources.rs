@@ -1,0 +1,192 @@
+//! Where a subscriber gets the changes of each partition: from the replica on this node, and otherwise from the
+//! primary. If that one's history starts too late, the other in-sync replicas are asked.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId, View};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+
+use super::history::{Found, History, Record, Wanted};
+use crate::engine::Engine;
+use crate::net::queries::{Query, QueryReply};
+use crate::position::Position;
+
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a node waits for a change before it responds that there is none.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The result of asking for every partition once.
+#[derive(Default)]
+pub(super) struct Round {
+    /// For each partition with news: the position that it has reached, and the operations up to there.
+    pub(super) changes: Vec<(PartitionId, Position, Vec<Arc<Record>>)>,
+    pub(super) expired: Option<PartitionId>,
+    /// A partition that no replica could serve now.
+    pub(super) unserved: Option<PartitionId>,
+    pub(super) has_more: bool,
+    pub(super) seen: Seen,
+}
+
+/// How far things had changed before a round.
+#[derive(Default)]
+pub(super) struct Seen {
+    view: u64,
+    local: u64,
+    remote: BTreeMap<RaftId, u64>,
+}
+
+/// Returns the nodes that may serve `partition`, the best one first.
+fn sources(view: &View, me: Option<RaftId>, wanted: Wanted) -> impl Iterator<Item = RaftId> {
+    let record = view.state.partition(wanted.0).into_iter();
+    record.flat_map(move |record| {
+        let is_enough = wanted.1.is_some();
+        let me = me.filter(|me| is_enough && record.is_in_sync(*me));
+        let primary = record.primary.filter(|it| Some(*it) != me);
+        let others = record.in_sync().filter(move |it| {
+            is_enough && ![me, primary].contains(&Some(*it)) && view.state.is_live(*it)
+        });
+        me.into_iter().chain(primary).chain(others)
+    })
+}
+
+impl Engine {
+    fn own_history(&self, state: usize) -> &History {
+        let history = self.machine.states[state].history.as_ref();
+        history.expect("invariant: a feed is opened only for a state with a history")
+    }
+
+    /// Asks for each partition, until a replica serves it or all have been asked.
+    pub(super) async fn fetch_round(&self, state: usize, wanted: Vec<Wanted>) -> Round {
+        let view = self.running().log_view();
+        let (me, mut round) = (self.member_in(&view), Round::default());
+        (round.seen.view, round.seen.local) = (view.version, self.own_history(state).version());
+        // The partitions that are left, each with the number of replicas that have evicted its position.
+        let mut left: Vec<(Wanted, usize)> = wanted.into_iter().map(|it| (it, 0)).collect();
+        for rank in 0.. {
+            let mut by_node: BTreeMap<RaftId, Vec<_>> = BTreeMap::new();
+            for (wanted, evicted) in left.drain(..) {
+                match sources(&view, me, wanted).nth(rank) {
+                    Some(node) => by_node.entry(node).or_default().push((wanted, evicted)),
+                    None if rank > 0 && evicted == rank => round.expired = Some(wanted.0),
+                    None => round.unserved = Some(wanted.0),
+                }
+            }
+            if by_node.is_empty() {
+                break;
+            }
+            for &node in by_node.keys().filter(|it| Some(**it) != me) {
+                let changes = self.watches.of(node, state).changes.load(Ordering::Acquire);
+                round.seen.remote.entry(node).or_insert(changes);
+            }
+            let fetches = by_node.iter().map(|(node, asked)| {
+                let wanted = asked.iter().map(|it| it.0).collect();
+                self.fetch(Some(*node).filter(|it| Some(*it) != me), state, wanted)
+            });
+            let responses = join_all(fetches).await;
+            for (asked, response) in by_node.into_values().zip(responses) {
+                let Some((mut found, has_more)) = response else {
+                    left.extend(asked);
+                    continue;
+                };
+                round.has_more |= has_more;
+                for (wanted, evicted) in asked {
+                    match found.remove(&wanted.0) {
+                        Some(Found::Changes(until, records)) => {
+                            round.changes.push((wanted.0, until, records));
+                        }
+                        Some(Found::Behind) => left.push((wanted, evicted)),
+                        Some(Found::Evicted) => left.push((wanted, evicted + 1)),
+                        Some(Found::Foreign) => round.expired = Some(wanted.0),
+                        None => {}
+                    }
+                }
+            }
+        }
+        round
+    }
+
+    /// Asks `node`, or for `None` this one.
+    async fn fetch(
+        &self,
+        node: Option<RaftId>,
+        state: usize,
+        wanted: Vec<Wanted>,
+    ) -> Option<(BTreeMap<PartitionId, Found>, bool)> {
+        let Some(node) = node else {
+            return Some(self.find_changes(self.own_history(state), &wanted));
+        };
+        let query = Query::Changes(self.machine.states[state].name.clone(), wanted);
+        let _slot = self.watches.fetches.acquire().await;
+        match self.query(node, &query, FETCH_TIMEOUT).await? {
+            QueryReply::Changes(found, has_more) => Some((found, has_more)),
+            _ => None,
+        }
+    }
+
+    /// Returns what this node has of the `wanted` changes, and whether there may be more.
+    pub(crate) fn find_changes(
+        &self,
+        history: &History,
+        wanted: &[Wanted],
+    ) -> (BTreeMap<PartitionId, Found>, bool) {
+        let (mut found, has_more) =
+            history.read(wanted.iter().filter_map(|it| Some((it.0, it.1?))));
+        for &(partition, after) in wanted {
+            if after.is_some() && !matches!(found.get(&partition), Some(Found::Behind)) {
+                continue;
+            }
+            // Only the owner knows where the log ends.
+            let mut ends = None;
+            self.try_peek(partition, |local| {
+                ends = local.read_index().map(|_| local.replica.applied_and_last());
+            });
+            let ends = ends.filter(|_| self.running().ownership(partition).is_ok());
+            let verdict = match (after, ends) {
+                (None, Some((applied, _))) => Found::Changes(applied, Vec::new()),
+                (Some(after), Some((_, last))) if after > last => Found::Foreign,
+                _ => Found::Behind,
+            };
+            found.insert(partition, verdict);
+        }
+        (found, has_more)
+    }
+
+    /// Waits a while until the version of `history` is not `seen`, and returns it.
+    pub(crate) async fn await_change(history: &History, seen: u64) -> u64 {
+        let _ = tokio::time::timeout(WATCH_TIMEOUT, history.changed(seen)).await;
+        history.version()
+    }
+
+    /// Waits until another round may find more than the one that has `seen` this.
+    pub(super) async fn await_news(&self, state: usize, seen: &Seen) {
+        let remote = seen.remote.iter().map(async |(node, changes)| {
+            let watch = self.watches.of(*node, state);
+            let mut version = watch.version.lock().await;
+            while watch.changes.load(Ordering::Acquire) == *changes {
+                let query = Query::Version(self.machine.states[state].name.clone(), *version);
+                match self
+                    .query(*node, &query, WATCH_TIMEOUT + FETCH_TIMEOUT)
+                    .await
+                {
+                    Some(QueryReply::Version(current)) if current == *version => continue,
+                    Some(QueryReply::Version(current)) => *version = current,
+                    _ => {}
+                }
+                watch.changes.fetch_add(1, Ordering::Release);
+            }
+        });
+        let mut remote: FuturesUnordered<_> = remote.collect();
+        tokio::select! {
+            biased;
+            () = self.own_history(state).changed(seen.local) => {}
+            _ = self.running().log_changed(seen.view) => {}
+            Some(()) = remote.next() => {}
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Writes that are applied once, however often a client repeats them: see
+//! [`Replica::write_once`](crate::Replica::write_once) and `docs/idempotency.md`.
+
+use std::str::FromStr;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::error::Error;
+use crate::machine::ids::IdHash;
+
+const ID_MAX_BYTES: usize = 255;
+
+/// The id that a client has chosen for a write, such as a UUID. [`FromStr`] accepts 1 to 255 printable ASCII
+/// characters, and ignores spaces and one pair of double quotes around them.
+///
+/// With the feature `axum`, a handler takes the header `Idempotency-Key` as an argument of type `Option<IdempotencyKey>`, or
+/// `IdempotencyKey` if the header is required. An invalid one gets status 400.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[doc(alias = "Idempotency-Key")]
+pub struct IdempotencyKey(pub(crate) IdHash);
+
+impl IdempotencyKey {
+    fn parse(field: &str, text: &[u8]) -> Result<Self, Error> {
+        let id = text.trim_ascii();
+        let unquoted = id.strip_prefix(b"\"").and_then(|it| it.strip_suffix(b"\""));
+        let id = unquoted.unwrap_or(id);
+        if !(1..=ID_MAX_BYTES).contains(&id.len()) || !id.iter().all(|it| matches!(it, b' '..=b'~'))
+        {
+            let limit = format_args!("1 to {ID_MAX_BYTES} printable ASCII characters");
+            return Err(Error::invalid(field, String::from_utf8_lossy(text), limit));
+        }
+        let hash = xxh3_128(id);
+        #[allow(clippy::cast_possible_truncation, reason = "it is split in halves")]
+        Ok(Self([(hash >> 64) as u64, hash as u64]))
+    }
+}
+
+impl FromStr for IdempotencyKey {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        Self::parse("request id", text.as_bytes())
+    }
+}
+
+#[cfg(feature = "axum")]
+mod of_axum {
+    use axum::extract::{FromRequestParts, OptionalFromRequestParts};
+    use axum::http::request::Parts;
+    use clusterkit_http::headers::IDEMPOTENCY_KEY;
+
+    use super::{Error, IdempotencyKey};
+
+    const FIELD: &str = "Idempotency-Key";
+
+    fn from_header(head: &Parts) -> Result<Option<IdempotencyKey>, Error> {
+        let mut values = head.headers.get_all(IDEMPOTENCY_KEY).iter();
+        let Some(first) = values.next() else {
+            return Ok(None);
+        };
+        match values.find(|it| *it != first) {
+            Some(other) => {
+                let other = String::from_utf8_lossy(other.as_bytes());
+                Err(Error::invalid(FIELD, other, "given only once"))
+            }
+            None => IdempotencyKey::parse(FIELD, first.as_bytes()).map(Some),
+        }
+    }
+
+    impl<S: Sync> OptionalFromRequestParts<S> for IdempotencyKey {
+        type Rejection = Error;
+
+        async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Option<Self>, Error> {
+            from_header(head)
+        }
+    }
+
+    impl<S: Sync> FromRequestParts<S> for IdempotencyKey {
+        type Rejection = Error;
+
+        async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Error> {
+            from_header(head)?.map_or_else(|| Self::parse(FIELD, b""), Ok)
+        }
+    }
+}

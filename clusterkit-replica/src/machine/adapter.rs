@@ -1,0 +1,253 @@
+//! [`Adapter`]: makes an application's [`Store`] an [`AnyStore`], whose operations are bytes, and records its calls for
+//! the watchdog.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_raft::codec::{self, CodecError};
+
+use super::due::Due;
+use crate::monitor::calls::Calls;
+use crate::position::{Position, Write};
+use crate::store::{Snapshot, Store, StoreError, catch_apply};
+
+/// A [`Store`] without its types. Most methods are those of that trait.
+pub(crate) trait AnyStore: Any + Send + Sync {
+    fn check_operation(&self, record: &[u8]) -> Result<(), CodecError>;
+    fn apply(&self, partition: PartitionId, due: &mut Due);
+    fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
+    /// Returns the time, the record, and whether the operation is a delete.
+    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, Vec<u8>, bool)>;
+    fn encodes_answers(&self) -> bool;
+    /// Returns whether the store has applied nothing after `kept`.
+    fn ends_at(&self, partition: PartitionId, kept: Position) -> bool;
+    fn is_blocking(&self) -> bool;
+    fn may_keep(&self) -> bool;
+    fn kept(&self, partition: PartitionId) -> Option<Position>;
+    fn sync(&self, partition: PartitionId) -> Result<(), StoreError>;
+    fn keeps_snapshots(&self) -> bool;
+    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError>;
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot>;
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>>;
+    fn damaged(&self) -> BTreeSet<PartitionId>;
+    fn failure(&self) -> Option<String>;
+    fn reclaim_space(&self) -> Result<(), StoreError>;
+    fn check_page(&self, page: Bytes) -> Result<bool, StoreError>;
+    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError>;
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
+}
+
+pub(crate) type EncodeAnswer<A> = fn(&A) -> Result<Vec<u8>, CodecError>;
+
+pub(crate) struct Adapter<S: Store> {
+    store: S,
+    calls: Arc<Calls>,
+    encode_answer: Option<EncodeAnswer<S::Answer>>,
+    /// The last change of each partition in this process, if the store may be durable. `None`: it was cleared.
+    last: Mutex<BTreeMap<PartitionId, Option<Position>>>,
+}
+
+impl<S: Store> Adapter<S> {
+    pub(crate) fn new(
+        store: S,
+        calls: &Arc<Calls>,
+        encode_answer: Option<EncodeAnswer<S::Answer>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            calls: Arc::clone(calls),
+            encode_answer,
+            last: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(&S::View) -> T) -> T {
+        let _call = self.calls.begin("Store::view");
+        self.store.view(partition, read)
+    }
+
+    fn last(&self) -> MutexGuard<'_, BTreeMap<PartitionId, Option<Position>>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_last(&self, partition: PartitionId, position: Option<Position>) {
+        if self.store.may_keep() {
+            self.last().insert(partition, position);
+        }
+    }
+
+    /// Decodes an operation. Every replica runs this code, so all of them skip one that cannot be decoded.
+    fn decode(partition: PartitionId, due: &mut Due) -> Option<Write<S::Op>> {
+        let position = due.position;
+        due.encoded = due.needs_encoded.then(Bytes::new);
+        let op = codec::decode("operation", due.record()).inspect_err(|error| {
+            tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
+        });
+        Some(Write::new(position, due.time, op.ok()?))
+    }
+
+    fn finish(&self, due: &mut Due, answer: Option<S::Answer>) {
+        let Some(answer) = answer else { return };
+        if due.needs_encoded {
+            due.encoded = self.encode_answer.map(|encode| {
+                let encoded = encode(&answer).inspect_err(|error| {
+                    tracing::error!(position = %due.position, %error, "cannot encode an answer");
+                });
+                Bytes::copy_from_slice(&encoded.unwrap_or_default())
+            });
+        }
+        due.answer = due.writer.is_some().then(|| Box::new(answer) as _);
+    }
+
+    fn watched(&self, snapshot: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
+        Box::new(Watched(snapshot, Arc::clone(&self.calls)))
+    }
+}
+
+impl<S: Store> AnyStore for Adapter<S> {
+    fn check_operation(&self, record: &[u8]) -> Result<(), CodecError> {
+        codec::decode::<S::Op>("operation", record).map(drop)
+    }
+
+    fn apply(&self, partition: PartitionId, due: &mut Due) {
+        let Some(write) = Self::decode(partition, due) else {
+            return;
+        };
+        let _call = self.calls.begin("Store::apply");
+        self.set_last(partition, Some(due.position));
+        let apply = || self.store.apply(partition, write);
+        let answer = catch_apply(partition, due.position, apply);
+        self.finish(due, answer);
+    }
+
+    fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError> {
+        let decoded = batch.into_iter();
+        let decoded = decoded.filter_map(|due| Some((Self::decode(partition, due)?, due)));
+        let (writes, batch): (Vec<_>, Vec<_>) = decoded.unzip();
+        let Some(last) = writes.last() else {
+            return Ok(());
+        };
+        let _call = self.calls.begin("Store::apply_batch");
+        self.set_last(partition, Some(last.position));
+        let answers = self.store.apply_batch(partition, writes)?;
+        let (found, expected) = (answers.len(), batch.len());
+        if found != expected {
+            return Err(
+                format!("apply_batch returned {found} results for {expected} operations").into(),
+            );
+        }
+        for (due, answer) in batch.into_iter().zip(answers) {
+            self.finish(due, answer);
+        }
+        Ok(())
+    }
+
+    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, Vec<u8>, bool)> {
+        let _call = self.calls.begin("Store::next_timer");
+        let next = catch_unwind(AssertUnwindSafe(|| self.store.next_timer(partition)));
+        let next = next.inspect_err(|_| {
+            tracing::error!(%partition, "the application panicked in next_timer");
+        });
+        let (due, op) = next.ok()??;
+        let record = codec::encode("operation", &op).inspect_err(|error| {
+            tracing::error!(%partition, %error, "cannot encode the operation of a timer");
+        });
+        Some((due, record.ok()?, S::is_delete(&op)))
+    }
+
+    fn encodes_answers(&self) -> bool {
+        self.encode_answer.is_some()
+    }
+
+    fn ends_at(&self, partition: PartitionId, kept: Position) -> bool {
+        let last = self.last().get(&partition).copied();
+        last.is_none_or(|last| last == Some(kept))
+    }
+
+    fn is_blocking(&self) -> bool {
+        self.store.is_blocking()
+    }
+
+    fn may_keep(&self) -> bool {
+        self.store.may_keep()
+    }
+
+    fn kept(&self, partition: PartitionId) -> Option<Position> {
+        let _call = self.calls.begin("Store::kept");
+        self.store.kept(partition)
+    }
+
+    fn sync(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::sync");
+        self.store.sync(partition)
+    }
+
+    fn keeps_snapshots(&self) -> bool {
+        self.store.keeps_snapshots()
+    }
+
+    fn keep_snapshot(&self, partition: PartitionId, position: Position) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::keep_snapshot");
+        self.set_last(partition, Some(position));
+        self.store.keep_snapshot(partition, position)
+    }
+
+    fn snapshot(&self, partition: PartitionId) -> Box<dyn Snapshot> {
+        let _call = self.calls.begin("Store::snapshot");
+        self.watched(self.store.snapshot(partition))
+    }
+
+    fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        let _call = self.calls.begin("Store::canonical_snapshot");
+        Some(self.watched(self.store.canonical_snapshot(partition)?))
+    }
+
+    fn damaged(&self) -> BTreeSet<PartitionId> {
+        self.store.damaged()
+    }
+
+    fn failure(&self) -> Option<String> {
+        self.store.failure()
+    }
+
+    fn reclaim_space(&self) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::reclaim_space");
+        self.store.reclaim_space()
+    }
+
+    fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
+        let _call = self.calls.begin("Store::check_page");
+        self.store.check_page(page)
+    }
+
+    fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {
+        let _call = self.calls.begin("Store::is_partition_empty");
+        self.store.is_partition_empty(partition)
+    }
+
+    fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::restore");
+        self.store.restore(partition, page)
+    }
+
+    fn clear(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::clear");
+        self.set_last(partition, None);
+        self.store.clear(partition)
+    }
+}
+
+/// A snapshot whose calls are recorded.
+struct Watched(Box<dyn Snapshot>, Arc<Calls>);
+
+impl Snapshot for Watched {
+    fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
+        let _call = self.1.begin("Snapshot::next_page");
+        self.0.next_page(max_bytes)
+    }
+}

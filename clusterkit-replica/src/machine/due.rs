@@ -1,0 +1,45 @@
+//! [`Due`]: a committed entry on its way through the machine.
+
+use std::any::Any;
+
+use bytes::Bytes;
+use clusterkit::UnixMillis;
+use tokio::sync::oneshot;
+
+use super::ids::IdHash;
+use crate::position::Position;
+
+/// The result of an operation, in the type of its state.
+pub(crate) type AnyAnswer = Box<dyn Any + Send>;
+
+pub(crate) struct Due {
+    pub(crate) position: Position,
+    pub(crate) time: UnixMillis,
+    /// `None`: it is a no-op entry.
+    pub(crate) state: Option<usize>,
+    pub(crate) id: Option<IdHash>,
+    /// The bytes of the entry, and where the application's operation begins in them.
+    pub(super) bytes: Bytes,
+    pub(super) record_at: usize,
+    /// Whether its store had it before the start of this process.
+    pub(crate) was_kept: bool,
+    /// Whether an id or a feed needs `encoded`.
+    pub(crate) needs_encoded: bool,
+    /// The answer as a record. Empty: `apply` has panicked. `None`: this replica does not know it.
+    pub(crate) encoded: Option<Bytes>,
+    pub(crate) writer: Option<oneshot::Sender<AnyAnswer>>,
+    pub(super) answer: Option<AnyAnswer>,
+}
+
+impl Due {
+    pub(crate) fn record(&self) -> &[u8] {
+        &self.bytes[self.record_at..]
+    }
+
+    /// Sends the answer to the writer, which may have stopped waiting.
+    pub(crate) fn reply(self) {
+        if let Some((writer, answer)) = self.writer.zip(self.answer) {
+            drop(writer.send(answer));
+        }
+    }
+}

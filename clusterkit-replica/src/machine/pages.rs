@@ -1,0 +1,215 @@
+//! The snapshot of a partition with all of its states. It is stored data, which docs/formats.md defines.
+//!
+//! The pages of the default state are unchanged, as in every earlier build. Any other page has a tag before it.
+
+use bytes::{Buf as _, Bytes};
+use clusterkit::PartitionId;
+use clusterkit_raft::codec;
+
+use super::operation::{put_name, take_name};
+use super::{DEFAULT, Machine};
+use crate::store::{PAGE_BYTES, Snapshot, StoreError};
+
+/// The first bytes of a tagged page.
+const MAGIC: &[u8] = b"\xc1clusterkit-page";
+
+/// The kinds of tagged pages.
+const STORE: u8 = 0;
+const NAMES: u8 = 1;
+const IDS: u8 = 2;
+const NEWEST_CHANGES: u8 = 3;
+const OLDER_CHANGES: u8 = 4;
+
+/// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
+const LOGGED_CHANGES_BYTES: usize = 1 << 20;
+
+/// What a snapshot is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// It has no change feed, because it is restored at another position.
+    Backup,
+    /// It has everything.
+    Transfer,
+    /// It has the newest changes of the feed.
+    Compaction,
+}
+
+type Pages = Box<dyn Iterator<Item = Result<Bytes, StoreError>> + Send>;
+
+/// The pages of several snapshots, one after the other.
+struct Chain(Pages);
+
+impl Snapshot for Chain {
+    fn next_page(&mut self, _max_bytes: usize) -> Result<Option<Bytes>, StoreError> {
+        self.0.next().transpose()
+    }
+}
+
+fn chain(parts: Vec<Pages>) -> Box<dyn Snapshot> {
+    Box::new(Chain(Box::new(parts.into_iter().flatten())))
+}
+
+fn pages_of(mut snapshot: Box<dyn Snapshot>) -> impl Iterator<Item = Result<Bytes, StoreError>> {
+    std::iter::from_fn(move || snapshot.next_page(PAGE_BYTES).transpose())
+}
+
+fn tag(kind: u8, name: &str, body: &[u8]) -> Bytes {
+    let mut page = Vec::with_capacity(MAGIC.len() + 2 + name.len() + body.len());
+    page.extend_from_slice(MAGIC);
+    page.push(kind);
+    put_name(&mut page, name);
+    page.extend_from_slice(body);
+    page.into()
+}
+
+/// Returns the kind of `page`, the name of its state, and its body.
+fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
+    let Some(mut rest) = page.strip_prefix(MAGIC) else {
+        return Ok((STORE, DEFAULT, page.clone()));
+    };
+    let kind = rest.try_get_u8().ok().filter(|it| *it <= OLDER_CHANGES);
+    let tag = kind.zip(take_name(&mut rest));
+    let (kind, name) = tag.ok_or("a page of the snapshot is malformed, or from a later build")?;
+    Ok((kind, name, page.slice_ref(rest)))
+}
+
+/// Returns whether builds below feature level 7 cannot read `page`.
+pub(crate) fn is_tagged(page: &[u8]) -> bool {
+    page.starts_with(MAGIC)
+}
+
+fn has_kind(page: &[u8], kind: u8) -> bool {
+    page.strip_prefix(MAGIC).and_then(<[u8]>::first) == Some(&kind)
+}
+
+/// Returns whether `page` lists the states of a backup. The first page of a store follows it.
+pub(crate) fn lists_names(page: &[u8]) -> bool {
+    has_kind(page, NAMES)
+}
+
+/// Returns whether the page that begins with these bytes stays out of the WAL, so that it needs no disk space.
+pub(crate) fn is_unlogged(page: &[u8]) -> bool {
+    has_kind(page, OLDER_CHANGES)
+}
+
+impl Machine {
+    /// Returns a snapshot of `partition`, without the stores that have `kept` their data. Call it between two
+    /// operations. With `count`, the number of partitions, it may have what only feature level 7 reads.
+    pub(crate) fn snapshot(
+        &self,
+        partition: PartitionId,
+        purpose: Purpose,
+        count: Option<u32>,
+        kept: &[usize],
+    ) -> Box<dyn Snapshot> {
+        let mut parts: Vec<Pages> = Vec::new();
+        let names: Vec<&str> = self.used().skip(1).map(|(_, it)| &*it.name).collect();
+        if purpose == Purpose::Backup && !names.is_empty() {
+            let page = tag(NAMES, "", names.join(" ").as_bytes());
+            parts.push(Box::new([Ok(page)].into_iter()));
+        }
+        for (_, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
+            let name = state.name.clone();
+            // A page of the default state may begin with bytes that a user has chosen.
+            let tag = move |page: Bytes| match name == DEFAULT && !is_tagged(&page) {
+                true => page,
+                false => tag(STORE, &name, &page),
+            };
+            let pages = pages_of(state.store.snapshot(partition));
+            parts.push(Box::new(pages.map(move |it| it.map(&tag))));
+        }
+        let ids = self.ids.pages(partition);
+        parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
+        let count = count.filter(|_| purpose != Purpose::Backup);
+        for (state, count) in self.states.iter().filter_map(|it| Some((it, count?))) {
+            let Some(history) = &state.history else {
+                continue;
+            };
+            let newest_bytes = LOGGED_CHANGES_BYTES / count as usize;
+            let (name, has_all) = (state.name.clone(), purpose == Purpose::Transfer);
+            let slices = history.slices(partition, newest_bytes, has_all);
+            let pages = slices.into_iter().enumerate().map(move |(number, slice)| {
+                let kind = [NEWEST_CHANGES, OLDER_CHANGES][number.min(1)];
+                Ok(tag(kind, &name, &codec::encode("changes", &slice)?))
+            });
+            parts.push(Box::new(pages));
+        }
+        chain(parts)
+    }
+
+    /// Returns the canonical snapshots of all states with data in `partition`, unless one of them has none.
+    pub(crate) fn canonical_snapshot(&self, partition: PartitionId) -> Option<Box<dyn Snapshot>> {
+        let mut parts: Vec<Pages> = Vec::new();
+        for (index, state) in self.used() {
+            if index > 0 {
+                // Other nodes may not know yet that the state is in use.
+                if state.store.is_partition_empty(partition).unwrap_or(false) {
+                    continue;
+                }
+                parts.push(Box::new([Ok(tag(STORE, &state.name, &[]))].into_iter()));
+            }
+            parts.push(Box::new(pages_of(
+                state.store.canonical_snapshot(partition)?,
+            )));
+        }
+        Some(chain(parts))
+    }
+
+    /// Returns the state whose store takes `page`, if one does.
+    pub(crate) fn state_of(&self, page: &Bytes) -> Result<Option<usize>, StoreError> {
+        match untag(page)? {
+            (STORE, name, _) => Ok(Some(self.mark_used(name)?)),
+            _ => Ok(None),
+        }
+    }
+
+    /// As [`Store::check_page`](crate::Store::check_page).
+    pub(crate) fn check_page(&self, page: &Bytes) -> Result<bool, StoreError> {
+        match untag(page)? {
+            (STORE, name, body) => self.states[self.index_of(name)?].store.check_page(body),
+            (NAMES, _, names) => {
+                for name in str::from_utf8(&names)?.split(' ') {
+                    self.index_of(name)?;
+                }
+                Ok(true)
+            }
+            (IDS, _, body) => super::ids::decode_page(&body).map(|_| true),
+            _ => Err("a backup has no change feed".into()),
+        }
+    }
+
+    /// Adds one page of a snapshot to `partition`.
+    pub(crate) fn restore(&self, partition: PartitionId, page: &Bytes) -> Result<(), StoreError> {
+        match untag(page)? {
+            (STORE, name, body) => {
+                let state = &self.states[self.mark_used(name)?];
+                state.store.restore(partition, body)
+            }
+            (NAMES, ..) => Ok(()),
+            (IDS, _, body) => self.ids.restore(partition, &body),
+            // This node may keep no feed of the state.
+            (_, name, body) => {
+                if let Some(history) = self.history(name) {
+                    history.restore(partition, codec::decode_own("changes", &body)?);
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_stored_bytes_are_written_and_read() {
+        let stored = Bytes::from_static(b"\xc1clusterkit-page\0\x05locksbody");
+        assert_eq!(tag(STORE, "locks", b"body"), stored);
+        assert_eq!(untag(&stored).unwrap(), (STORE, "locks", "body".into()));
+        let plain = stored.slice(1..);
+        assert_eq!(untag(&plain).unwrap(), (STORE, DEFAULT, plain.clone()));
+        untag(&stored.slice(..MAGIC.len() + 3)).unwrap_err();
+        untag(&tag(OLDER_CHANGES + 1, "", &[])).unwrap_err();
+    }
+}

@@ -1,0 +1,176 @@
+//! A node with several named states, request ids or change feeds: see [`Replica::builder`] and `docs/states.md`.
+
+use std::any::{Any, type_name};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{ConfigError, Options, StartError};
+use clusterkit_raft::codec;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::feed::history::History;
+use crate::machine::adapter::{Adapter, EncodeAnswer};
+use crate::machine::ids::IdLimits;
+use crate::machine::{DEFAULT, Machine, NamedState};
+use crate::monitor::calls::Calls;
+use crate::replica::Replica;
+use crate::store::Store;
+
+const NAME_MAX_BYTES: usize = 32;
+
+/// Twice the time for which the clients retry.
+const WINDOW_MIN: Duration = Duration::from_secs(60);
+
+/// The states and the limits of a node that has not started yet. Created by [`Replica::builder`].
+#[must_use = "a builder does nothing until it is started"]
+pub struct ReplicaBuilder<S: Store> {
+    options: Options,
+    first: Arc<Adapter<S>>,
+    states: Vec<NamedState>,
+    ids: IdLimits,
+    calls: Arc<Calls>,
+}
+
+impl<S: Store> fmt::Debug for ReplicaBuilder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = self.states.iter().map(|it| &it.name);
+        f.debug_list().entries(names).finish()
+    }
+}
+
+fn encode_answer<A: Serialize>() -> Option<EncodeAnswer<A>> {
+    Some(|answer| codec::encode("answer", answer))
+}
+
+/// Checks the name of a state, which is also part of a file name.
+pub(crate) fn check_name(name: &str) -> Result<(), StartError> {
+    let is_allowed = |it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    if (1..=NAME_MAX_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let limit = format_args!("1 to {NAME_MAX_BYTES} of the characters a-z, 0-9, `-` and `_`");
+    Err(StartError::Config(ConfigError::new("state", name, limit)))
+}
+
+impl<S: Store> ReplicaBuilder<S> {
+    pub(crate) fn new(options: Options, store: S, encode: Option<EncodeAnswer<S::Answer>>) -> Self {
+        let calls = Arc::default();
+        let first = Adapter::new(store, &calls, encode);
+        Self {
+            options,
+            states: vec![NamedState::new(DEFAULT, Arc::clone(&first) as _)],
+            first,
+            ids: IdLimits::default(),
+            calls,
+        }
+    }
+
+    /// Adds a state on the same partitions, which [`Replica::state`] returns. Its `name` is stored with its data: 1 to 32
+    /// of the characters a-z, 0-9, `-` and `_`. Once it was written to, every node of the cluster must have it.
+    pub fn state<T>(mut self, name: &str, store: T) -> Self
+    where
+        T: Store<Answer: Serialize + DeserializeOwned>,
+    {
+        let store = Adapter::new(store, &self.calls, encode_answer());
+        self.states.push(NamedState::new(name, store));
+        self
+    }
+
+    /// Keeps a [change feed](crate::feed) of the state that was added last, or before any other of the first one.
+    /// This node keeps the newest `max_bytes` of it in memory, for all partitions together. A change counts as its
+    /// operation, its answer and 200 bytes.
+    pub fn feed(mut self, max_bytes: usize) -> Self {
+        if let Some(state) = self.states.last_mut() {
+            state.history = Some(History::new(max_bytes));
+        }
+        self
+    }
+
+    /// Sets for how long a request id is remembered (at least 1 min, default 5 min), and how much memory the ids on this
+    /// node may take before it refuses new ones (default 512 MiB). An id counts as its answer and 200 bytes.
+    pub const fn request_ids(mut self, window: Duration, max_bytes: usize) -> Self {
+        self.ids = IdLimits { window, max_bytes };
+        self
+    }
+
+    /// Starts the node, as [`Replica::start`] does.
+    ///
+    /// # Errors
+    /// As [`Replica::start`]. [`Error::Start`] also when a name or a limit is invalid, or when the WAL has data of a
+    /// state that was not added. Nothing is deleted then.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node stops.
+    pub async fn start(self) -> Result<Replica<S>, Error> {
+        let (options, store, machine) = self.finish()?;
+        let engine = Box::pin(Engine::start(options, machine)).await?;
+        Ok(Replica::new(engine, store, 0))
+    }
+
+    /// Starts the node without a WAL, as [`Replica::start_in_memory`] does.
+    ///
+    /// # Errors
+    /// As [`Replica::start_in_memory`]. [`Error::Start`] also when a name or a limit is invalid.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node stops.
+    pub async fn start_in_memory(self) -> Result<Replica<S>, Error> {
+        let (options, store, machine) = self.finish()?;
+        let engine = Box::pin(Engine::start_in_memory(options, machine)).await?;
+        Ok(Replica::new(engine, store, 0))
+    }
+
+    fn finish(self) -> Result<(Options, Arc<Adapter<S>>, Machine), StartError> {
+        for (index, state) in self.states.iter().enumerate() {
+            check_name(&state.name)?;
+            if self.states[..index].iter().any(|it| it.name == state.name) {
+                let limit = "a name that no other state has; the first one is `default`";
+                return Err(StartError::Config(ConfigError::new(
+                    "state",
+                    &state.name,
+                    limit,
+                )));
+            }
+        }
+        if self.ids.window < WINDOW_MIN {
+            let window = format_args!("{:?}", self.ids.window);
+            let error = ConfigError::new("the window of request_ids", window, "at least 1 min");
+            return Err(StartError::Config(error));
+        }
+        let machine = Machine::new(self.states, self.ids, self.calls);
+        Ok((self.options, self.first, machine))
+    }
+}
+
+impl<S: Store> Replica<S> {
+    /// Prepares a node like that of [`Self::start`], which can also have [request ids](Self::write_once),
+    /// [change feeds](crate::feed) and further states. Its answers are stored, so they must be serializable.
+    ///
+    /// `store` is the state `default`. It opens the data that [`Self::start`] has written.
+    pub fn builder(options: Options, store: S) -> ReplicaBuilder<S>
+    where
+        S::Answer: Serialize + DeserializeOwned,
+    {
+        ReplicaBuilder::new(options, store, encode_answer())
+    }
+
+    /// Returns the same node, with which the state `name` is written and read. `T` is the type of its store.
+    ///
+    /// # Errors
+    /// [`Error::NotConfigured`] when the builder was given no state of this name and type.
+    pub fn state<T: Store>(&self, name: &str) -> Result<Replica<T>, Error> {
+        let machine = &self.engine.machine;
+        let found = machine.index_of(name).ok().and_then(|index| {
+            let store = Arc::clone(&machine.states[index].store) as Arc<dyn Any + Send + Sync>;
+            let engine = Arc::clone(&self.engine);
+            Some(Replica::new(engine, store.downcast().ok()?, index))
+        });
+        found.ok_or_else(|| Error::NotConfigured {
+            needs: format!("there is no state `{name}` of type {}", type_name::<T>()),
+        })
+    }
+}

@@ -1,0 +1,167 @@
+//! Writes with a request id, in every kind of store.
+
+use std::time::Duration;
+
+use clusterkit::describe;
+use clusterkit_replica::idempotency::IdempotencyKey;
+use clusterkit_replica::{Error, InMemory, OnDisk, Options, Replica, Written};
+use futures_util::future::join_all;
+
+use crate::kept::Files;
+use crate::tally::{
+    Cluster, Op, P, Tally, TallyStore, ask, cluster, compact, drain, primary, restart_all, tally,
+};
+
+fn id(text: &str) -> IdempotencyKey {
+    text.parse().unwrap()
+}
+
+async fn add<S: TallyStore>(cluster: &Cluster<S>, key: &str) -> Written<u64> {
+    let write = async |node: &Replica<S>| node.write_once(P, id(key), Op::Add(1)).await;
+    ask(cluster, write).await.unwrap()
+}
+
+async fn check_repetitions<S: TallyStore, F>(
+    open: impl Fn(Options) -> F + Copy + Send + Sync + 'static,
+) where
+    F: Future<Output = S> + Send + 'static,
+{
+    let start = move |_, options: Options| async move {
+        let store = open(options.clone()).await;
+        Replica::builder(options, store).start().await
+    };
+    let mut old = cluster(3, start).await;
+    let together = join_all([(); 8].map(|()| add(&old, "first"))).await;
+    assert!(together.iter().all(|it| *it == together[0]), "{together:?}");
+    let mut firsts = vec![("first", together[0].clone())];
+    // Each step also adds an id, so that some are in snapshots and some only in the log.
+    let mut check = async |cluster: &Cluster<S>, step| {
+        for (key, first) in &firsts {
+            assert_eq!(add(cluster, key).await, *first, "{key} after {step}");
+        }
+        firsts.push((step, add(cluster, step).await));
+        assert_eq!(ask(cluster, tally).await.unwrap().sum, firsts.len() as u64);
+    };
+    let other = async |node: &Replica<S>| node.write_once(P, id("first"), Op::Add(2)).await;
+    assert_eq!(ask(&old, other).await.unwrap_err().status(), 422);
+
+    let killed = primary(&old).await;
+    old.kill(killed).await;
+    check(&old, "a failover").await;
+    old.restart(killed).await.unwrap();
+    old.settled().await;
+    restart_all(&mut old).await;
+    check(&old, "a restart").await;
+    compact(&old).await;
+    check(&old, "a compaction").await;
+    restart_all(&mut old).await;
+    check(&old, "a restart from snapshots").await;
+
+    let backup = tempfile::tempdir().unwrap();
+    old.node(1).admin().backups().backup(&backup).await.unwrap();
+    old.shutdown().await;
+    let start = move |number, it: Options| start(number, it.replication_factor(1));
+    let mut new = cluster(1, start).await;
+    new.node(1)
+        .admin()
+        .backups()
+        .restore(&backup)
+        .await
+        .unwrap();
+    check(&new, "a restore").await;
+    new.add().await.unwrap();
+    drain(&new, 1).await;
+    check(&new, "a move").await;
+    restart_all(&mut new).await;
+    check(&new, "a restart after a move").await;
+    new.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repetition_gets_the_first_answer_from_a_store_in_memory() {
+    check_repetitions(async |_| InMemory::<Tally>::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repetition_gets_the_first_answer_from_a_store_on_disk() {
+    check_repetitions(async |it| OnDisk::<Tally>::open(&it).await.unwrap()).await;
+}
+
+/// It keeps every operation at once, so no start computes an answer again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repetition_gets_the_first_answer_from_a_durable_store_of_the_application() {
+    let open =
+        async |it: Options| Files::<Tally>::open(it.validate().unwrap().directory(), 4, 1).unwrap();
+    check_repetitions(open).await;
+}
+
+#[tokio::test]
+async fn a_full_memory_refuses_new_ids_and_forgets_none() {
+    let cluster = cluster(1, |_, options| {
+        let builder = Replica::builder(options, InMemory::<Tally>::default());
+        builder.request_ids(Duration::from_secs(600), 500).start()
+    })
+    .await;
+    let node = cluster.application(1);
+    for key in ["a", "b", "c"] {
+        add(&cluster, key).await;
+    }
+    let refused = node.write_once(P, id("d"), Op::Add(1)).await.unwrap_err();
+    assert!(matches!(refused, Error::TooManyRequestIds { limit: 500 }));
+    assert_eq!(add(&cluster, " \"a\" ").await.answer, 1);
+    assert_eq!(
+        node.write_once(P, None, Op::Add(1)).await.unwrap().answer,
+        4
+    );
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_id_that_could_not_be_honoured_is_refused() {
+    let cluster = cluster(2, |number, options| async move {
+        let store = InMemory::<Tally>::default();
+        match number {
+            1 => {
+                Replica::builder(options.feature_level(5), store)
+                    .start()
+                    .await
+            }
+            _ => Replica::start(options, store).await,
+        }
+    })
+    .await;
+    let write = async |number, partition| {
+        let node = cluster.application(number);
+        node.write_once(partition, id("a"), Op::Add(1)).await
+    };
+    assert!(matches!(
+        write(2, P).await,
+        Err(Error::NotConfigured { .. })
+    ));
+    let topology = cluster.node(1).topology();
+    let own = topology.partitions().find(|it| topology.is_primary(*it));
+    crate::faulty::until("the primary refuses it", async || {
+        let refused = write(1, own.unwrap()).await.unwrap_err();
+        matches!(refused, Error::NotUpgraded { .. })
+    })
+    .await;
+    cluster.shutdown().await;
+
+    for text in ["", "\"\"", "a\tb", "ä", &"x".repeat(256)] {
+        let error = text.parse::<IdempotencyKey>().unwrap_err();
+        assert!(
+            error
+                .to_string()
+                .ends_with("1 to 255 printable ASCII characters")
+        );
+    }
+    let builder = Replica::builder(
+        Options::new("a", "127.0.0.1:0"),
+        InMemory::<Tally>::default(),
+    );
+    let started = builder
+        .request_ids(Duration::from_secs(59), 1)
+        .start()
+        .await;
+    assert!(describe(&started.unwrap_err()).contains("`59s`, must be at least 1 min"));
+}
