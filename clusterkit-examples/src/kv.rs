@@ -2,12 +2,15 @@
 //!
 //! The data of one partition is a map ([`Records`]), which `clusterkit-replica` replicates: in memory, or in a
 //! database on disk. [`KvNode`] starts a node and serves the API on the port that it announces as `kv`, or on the cluster
-//! port if the cluster is secured.
+//! port if the cluster is secured. `watch` serves the change feed, and `clusterkit-replica` the locks.
 //!
 //! A request passes three steps before its handler:
 //! 1. `normalize_request` validates it, and moves the key into the query string.
 //! 2. `encode_response` asks for raw values, and encodes them as JSON on the way back.
 //! 3. `OwnerLayer` forwards it to the node that owns the key, unless that is this node.
+
+mod records;
+mod watch;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,19 +27,22 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use clap::ValueEnum;
-use clusterkit::{ClusterKit, Epoch, Options, PartitionId};
-use clusterkit_http::headers::EPOCH;
+use clusterkit::{ClusterKit, ConfigError, Epoch, Options, PartitionId};
+use clusterkit_http::headers::{EPOCH, IDEMPOTENCY_KEY};
 use clusterkit_http::input;
 use clusterkit_http::query::{Query, escape, escape_bytes};
 use clusterkit_http::server::{RunningServer, Server, ServerLimits};
 use clusterkit_http::tower::TowerHandler;
+use clusterkit_replica::idempotency::IdempotencyKey;
+use clusterkit_replica::states::ReplicaBuilder;
 use clusterkit_replica::{
-    DiskState, DiskView, Error, Fresh, InMemory, OnDisk, OwnedKey, OwnerLayer, Position, Replica,
-    State, Store, Transaction, Write,
+    Error, Fresh, InMemory, OnDisk, OwnedKey, OwnerLayer, Position, Replica, locks,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use self::records::KvStore;
+pub use self::records::{Op, Records};
 use crate::legacy_store::refuse_lone_file;
 
 /// The name under which nodes announce the address of the service.
@@ -54,113 +60,26 @@ const BODY_MAX_BYTES: usize = 2 * VALUE_MAX_BYTES + (64 << 10);
 /// How long requests in flight may take after the node has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The longest time to live, in milliseconds: 100 years.
+const TTL_MAX_MS: u64 = 100 * 365 * 24 * 3_600_000;
+
+/// The feature level of the builds that know increments, expiry and request ids.
+const EXPIRY_LEVEL: u32 = 7;
+
 const OCTET_STREAM: &str = "application/octet-stream";
 
 /// Reads the local replica, however stale it is.
 const ANY_STALENESS: Fresh = Fresh::After(Position::START);
 
-/// The records of one partition.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Records(BTreeMap<String, Bytes>);
-
-/// An operation on one record.
-#[derive(Debug, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Op {
-    /// Sets the value of a key.
-    Set(String, Bytes),
-    /// Deletes a key.
-    Delete(String),
-}
-
-// This state machine is all that replication needs.
-impl State for Records {
-    type Op = Op;
-    type Answer = ();
-
-    fn apply(&mut self, write: Write<Op>) {
-        match write.op {
-            Op::Set(key, value) => {
-                self.0.insert(key, value);
-            }
-            Op::Delete(key) => {
-                self.0.remove(&key);
-            }
-        }
-    }
-
-    // Deletes are still accepted when the disk is full, so that clients can free space.
-    fn is_delete(op: &Op) -> bool {
-        matches!(op, Op::Delete(_))
-    }
-
-    // A `BTreeMap` is always serialized in the same order, so `clusterkit verify` can compare replicas.
-    fn canonical(&self) -> Option<impl Serialize> {
-        Some(self)
-    }
-}
-
-// The same for data that is larger than memory.
-impl DiskState for Records {
-    type Op = Op;
-    type Answer = ();
-
-    fn apply(data: &mut Transaction<'_>, write: Write<Op>) {
-        match write.op {
-            Op::Set(key, value) => data.put(key, value),
-            Op::Delete(key) => {
-                data.delete(key);
-            }
-        }
-    }
-
-    fn is_delete(op: &Op) -> bool {
-        matches!(op, Op::Delete(_))
-    }
-}
-
-/// How the handlers read either store. The rest of the file is HTTP and startup.
-trait KvStore: Store<Op = Op, Answer = ()> {
-    fn get(view: &Self::View, key: &str) -> Result<Option<Bytes>, Error>;
-
-    fn for_each(view: &Self::View, visit: impl FnMut(&str, &[u8])) -> Result<(), Error>;
-}
-
-impl KvStore for InMemory<Records> {
-    fn get(records: &Records, key: &str) -> Result<Option<Bytes>, Error> {
-        Ok(records.0.get(key).cloned())
-    }
-
-    fn for_each(records: &Records, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
-        for (key, value) in &records.0 {
-            visit(key, value);
-        }
-        Ok(())
-    }
-}
-
-impl KvStore for OnDisk<Records> {
-    fn get(data: &DiskView, key: &str) -> Result<Option<Bytes>, Error> {
-        Ok(data.get(key)?.map(Bytes::from))
-    }
-
-    fn for_each(data: &DiskView, mut visit: impl FnMut(&str, &[u8])) -> Result<(), Error> {
-        for record in data.scan("") {
-            let (key, value) = record?;
-            visit(&String::from_utf8_lossy(&key), &value);
-        }
-        Ok(())
-    }
-}
-
-fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Router {
-    Router::new()
+fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Result<Router, Error> {
+    let router = Router::new()
         .route("/kv/set", post(set_value).put(set_value))
         .route("/kv/get", get(get_value))
         .route(
             "/kv/delete",
             get(delete_key).post(delete_key).delete(delete_key),
         )
+        .route("/kv/incr", post(increment))
         .route("/kv/stats", get(stats))
         .route("/kv/migrate", get(export_partition))
         .route("/health", get(health))
@@ -170,7 +89,9 @@ fn router<S: KvStore>(replica: Replica<S>, limits: KvLimits) -> Router {
             from_fn_with_state((replica.cluster().clone(), limits), translate),
             OwnerLayer::by(replica.cluster(), routing_key),
         ))
-        .with_state(replica)
+        .route("/kv/watch", get(watch::watch))
+        .merge(locks::routes(&replica)?);
+    Ok(router.with_state(replica))
 }
 
 /// Returns the key whose owner must handle `request`, or `None` to handle it on this node.
@@ -211,14 +132,17 @@ struct SetResponse<'a> {
 async fn set_value<S: KvStore>(
     replica: extract::State<Replica<S>>,
     Extension(owned): Extension<OwnedKey>,
+    id: Option<IdempotencyKey>,
     uri: Uri,
     value: Bytes,
 ) -> Result<Response, Error> {
     let key = query_parameter(&uri, "key").into_owned();
+    let op = match time_to_live(&uri)? {
+        Some(ttl_ms) => Op::SetExpiring(key, value, ttl_ms),
+        None => Op::Set(key, value),
+    };
     // This returns once every in-sync replica has the write. `?` turns an `Error` into the matching HTTP status.
-    let written = replica
-        .write(owned.partition(), Op::Set(key, value))
-        .await?;
+    let written = replica.write_once(owned.partition(), id, op).await?;
     let node_id = replica.cluster().node_id().as_str();
     let response = SetResponse {
         status: "ok",
@@ -227,18 +151,53 @@ async fn set_value<S: KvStore>(
         role: "primary",
         partition: owned.partition(),
         version: written.position.to_string(),
-        token: owned.epoch(),
+        token: written.position.epoch,
     };
     Ok(Json(response).into_response())
+}
+
+fn ttl_parameter(uri: &Uri) -> Option<Cow<'_, str>> {
+    Query::new(uri.query().unwrap_or_default()).text("ttl_ms")
+}
+
+fn time_to_live(uri: &Uri) -> Result<Option<u64>, Error> {
+    let Some(text) = ttl_parameter(uri) else {
+        return Ok(None);
+    };
+    match input::clean(&text).parse() {
+        Ok(ttl_ms @ 1..=TTL_MAX_MS) => Ok(Some(ttl_ms)),
+        _ => {
+            let limit = format_args!("a whole number from 1 to {TTL_MAX_MS}");
+            Err(Error::Invalid(ConfigError::new("ttl_ms", text, limit)))
+        }
+    }
+}
+
+async fn increment<S: KvStore>(
+    replica: extract::State<Replica<S>>,
+    Extension(owned): Extension<OwnedKey>,
+    id: Option<IdempotencyKey>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    let key = query_parameter(&uri, "key").into_owned();
+    let op = Op::Increment(key);
+    let written = replica.write_once(owned.partition(), id, op).await?;
+    let Some(value) = written.answer else {
+        let message = "the value must be a whole number below 2^63 - 1; it was not changed\n";
+        return Ok((StatusCode::CONFLICT, message).into_response());
+    };
+    Ok(Json(json!({"value": value})).into_response())
 }
 
 async fn delete_key<S: KvStore>(
     replica: extract::State<Replica<S>>,
     Extension(owned): Extension<OwnedKey>,
+    id: Option<IdempotencyKey>,
     uri: Uri,
 ) -> Result<Json<Value>, Error> {
     let key = query_parameter(&uri, "key").into_owned();
-    replica.write(owned.partition(), Op::Delete(key)).await?;
+    let op = Op::Delete(key);
+    replica.write_once(owned.partition(), id, op).await?;
     let node_id = replica.cluster().node_id();
     Ok(Json(json!({"status": "deleted", "node_id": node_id})))
 }
@@ -256,7 +215,8 @@ async fn get_value<S: KvStore>(
         Some(_) => Fresh::Latest,
         None => ANY_STALENESS,
     };
-    let find = move |view: &S::View| S::get(view, &key);
+    let now = replica.cluster().wall();
+    let find = move |view: &S::View| S::get(view, &key, now);
     Ok(
         match replica.read_blocking(partition, fresh, find).await?? {
             Some(value) => value.into_response(),
@@ -357,6 +317,7 @@ fn bad_request(message: impl Display) -> Rejection {
 struct Document {
     key: String,
     value: String,
+    ttl_ms: Option<Value>,
 }
 
 /// Translates between the API of the clients and that of the handlers.
@@ -366,7 +327,31 @@ async fn translate(
     next: Next,
 ) -> Result<Response, Rejection> {
     let request = normalize_request(limits, request).await?;
+    if let Err(error) = check_upgraded(&cluster, &request) {
+        return Ok(error.into_response());
+    }
     Ok(encode_response(&cluster, request, next).await)
+}
+
+/// Refuses a write that an earlier build would ignore in part as the primary, or skip as a replica.
+fn check_upgraded(cluster: &ClusterKit, request: &Request) -> Result<(), Error> {
+    let has_id = || request.headers().contains_key(IDEMPOTENCY_KEY);
+    let is_new = match request.uri().path() {
+        "/kv/set" => has_id() || ttl_parameter(request.uri()).is_some(),
+        "/kv/delete" => has_id(),
+        path => path == "/kv/incr",
+    };
+    if !is_new {
+        return Ok(());
+    }
+    let topology = cluster.topology();
+    let mut nodes = topology.nodes().iter();
+    match nodes.find(|it| it.feature_level < EXPIRY_LEVEL) {
+        Some(node) => Err(Error::NotUpgraded {
+            needs: format!("`{}` knows no /kv/incr, ttl_ms or Idempotency-Key", node.id),
+        }),
+        None => Ok(()),
+    }
 }
 
 /// Checks the key and the value, and puts the key into the query string, where [`routing_key`] finds it.
@@ -389,7 +374,12 @@ async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request
         body = value.into();
     }
     let key_length = query_parameter(&head.uri, "key").len();
-    if key_length == 0 && matches!(head.uri.path(), "/kv/set" | "/kv/get" | "/kv/delete") {
+    if key_length == 0
+        && matches!(
+            head.uri.path(),
+            "/kv/set" | "/kv/get" | "/kv/delete" | "/kv/incr"
+        )
+    {
         return Err(bad_request("key required"));
     }
     if key_length > KEY_MAX_BYTES {
@@ -400,7 +390,7 @@ async fn normalize_request(limits: KvLimits, request: Request) -> Result<Request
 }
 
 /// Returns the value of a `/kv/set`. With a key in `uri`, that is the whole body. Otherwise the body is a [`Document`],
-/// whose key is moved to `uri`.
+/// whose other fields are moved to `uri`.
 async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
     let body = to_bytes(body, BODY_MAX_BYTES).await.map_err(bad_request)?;
     if !query_parameter(uri, "key").is_empty() {
@@ -410,7 +400,11 @@ async fn read_value(uri: &mut Uri, body: Body) -> Result<Bytes, Rejection> {
         let expected = r#"the body must be {"key": text, "value": text}"#;
         bad_request(format!("{expected}: {error}"))
     })?;
-    let target = format!("/kv/set?key={}", escape(&document.key));
+    let mut target = format!("/kv/set?key={}", escape(&document.key));
+    let in_document = document.ttl_ms.map(|it| it.to_string().into());
+    if let Some(ttl_ms) = ttl_parameter(uri).or(in_document) {
+        target += &format!("&ttl_ms={}", escape(&ttl_ms));
+    }
     *uri = Uri::try_from(target).map_err(bad_request)?;
     Ok(document.value.into())
 }
@@ -500,6 +494,8 @@ pub struct KvLimits {
     pub value_max_bytes: usize,
     /// The maximum number of open connections on the port for keys. Default 8,192.
     pub connections_max: usize,
+    /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB.
+    pub feed_bytes: usize,
 }
 
 impl Default for KvLimits {
@@ -507,6 +503,7 @@ impl Default for KvLimits {
         Self {
             value_max_bytes: VALUE_MAX_BYTES,
             connections_max: ServerLimits::default().connections,
+            feed_bytes: 32 << 20,
         }
     }
 }
@@ -519,14 +516,18 @@ enum KvReplica {
 }
 
 impl KvReplica {
-    async fn start(options: Options, medium: Medium) -> Result<Self, Error> {
-        let in_memory = InMemory::default();
+    async fn start(options: Options, medium: Medium, limits: KvLimits) -> Result<Self, Error> {
+        fn build<S: KvStore>(options: Options, store: S, limits: KvLimits) -> ReplicaBuilder<S> {
+            let builder = Replica::builder(options, store);
+            builder.feed(limits.feed_bytes).locks()
+        }
+        let in_memory = |options| build(options, InMemory::default(), limits);
         Ok(match medium {
-            Medium::Memory => Self::InMemory(Replica::start_in_memory(options, in_memory).await?),
-            Medium::Disk => Self::InMemory(Replica::start(options, in_memory).await?),
+            Medium::Memory => Self::InMemory(in_memory(options).start_in_memory().await?),
+            Medium::Disk => Self::InMemory(in_memory(options).start().await?),
             Medium::Database => {
                 let on_disk = OnDisk::open(&options).await?;
-                Self::OnDisk(Replica::start(options, on_disk).await?)
+                Self::OnDisk(build(options, on_disk, limits).start().await?)
             }
         })
     }
@@ -538,7 +539,7 @@ impl KvReplica {
         }
     }
 
-    fn router(&self, limits: KvLimits) -> Router {
+    fn router(&self, limits: KvLimits) -> Result<Router, Error> {
         match self {
             Self::InMemory(replica) => router(replica.clone(), limits),
             Self::OnDisk(replica) => router(replica.clone(), limits),
@@ -596,11 +597,11 @@ impl KvNode {
             listener = Some((bound, address));
         }
 
-        let replica = KvReplica::start(options, store).await?;
+        let replica = KvReplica::start(options, store, limits).await?;
 
         // Forwarded requests arrive on the cluster port, which may be encrypted. So both ports serve the routes.
-        replica.cluster().serve(replica.router(limits));
-        let handler = Arc::new(TowerHandler::new(replica.router(limits), BODY_MAX_BYTES));
+        replica.cluster().serve(replica.router(limits)?);
+        let handler = Arc::new(TowerHandler::new(replica.router(limits)?, BODY_MAX_BYTES));
         let mut server_limits = ServerLimits::default();
         server_limits.connections = limits.connections_max;
         let server =

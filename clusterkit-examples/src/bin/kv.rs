@@ -60,6 +60,9 @@ struct Args {
     /// Maximum number of open connections on the port for keys.
     #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = parse_positive)]
     connections_max: usize,
+    /// Memory in bytes for the changes that `/kv/watch` can resume from.
+    #[arg(long, env = "FEED_BYTES", default_value_t = KvLimits::default().feed_bytes, value_parser = parse_positive)]
+    feed_bytes: usize,
 }
 
 /// Makes a flag ignore its environment variable if `input::is_set` treats that as unset.
@@ -102,6 +105,7 @@ async fn main() -> anyhow::Result<()> {
     }
     let mut limits = KvLimits::default();
     limits.connections_max = args.connections_max;
+    limits.feed_bytes = args.feed_bytes;
     limits.value_max_bytes = args.value_max_bytes;
     if args.value_max_bytes > VALUE_MAX_BYTES {
         let given = args.value_max_bytes;

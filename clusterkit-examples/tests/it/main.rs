@@ -16,6 +16,7 @@ mod outside;
 mod printed;
 mod process;
 mod releases;
+mod services;
 mod signals;
 mod stores;
 
