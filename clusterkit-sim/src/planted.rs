@@ -329,6 +329,24 @@ const TABLE: &[Row] = &[
     ),
     full("stranded-replica-stays", 1_000, "a restore never ends"),
     full(
+        "ignore-ids-in-flight",
+        20,
+        "a write with a request id is applied twice",
+    ),
+    full("feed-skips-evicted", 100, "a change feed has a gap"),
+    full("timer-fires-early", 20, "a timer fires before its time"),
+    full(
+        "timer-ignores-log",
+        100,
+        "a timer fires twice, or after it was moved",
+    ),
+    full(
+        "lock-token-repeats",
+        20,
+        "two grants have the same fencing token",
+    ),
+    full("lock-ignores-renewal", 20, "two clients hold a lock"),
+    full(
         "certify-strangers",
         50,
         "an unknown key is accepted as a member",

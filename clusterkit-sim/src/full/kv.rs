@@ -1,6 +1,6 @@
 //! The example key-value service as the [`Program`] of a run, and custom data in the cluster.
 //!
-//! `workload` has the calls of its clients, and `restores` those of an operator. [`crate::check`] verifies their history
+//! `workload` and `services` have the calls of its clients, and `restores` those of an operator. [`crate::check`] verifies their history
 //! at the end.
 
 use std::collections::BTreeMap;
@@ -12,13 +12,14 @@ use clusterkit::{Hooks, describe};
 use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
-use clusterkit_examples::kv::{KvNode, Medium};
+use clusterkit_examples::kv::{KvLimits, KvNode, Medium};
 use clusterkit_http::api::v1::RebalanceDocument;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use super::availability::check_served;
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
 use super::restores::{Restores, backups};
+use super::services::Services;
 use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
@@ -46,6 +47,8 @@ const MEDIA: [Medium; 6] = [
     Medium::Database,
     Medium::Memory,
 ];
+/// The sizes of the change feed's history, in bytes: cursors expire in the first one, and never in the last one.
+const FEED_BYTES: [usize; 3] = [6 << 10, 32 << 20, 32 << 20];
 /// Number of runs in a thousand with a backup and restores.
 const RESTORES_PERMILLE: u32 = 333;
 
@@ -55,7 +58,8 @@ struct Kv {
     shape: Shape,
     workload: Arc<Workload>,
     restores: Restores,
-    /// The number of the client that restores a backup, if the run has one.
+    services: Services,
+    /// The number of the client that restores a backup, if the run has one. The client before it runs `services`.
     operator: u32,
     /// The first node of a secured cluster that served records on a port without TLS.
     exposed: OnceLock<Violation>,
@@ -69,6 +73,7 @@ struct Shape {
     expect: usize,
     repair_delay: Duration,
     medium: Medium,
+    feed_bytes: usize,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
@@ -79,6 +84,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         expect: usize::try_from(nodes).unwrap_or(1),
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
         medium: MEDIA[rng.split("medium").index(MEDIA.len())],
+        feed_bytes: FEED_BYTES[rng.split("feed").index(FEED_BYTES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
     let (about, has_store) = (
@@ -89,13 +95,14 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
     let clients = u32::try_from(rng.within(1..=3)).unwrap_or(1);
     let workload = Arc::new(Workload::new(keys, clients));
     let kv = Kv {
+        services: Services::new(shape.feed_bytes > FEED_BYTES[0]),
         shape,
         workload,
         restores: Restores::default(),
-        operator: clients + 1,
+        operator: clients + 2,
         exposed: OnceLock::new(),
     };
-    let cast = Cast::new(kv, about, clients + 1 + u32::from(has_restores));
+    let cast = Cast::new(kv, about, clients + 2 + u32::from(has_restores));
     Cast {
         has_store,
         ..cast.with_tokens()
@@ -113,7 +120,9 @@ impl Program for Kv {
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
             .expect(self.shape.expect);
-        let node = KvNode::start(options, &address, None, self.shape.medium)
+        let mut limits = KvLimits::default();
+        limits.feed_bytes = self.shape.feed_bytes;
+        let node = KvNode::start_with(options, &address, None, self.shape.medium, limits)
             .await
             .map_err(|error| format!("{error:#}"))?;
         if process.is_secured() && node.address() == address {
@@ -133,9 +142,10 @@ impl Program for Kv {
     }
 
     async fn client(&self, client: SimClient) {
-        match client.number() == self.operator {
-            true => self.restores.run(client, &self.workload).await,
-            false => workload::run(client, Arc::clone(&self.workload)).await,
+        match self.operator - client.number() {
+            0 => self.restores.run(client, &self.workload).await,
+            1 => self.services.run(client).await,
+            _ => workload::run(client, Arc::clone(&self.workload)).await,
         }
     }
 
@@ -176,6 +186,7 @@ impl Program for Kv {
         let router = self.router(&client).await?;
         self.check_tags(&client, &router).await?;
         check_balanced(&client, &router).await?;
+        self.services.verify(&client, restored_at).await?;
         self.restores.finish(&client).await?;
         history.excuse(|operation| is_restored(&operation.key));
         let until = client.true_time() + COPIES_MAX;

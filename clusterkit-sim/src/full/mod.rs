@@ -44,6 +44,7 @@ mod owners;
 mod program;
 mod restores;
 mod scenes;
+mod services;
 mod simulation;
 mod workload;
 mod world;

@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit::disk::Directory;
-use clusterkit::{
-    ClusterKit, Entropy, Environment, Execution, FEATURE_LEVEL, Options, Profile, Subscriber,
-};
+use clusterkit::{ClusterKit, Entropy, Environment, Execution, Options, Profile, Subscriber};
 use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
@@ -29,6 +27,8 @@ use crate::{FaultKind, OpenChecks, Rng, Violation};
 
 /// Port of the embedded node.
 pub(super) const HTTP_PORT: u16 = 8_080;
+/// The feature level of an older build: that of the last release.
+const RELEASED_LEVEL: u32 = 5;
 /// Timeout for joining. After it the application ends and is started again.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -288,7 +288,7 @@ impl Process {
             options = options.advertise(format!("{}:{HTTP_PORT}", name(self.number)));
         }
         if self.older {
-            options = options.feature_level(FEATURE_LEVEL - 1);
+            options = options.feature_level(RELEASED_LEVEL);
         }
         let seeds = match self.lists {
             SeedLists::OneName => vec![format!("{CLUSTER_NAME}:{HTTP_PORT}")],

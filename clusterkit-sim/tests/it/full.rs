@@ -147,7 +147,7 @@ fn an_older_build_is_refused_and_comes_back_as_a_newer_one() {
     let report = full::run(5, &options);
     assert_eq!(report.outcome.violation, None);
     let lines = report.trace.lines().join("\n");
-    let (older, level) = (FEATURE_LEVEL - 1, FEATURE_LEVEL);
+    let (older, level) = (5, FEATURE_LEVEL);
     let refused = format!("node `node-2` supports feature level {older}, the cluster uses {level}");
     assert!(lines.contains(&refused), "{lines}");
 }

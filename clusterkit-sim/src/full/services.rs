@@ -1,0 +1,293 @@
+//! The clients of `kv`'s request ids, timers, change feed and locks. `services::checks` verifies what they have seen.
+
+mod checks;
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit_client::{Client, HttpSource, HttpSourceLimits};
+use clusterkit_core::level::REPLICA_STATES;
+use clusterkit_http::client::{ClientLimits, HttpClient, HttpError, HttpRequest, ServerEvent};
+use clusterkit_http::headers::IDEMPOTENCY_KEY;
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use self::checks::{Event, Hold, Increment, Seen};
+use super::program::SimClient;
+use crate::{Rng, Violation};
+
+const COUNTERS: [&str; 2] = ["s-count0", "s-count1"];
+const TIMERS: [&str; 2] = ["s-timer0", "s-timer1"];
+
+const CALL_LIMIT: Duration = Duration::from_secs(2);
+const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
+const LOCK_TTL: Duration = Duration::from_millis(600);
+
+/// The longest pause between two calls of a client.
+const REST: Duration = Duration::from_millis(150);
+
+/// How long the feed may take to reach its end after the last fault.
+const CATCH_UP_MAX: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub(super) struct Services {
+    /// Whether the history of the feed has room for the whole run.
+    keeps_all: bool,
+    seen: Mutex<Seen>,
+}
+
+struct Caller<'a> {
+    services: &'a Services,
+    me: &'a SimClient,
+    client: Client,
+    http: HttpClient,
+}
+
+impl Services {
+    pub(super) fn new(keeps_all: bool) -> Self {
+        let seen = Mutex::default();
+        Self { keeps_all, seen }
+    }
+
+    fn seen(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn connect<'a>(&'a self, me: &'a SimClient) -> Caller<'a> {
+        loop {
+            let source = HttpSource::over(me.network(), HttpSourceLimits::default());
+            let builder = Client::builder(me.seeds().iter().map(String::as_str)).source(source);
+            let builder = builder.attempt_timeout(ATTEMPT_LIMIT);
+            if let Ok(client) = builder.call_deadline(CALL_LIMIT).connect().await {
+                return Caller {
+                    services: self,
+                    me,
+                    client,
+                    http: HttpClient::over(me.network(), ClientLimits::default()),
+                };
+            }
+            sleep(REST).await;
+        }
+    }
+
+    /// Runs all clients until the run closes.
+    pub(super) async fn run(&self, mut me: SimClient) {
+        let rng = me.rng().split("services");
+        let calling = async {
+            let (caller, rng) = (self.connect(&me).await, |name| rng.split(name));
+            tokio::join!(
+                biased;
+                caller.count(rng("count")),
+                caller.set_timers(rng("timers")),
+                caller.subscribe(0, rng("first subscriber")),
+                caller.subscribe(1, rng("second subscriber")),
+                caller.contend(rng("first holder")),
+                caller.contend(rng("second holder")),
+            );
+        };
+        let closing = async {
+            while !me.is_closing() {
+                sleep(REST).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = closing => {}
+            () = Box::pin(calling) => {}
+        }
+    }
+
+    /// Checks what the clients have seen before `restored_at`. Without a restore, also checks the final state.
+    pub(super) async fn verify(
+        &self,
+        me: &SimClient,
+        restored_at: Option<Duration>,
+    ) -> Result<(), Violation> {
+        let skip = |why: &str| me.observer().skipped(format_args!("{why}"));
+        if me.may_have_lost_data() {
+            skip("request ids, timers, feed and locks: data may be lost");
+            return Ok(());
+        }
+        let violation = |(rule, detail)| Violation::new(rule, detail, me.true_time());
+        let end = match restored_at {
+            Some(_) => Ok(()),
+            None => Box::pin(self.connect(me).await.finish()).await,
+        };
+        let mut seen = self.seen();
+        seen.forget_from(restored_at.unwrap_or(Duration::MAX));
+        match me.clocks_are_kept() {
+            true => seen.check_locks().map_err(violation)?,
+            false => skip("locks: a clock drifts too far"),
+        }
+        seen.check_increments().map_err(violation)?;
+        seen.check_feeds(self.keeps_all).map_err(violation)?;
+        end.map_err(violation)
+    }
+}
+
+impl Caller<'_> {
+    /// Returns the JSON of the response, if the write was acknowledged.
+    async fn write(&self, key: &str, request: HttpRequest) -> Option<Value> {
+        let call = self.client.call(key.as_bytes()).deduplicated();
+        let sent = call.send_http(&self.http, request.within(ATTEMPT_LIMIT));
+        serde_json::from_slice(sent.await.ok()?.body()).ok()
+    }
+
+    /// Sends the increment `number` once more.
+    async fn increment(&self, number: usize) {
+        let key = self.services.seen().increments[number].key;
+        let request = HttpRequest::post(format!("/kv/incr?key={key}"));
+        let request = request.header(IDEMPOTENCY_KEY, format!("increment-{number}"));
+        let value = self.write(key, request).await;
+        let answer = value.and_then(|it| Some((self.me.true_time(), it["value"].as_u64()?)));
+        let mut seen = self.services.seen();
+        seen.increments[number].answers.extend(answer);
+    }
+
+    /// Sends increments: new ones, also twice at the same time, and earlier ones again.
+    async fn count(&self, mut rng: Rng) {
+        loop {
+            sleep(rng.duration(Duration::ZERO..=REST)).await;
+            let number = self.services.seen().increments.len();
+            if number > 0 && rng.chance(300) {
+                self.increment(rng.index(number)).await;
+                continue;
+            }
+            let (key, answers) = (COUNTERS[rng.index(COUNTERS.len())], Vec::new());
+            let increment = Increment { key, answers };
+            self.services.seen().increments.push(increment);
+            match rng.chance(300) {
+                true => drop(tokio::join!(biased; self.increment(number), self.increment(number))),
+                false => self.increment(number).await,
+            }
+        }
+    }
+
+    /// Sets keys that expire, often again at the moment at which they do. The value is the time to live.
+    async fn set_timers(&self, mut rng: Rng) {
+        loop {
+            let (key, ttl_ms) = (TIMERS[rng.index(TIMERS.len())], rng.within(20..=400));
+            let request = HttpRequest::post(format!("/kv/set?key={key}&ttl_ms={ttl_ms}"));
+            let writing = self.write(key, request.body(ttl_ms.to_string()));
+            let pause = match rng.chance(600) {
+                true => Duration::from_millis(ttl_ms - rng.below(8)),
+                false => rng.duration(Duration::ZERO..=REST * 4),
+            };
+            let (written, ()) = tokio::join!(biased; writing, sleep(pause));
+            let position = written.and_then(|it| checks::position(&it));
+            let acknowledged = position.map(|it| (self.me.true_time(), it));
+            self.services.seen().acknowledged.extend(acknowledged);
+        }
+    }
+
+    /// Follows the feed through one node after the other, with pauses in between.
+    async fn subscribe(&self, subscriber: usize, mut rng: Rng) {
+        loop {
+            sleep(rng.duration(Duration::ZERO..=REST * 6)).await;
+            let limit = rng.duration(REST..=REST * 20);
+            let _ = timeout(limit, self.follow(subscriber, rng.index(1_000))).await;
+        }
+    }
+
+    /// Continues the last subscription of `subscriber`, until its stream ends.
+    async fn follow(&self, subscriber: usize, node: usize) {
+        let topology = self.client.topology();
+        let Some(node) = topology.nodes().iter().cycle().nth(node) else {
+            return;
+        };
+        let mut request = HttpRequest::get("/kv/watch?prefix=s-").within(CALL_LIMIT);
+        if let Some(id) = self
+            .services
+            .seen()
+            .subscription(subscriber)
+            .last_id
+            .clone()
+        {
+            request = request.header("last-event-id", id);
+        }
+        match self.http.events(&node.address, request, CATCH_UP_MAX).await {
+            Ok(mut events) => {
+                while let Ok(Some(ServerEvent { id, data, .. })) = events.next().await {
+                    let mut seen = self.services.seen();
+                    let subscription = seen.subscription(subscriber);
+                    subscription.last_id = id;
+                    let event = Event::read(self.me.true_time(), &data);
+                    subscription.events.push(event);
+                }
+            }
+            Err(HttpError::Status { status: 410, .. }) => {
+                let mut seen = self.services.seen();
+                seen.subscription(subscriber).expired_at = Some(self.me.true_time());
+            }
+            Err(_) => {}
+        }
+    }
+
+    /// Acquires the lock again and again, and holds it for up to twice its time to live.
+    async fn contend(&self, mut rng: Rng) {
+        loop {
+            sleep(rng.duration(Duration::ZERO..=REST)).await;
+            let lock = self.client.lock("lock").ttl(LOCK_TTL);
+            let guard = lock.acquire(&self.http).await.ok();
+            let Some(guard) = guard.filter(|it| it.is_held()) else {
+                continue;
+            };
+            let since = self.me.true_time();
+            let _ = timeout(rng.duration(Duration::ZERO..=LOCK_TTL * 2), guard.lost()).await;
+            let (token, until) = (guard.token(), self.me.true_time());
+            self.services.seen().holds.push(Hold {
+                since,
+                until,
+                token,
+            });
+            guard.release().await;
+        }
+    }
+
+    /// Completes every increment. Then each counter must be the number of its ids, the feed must reach these values,
+    /// and every timer must fire.
+    async fn finish(&self) -> Result<(), (&'static str, String)> {
+        let skip = |why: &str| {
+            let observer = self.me.observer();
+            observer.skipped(format_args!("the final counters and timers: {why}"));
+            Ok(())
+        };
+        let topology = self.client.topology();
+        let mut nodes = topology.nodes().iter();
+        if nodes.any(|it| it.feature_level < REPLICA_STATES) {
+            return skip("a node has an older build");
+        }
+        // The answers to these show the final values.
+        for key in COUNTERS {
+            let answers = Vec::new();
+            let increment = Increment { key, answers };
+            self.services.seen().increments.push(increment);
+        }
+        let count = self.services.seen().increments.len();
+        for number in 0..count {
+            if self.services.seen().increments[number].answers.is_empty() {
+                self.increment(number).await;
+            }
+            if self.services.seen().increments[number].answers.is_empty() {
+                return skip("a partition takes no writes");
+            }
+        }
+        let mut totals = BTreeMap::new();
+        for increment in &self.services.seen().increments {
+            *totals.entry(increment.key).or_insert(0) += 1;
+        }
+        self.services.seen().check_totals(&totals)?;
+        let until = self.me.true_time() + CATCH_UP_MAX;
+        for node in 0.. {
+            let _ = timeout(ATTEMPT_LIMIT, self.follow(0, node)).await;
+            let unfinished = self.services.seen().subscription(0).unfinished(&totals);
+            match unfinished {
+                Some(trouble) if self.me.true_time() >= until => return Err(trouble),
+                Some(_) => sleep(REST).await,
+                None => break,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,236 @@
+//! [`Seen`]: what the clients of `services` have seen, and the checkers of it. All times are those of the simulation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::Value;
+
+/// The rule that is broken, and how.
+type Verdict = Result<(), (&'static str, String)>;
+
+/// A partition, an epoch and a sequence number.
+pub(super) type Position = (u64, u64, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// Its index is its request id.
+    pub(super) increments: Vec<Increment>,
+    /// When the keys with a time to live were set, and at which positions.
+    pub(super) acknowledged: Vec<(Duration, Position)>,
+    /// Each subscriber starts a new subscription when its cursor has expired.
+    subscribers: [Vec<Subscription>; 2],
+    pub(super) holds: Vec<Hold>,
+}
+
+#[derive(Debug)]
+pub(super) struct Increment {
+    pub(super) key: &'static str,
+    pub(super) answers: Vec<(Duration, u64)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Subscription {
+    pub(super) events: Vec<Event>,
+    pub(super) last_id: Option<String>,
+    pub(super) expired_at: Option<Duration>,
+}
+
+#[derive(Debug)]
+pub(super) struct Event {
+    arrived_at: Duration,
+    position: Position,
+    document: Value,
+}
+
+/// A time for which a guard has told its holder that it has the lock.
+#[derive(Debug)]
+pub(super) struct Hold {
+    pub(super) since: Duration,
+    pub(super) until: Duration,
+    pub(super) token: u64,
+}
+
+/// Returns the position in an event, or in the response to a write.
+pub(super) fn position(document: &Value) -> Option<Position> {
+    let (epoch, seq) = document["version"].as_str()?.split_once('.')?;
+    let partition = document["partition"].as_u64()?;
+    Some((partition, epoch.parse().ok()?, seq.parse().ok()?))
+}
+
+impl Event {
+    pub(super) fn read(arrived_at: Duration, data: &str) -> Self {
+        let document: Value = serde_json::from_str(data).unwrap_or_default();
+        Self {
+            arrived_at,
+            position: position(&document).expect("invariant: every event of kv has a position"),
+            document,
+        }
+    }
+
+    fn text(&self, field: &str) -> &str {
+        self.document[field].as_str().unwrap_or_default()
+    }
+
+    /// Returns the value of a counter, or the time to live of a timer.
+    fn number(&self) -> u64 {
+        self.text("value").parse().unwrap_or_default()
+    }
+
+    fn time(&self) -> u64 {
+        self.document["time"].as_u64().unwrap_or_default()
+    }
+}
+
+impl Subscription {
+    /// Returns what is still missing, if the counters have ended at `totals`.
+    pub(super) fn unfinished(
+        &self,
+        totals: &BTreeMap<&str, u64>,
+    ) -> Option<(&'static str, String)> {
+        let last: BTreeMap<_, _> = self.events.iter().map(|it| (it.text("key"), it)).collect();
+        last.into_iter().find_map(|(key, event)| {
+            let rule = match event.text("op") {
+                "incr" if totals.get(key) != Some(&event.number()) => "feed-stalls",
+                "set" => "timer-never-fires",
+                _ => return None,
+            };
+            Some((
+                rule,
+                format!("the last event of `{key}` is {}", event.document),
+            ))
+        })
+    }
+
+    /// Checks that the events of each key follow each other, as the state machine of `kv` allows it.
+    fn check_keys(&self) -> Verdict {
+        let mut last = BTreeMap::new();
+        for event in &self.events {
+            let Some(before) = last.insert(event.text("key"), event) else {
+                continue;
+            };
+            let rule = match (before.text("op"), event.text("op")) {
+                ("incr", _) if event.number() != before.number() + 1 => "feed-has-gap",
+                ("expire", "expire") => "timer-fires-twice",
+                ("set", "expire") if event.time() < before.time() + before.number() => {
+                    "timer-fires-early"
+                }
+                _ => continue,
+            };
+            return Err((
+                rule,
+                format!("{} follows {}", event.document, before.document),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that the events of each partition are a contiguous part of `committed`.
+    fn check_order(&self, committed: &BTreeSet<Position>) -> Verdict {
+        let mut last = BTreeMap::new();
+        for Event { position, .. } in &self.events {
+            let Some(before) = last.insert(position.0, position) else {
+                continue;
+            };
+            let next = committed.range(before..).nth(1);
+            if next != Some(position) {
+                let detail = format!("{position:?} follows {before:?}, but the log has {next:?}");
+                return Err(("feed-has-gap", detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Seen {
+    /// Returns the current subscription of `subscriber`.
+    pub(super) fn subscription(&mut self, subscriber: usize) -> &mut Subscription {
+        let all = &mut self.subscribers[subscriber];
+        if all.last().is_none_or(|it| it.expired_at.is_some()) {
+            all.push(Subscription::default());
+        }
+        all.last_mut().expect("invariant: one was just added")
+    }
+
+    /// Forgets all that has ended at `time` or later.
+    pub(super) fn forget_from(&mut self, time: Duration) {
+        for increment in &mut self.increments {
+            increment.answers.retain(|it| it.0 < time);
+        }
+        for subscription in self.subscribers.iter_mut().flatten() {
+            subscription.events.retain(|it| it.arrived_at < time);
+            subscription.expired_at.take_if(|it| *it >= time);
+        }
+        self.acknowledged.retain(|it| it.0 < time);
+        self.holds.retain(|it| it.until < time);
+    }
+
+    /// Checks that each id has one answer, which no other id of its counter has.
+    pub(super) fn check_increments(&self) -> Verdict {
+        let mut owners = BTreeMap::new();
+        for (id, Increment { key, answers }) in self.increments.iter().enumerate() {
+            for (_, value) in answers {
+                if *value != answers[0].1 {
+                    let detail = format!("increment {id} of `{key}` was answered with {answers:?}");
+                    return Err(("applied-twice", detail));
+                }
+                if let Some(other) = owners.insert((key, value), id).filter(|it| *it != id) {
+                    let detail = format!("increments {other} and {id} both made `{key}` {value}");
+                    return Err(("increment-lost", detail));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each counter has ended at the number of its ids, all of which have an answer.
+    pub(super) fn check_totals(&self, totals: &BTreeMap<&str, u64>) -> Verdict {
+        for (key, ids) in totals {
+            let own = self.increments.iter().filter(|it| it.key == *key);
+            let value = own.flat_map(|it| &it.answers).map(|it| it.1).max();
+            if value != Some(*ids) {
+                let detail = format!("`{key}` is {value:?} after increments with {ids} ids");
+                return Err(("counter-differs", detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks all feeds against the history that they and the writers have seen together. If the nodes have kept all of
+    /// it, no cursor may expire.
+    pub(super) fn check_feeds(&self, keeps_all: bool) -> Verdict {
+        let subscriptions = || self.subscribers.iter().flatten();
+        let mut documents = BTreeMap::new();
+        for event in subscriptions().flat_map(|it| &it.events) {
+            let first = *documents.entry(event.position).or_insert(&event.document);
+            if *first != event.document {
+                return Err(("feeds-differ", format!("{first} and {}", event.document)));
+            }
+        }
+        let acknowledged = self.acknowledged.iter().map(|it| it.1);
+        let committed = documents.into_keys().chain(acknowledged).collect();
+        for subscription in subscriptions() {
+            subscription.check_order(&committed)?;
+            subscription.check_keys()?;
+            if let Some(at) = subscription.expired_at.filter(|_| keeps_all) {
+                return Err(("cursor-expires-early", format!("at {at:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that no two holders overlap, and that their tokens rise.
+    pub(super) fn check_locks(&mut self) -> Verdict {
+        self.holds.sort_by_key(|it| (it.since, it.until));
+        for [first, second] in self.holds.array_windows() {
+            let rule = if second.since < first.until {
+                "holders-overlap"
+            } else if second.token <= first.token {
+                "token-does-not-rise"
+            } else {
+                continue;
+            };
+            return Err((rule, format!("{first:?} and {second:?}")));
+        }
+        Ok(())
+    }
+}
