@@ -271,7 +271,7 @@ impl Bench<'_> {
             anyhow::Ok(())
         };
         let both = async { tokio::try_join!(write, read) };
-        let ended = timeout(FAILOVER_TIMEOUT, both).await;
+        let ended = Box::pin(timeout(FAILOVER_TIMEOUT, both)).await;
         let Ok(done) = ended else {
             bail!("{victim} was not replaced within {FAILOVER_TIMEOUT:?}: {notes:?}");
         };

@@ -1,5 +1,8 @@
 //! The client's side of HTTP/1.1, etcd's gRPC and RESP, as far as `generator` needs it. Sans-IO.
 
+use std::io::Write as _;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use anyhow::{bail, ensure};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -26,6 +29,8 @@ const END_HEADERS: u8 = 4;
 pub(super) enum Protocol {
     /// Requests of [`http`]. A success has the status 200 and one flat JSON object.
     Http,
+    /// The same, each with the next number as its `Idempotency-Key`.
+    HttpWithIds(AtomicU64),
     /// Requests of [`etcd_put`], over gRPC. etcd's JSON gateway would cost it much more CPU.
     EtcdPut,
     /// Requests of [`resp`]. A success is exactly this response.
@@ -70,6 +75,14 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn request(&mut self, protocol: &Protocol, request: &[u8]) {
         let output = &mut self.output;
+        if let Protocol::HttpWithIds(next) = protocol {
+            let (line, rest) =
+                request.split_at(request.iter().take_while(|it| **it != b'\r').count());
+            output.extend_from_slice(line);
+            let id = next.fetch_add(1, Ordering::Relaxed);
+            write!(output, "\r\nidempotency-key: {id:032}").expect("invariant: a vector has room");
+            return output.extend_from_slice(rest);
+        }
         if !matches!(protocol, Protocol::EtcdPut) {
             return output.extend_from_slice(request);
         }
@@ -93,7 +106,9 @@ impl Session {
         let input = self.input.as_slice();
         let (start, is_complete): (&[u8], _) = match protocol {
             Protocol::EtcdPut => return self.receive_frames(),
-            Protocol::Http => (b"HTTP/1.1 200", input.trim_ascii_end().ends_with(b"}")),
+            Protocol::Http | Protocol::HttpWithIds(_) => {
+                (b"HTTP/1.1 200", input.trim_ascii_end().ends_with(b"}"))
+            }
             Protocol::Resp(whole) => (whole.as_bytes(), input.len() >= whole.len()),
         };
         let is_success = input.starts_with(start) || start.starts_with(input);

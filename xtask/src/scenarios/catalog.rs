@@ -17,6 +17,7 @@ mod data;
 mod etcd;
 mod handshake_flood;
 mod load;
+mod once;
 mod restarts;
 mod scale;
 mod scenario;
@@ -167,6 +168,7 @@ impl Test {
             Scenario::WipeOneDisk => self.wipe_one_disk().await?,
             Scenario::RejoinOtherAddress => self.rejoin_other_address().await?,
             Scenario::Drain => self.drain().await?,
+            Scenario::ExactlyOnce => self.exactly_once().await?,
             Scenario::KillTwo => self.kill_two().await?,
             Scenario::KillAThird => self.kill_a_third().await?,
             Scenario::LoseMajority => return self.lose_majority().await,

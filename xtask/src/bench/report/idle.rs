@@ -79,7 +79,7 @@ pub(super) async fn rows(programs: &Programs) -> Vec<Row> {
 }
 
 /// Hooks still run for a while after a cluster has settled.
-async fn wait_until_quiet(pids: &[u32]) -> anyhow::Result<()> {
+pub(super) async fn wait_until_quiet(pids: &[u32]) -> anyhow::Result<()> {
     let watch = Stopwatch::start();
     loop {
         let share = cores_during(pids, QUIET_FOR).await? / pids.len() as f64;

@@ -11,6 +11,7 @@ mod machine;
 pub(super) mod nodes;
 mod programs;
 mod row;
+mod services;
 mod throughput;
 mod turns;
 
@@ -59,6 +60,8 @@ enum Section {
     Commits,
     /// Writes and reads of `kv`, against Valkey.
     Kv,
+    /// What request ids, subscribers and timers cost `kv`.
+    Services,
     /// Replicated writes through the library, without HTTP.
     Library,
     /// Writes of the Go releases' clients, against the release f3c2f78, which is built for it.
@@ -79,7 +82,7 @@ impl Section {
     const fn programs(self) -> &'static [Program] {
         match self {
             Self::Commits | Self::Idle => &[Program::Hooks],
-            Self::Kv => &[Program::Kv],
+            Self::Kv | Self::Services => &[Program::Kv],
             Self::Library => &[Program::Kv, Program::Measure],
             Self::GoClients => &[Program::Kv, Program::FirstKv],
             Self::Failover => &[Program::Kv, Program::Cli],
@@ -93,6 +96,7 @@ impl Section {
         match self {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
             Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
+            Self::Services => Box::pin(services::rows(programs, turns)).await,
             Self::Library => Box::pin(library::writes(programs, turns)).await,
             Self::GoClients => Box::pin(throughput::go_clients(programs, turns)).await,
             Self::Idle => Box::pin(idle::rows(programs)).await,

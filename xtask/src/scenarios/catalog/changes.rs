@@ -31,6 +31,10 @@ impl Test {
 
     pub(super) async fn drain(&mut self) -> anyhow::Result<()> {
         self.form().await?;
+        self.drain_one().await
+    }
+
+    pub(super) async fn drain_one(&mut self) -> anyhow::Result<()> {
         let victim = self.any()?;
         self.mark().await?;
         self.cluster.drain(&victim).await?;

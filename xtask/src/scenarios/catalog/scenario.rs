@@ -22,6 +22,7 @@ pub(in crate::scenarios) enum Scenario {
     WipeOneDisk,
     RejoinOtherAddress,
     Drain,
+    ExactlyOnce,
     KillTwo,
     #[value(name = "kill-a-third")]
     KillAThird,
@@ -111,6 +112,9 @@ impl Scenario {
             Self::WipeOneDisk => "kill -9 of a node, restart with an empty disk",
             Self::RejoinOtherAddress => "kill -9 of a node, restart on its disk with new ports",
             Self::Drain => "a node is drained during writes and then leaves",
+            Self::ExactlyOnce => {
+                "counters and their change feed stay exact through ten kills, a join and a drain"
+            }
             Self::KillTwo => "kill -9 of two of five nodes at once, restart of both",
             Self::KillAThird => {
                 "only when named: 100 nodes form a cluster, kill -9 of a third with the leader, for good"
@@ -316,6 +320,7 @@ impl Scenario {
             | Self::Dashboard
             | Self::ReplaceAuthority => (4, 4),
             Self::Weight
+            | Self::ExactlyOnce
             | Self::ReplicationFactor
             | Self::CutLeaderFromOne
             | Self::RollingRestart => (5, 5),
