@@ -182,6 +182,44 @@ def test_nothing_is_sent_to_a_server_that_cannot_be_verified(cluster, tmp_path):
         assert raised.value.outcome is clusterkit.Outcome.UNAVAILABLE
 
 
+def increment(client, key, **options):
+    response = client.request(key, "POST", "/kv/incr", params={"key": key}, deduplicated=True, **options)
+    return json.loads(response.body)["value"]
+
+
+def test_a_deduplicated_call_is_retried_after_a_lost_response_and_counts_once(cluster, monkeypatch):
+    send, lost = HttpPool.send, []
+
+    def lose_first_response(pool, address, method, path, body, headers, timeout):
+        response = send(pool, address, method, path, body, headers, timeout)
+        if method == "POST" and headers["idempotency-key"] not in lost:
+            lost.append(headers["idempotency-key"])
+            raise ConnectionResetError
+        return response
+
+    monkeypatch.setattr(HttpPool, "send", lose_first_response)
+    with connect(cluster.first.address, **cluster.credentials) as client:
+        assert [increment(client, "count") for _ in range(3)] == [1, 2, 3]
+        assert [increment(client, "count", headers={"Idempotency-Key": "mine"}) for _ in range(2)] == [4, 4]
+        with pytest.raises(clusterkit.UnknownOutcomeError):
+            client.request("count", "POST", "/kv/incr?key=count", headers={"Idempotency-Key": "not declared"})
+    assert len(lost) == 5
+
+
+def test_a_lock_is_renewed_until_it_is_released_or_lost(cluster):
+    with connect(cluster.first.address, **cluster.credentials) as client, ThreadPoolExecutor() as pool:
+        with client.lock("report", ttl=3) as first:
+            with pytest.raises(clusterkit.LockHeldError):
+                client.lock("report", wait=4)
+            assert not first.wait_lost(0)
+            waiting = pool.submit(client.lock, "report", ttl=3)
+        second = waiting.result(LIMIT)
+        assert (first.is_held, second.is_held) == (False, True)
+        assert second.token > first.token
+        client.request("report", "POST", f"/locks/release?name=report&token={second.token}", idempotent=True)
+        assert second.wait_lost(LIMIT)
+
+
 def test_no_acknowledged_write_is_lost_when_a_primary_is_killed(cluster, caplog):
     acknowledged, stop = [], threading.Event()
 

@@ -7,6 +7,7 @@ from ._errors import (
     ClusterKitError,
     ConnectError,
     ForkedError,
+    LockHeldError,
     NoTargetError,
     RefusedError,
     TopologyError,
@@ -14,6 +15,7 @@ from ._errors import (
     UnservedError,
 )
 from ._http import Response
+from ._lock import LockGuard
 from ._outcome import AttemptError, Outcome, classify
 from ._topology import Node, ReadFrom, Row, Target, Topology
 
@@ -25,6 +27,8 @@ __all__ = [
     "ClusterKitError",
     "ConnectError",
     "ForkedError",
+    "LockGuard",
+    "LockHeldError",
     "NoTargetError",
     "Node",
     "Outcome",

@@ -1,8 +1,10 @@
 """`Client`: the public interface to the follower, the calls and the HTTP pool."""
 
 import itertools
+import json
 import os
 import random
+import secrets
 from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 from typing import TypeVar
@@ -11,15 +13,22 @@ from urllib.parse import quote, urlencode
 import grpc
 
 from ._call import Call
-from ._errors import ClosedError, ForkedError, NoTargetError
+from ._errors import CallError, ClosedError, ForkedError, NoTargetError, UnservedError
 from ._follower import Follower
 from ._http import HttpPool, Response
 from ._limits import CircuitBreaker, RetryBudget
+from ._lock import LockGuard, acquire
 from ._outcome import EPOCH_HEADER, AttemptError, Outcome
 from ._settings import check_seconds, load_ca, parse_seeds, parse_token
 from ._topology import ReadFrom, Target, Topology
 
 T = TypeVar("T")
+
+# The longest deadline of a deduplicated call. Nodes remember a request id for at least twice as long.
+DEDUPLICATED_MAX = 30
+
+# From this feature level on, nodes know request ids.
+REQUEST_ID_LEVEL = 7
 
 
 class Client:
@@ -76,6 +85,7 @@ class Client:
             credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
             self._authorization["authorization"] = f"Bearer {token}"
         self._http, self._budget, self._breaker = HttpPool(tls), RetryBudget(), CircuitBreaker()
+        self._has_request_ids = False
         self._turns = itertools.count(random.getrandbits(32))
         self._follower = Follower(parse_seeds(seeds), credentials, request_timeout)
         try:
@@ -139,6 +149,11 @@ class Client:
             CallError: Its subclass says whether the call may have taken effect.
             ClosedError: The client was closed before the call, or belongs to another process.
         """
+        return self._start(key, idempotent, read_from, deadline, self._attempt_timeout).send(attempt)
+
+    def _start(
+        self, key: str | bytes, idempotent: bool, read_from: ReadFrom, deadline: float | None, attempt_timeout: float
+    ) -> Call:
         self._check_process()
         deadline = self._deadline if deadline is None else deadline
         check_seconds(0.001, deadline=deadline)
@@ -153,8 +168,8 @@ class Client:
             read_from=ReadFrom(read_from),
             turn=next(self._turns),
             until=monotonic() + deadline,
-            attempt_timeout=self._attempt_timeout,
-        ).send(attempt)
+            attempt_timeout=attempt_timeout,
+        )
 
     def request(
         self,
@@ -167,6 +182,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         service: str | None = None,
         idempotent: bool = False,
+        deduplicated: bool = False,
         read_from: ReadFrom = ReadFrom.PRIMARY,
         deadline: float | None = None,
     ) -> Response:
@@ -175,10 +191,62 @@ class Client:
         It goes to the address that the node announces as `service`, or without one to the node's own port. `params`
         are added to the query string. A status such as 404 raises `RefusedError`, which has it in `status`. Of all
         redirects, only that of a node to the owner of the key is followed.
+
+        `deduplicated` declares that the route applies a request only once for each `Idempotency-Key`. The request then
+        gets a random id, unless `headers` have one, and is retried like an idempotent one, for at most 30 s. That has
+        no effect while the cluster has a node of a build without request ids.
         """
+        given = {name.lower(): value for name, value in (headers or {}).items()}
+        call = self._start(key, idempotent, read_from, deadline, self._attempt_timeout)
+        if deduplicated and self._check_request_ids(key, call.until - monotonic()):
+            given.setdefault("idempotency-key", secrets.token_hex(16))
+            call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
+        return call.send(self._http_attempt(method, path, params, body, given, service))
+
+    def lock(self, name: str, *, ttl: float = 10, wait: float | None = None, service: str | None = None) -> LockGuard:
+        """Acquires the lock `name` from a cluster that serves `clusterkit_replica::locks`.
+
+        Args:
+            ttl: The seconds for which the lock outlives its last renewal: 0.1 to 86,400. The holder loses the lock in a
+                failover that takes more than half of this time.
+            wait: The seconds to wait for another holder, or for the cluster. `None`: for ever.
+            service: As for `request`.
+
+        Raises:
+            LockHeldError: Another holder had the lock for the whole wait.
+            CallError: The cluster did not respond, or has refused the request.
+        """
+        check_seconds(0.1, ttl=ttl)
+        check_seconds(0, wait=wait or 0)
+
+        def send(action: str, params: Mapping[str, str], attempt_timeout: float, deadline: float) -> Response:
+            attempt = self._http_attempt("POST", f"/locks/{action}", {"name": name, **params}, None, {}, service)
+            return self._start(name, True, ReadFrom.PRIMARY, deadline, attempt_timeout).send(attempt)
+
+        return acquire(send, ttl, wait)
+
+    def _check_request_ids(self, key: str | bytes, deadline: float) -> bool:
+        """An older build would ignore the id, and apply every attempt. The level of a cluster never decreases."""
+        if not self._has_request_ids:
+            try:
+                response = self.request(key, "GET", "/v1/topology", idempotent=True, deadline=max(deadline, 0.001))
+            except CallError as error:
+                raise UnservedError(f"the call was not sent: {error}") from error
+            nodes = json.loads(response.body)["nodes"]
+            self._has_request_ids = all(it.get("feature_level", 0) >= REQUEST_ID_LEVEL for it in nodes)
+        return self._has_request_ids
+
+    def _http_attempt(
+        self,
+        method: str,
+        path: str,
+        params: Mapping[str, str | bytes] | None,
+        body: bytes | None,
+        given: Mapping[str, str],
+        service: str | None,
+    ) -> Callable[[Target, float], Response]:
         if params:
             path += ("&" if "?" in path else "?") + urlencode(params, quote_via=quote)
-        given = {name.lower(): value for name, value in (headers or {}).items()}
 
         def attempt(target: Target, timeout: float) -> Response:
             address = target.node.address if service is None else target.node.services.get(service)
@@ -189,7 +257,7 @@ class Client:
             all_headers = {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}
             return self._http.send(address, method, path, body, all_headers, timeout)
 
-        return self.call(key, attempt, idempotent=idempotent, read_from=read_from, deadline=deadline)
+        return attempt
 
     def _check_process(self) -> None:
         # Not `os.register_at_fork`: servers that fork in C, such as uWSGI, may not run its hooks.

@@ -21,6 +21,10 @@ class ForkedError(ClosedError):
     """The client belongs to the parent of this process. Nothing was sent; create a new client here."""
 
 
+class LockHeldError(ClusterKitError):
+    """Another holder had the lock for the whole wait."""
+
+
 class CallError(ClusterKitError):
     """A call failed. `__cause__` is the error of its last attempt, and `status` its HTTP status, if any."""
 
