@@ -12,7 +12,7 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use crate::disk::SimDisk;
 use crate::full::durability::number;
 use crate::full::world::World;
-use crate::{FaultKind, Unsynced, Violation};
+use crate::{Fault, FaultKind, Unsynced, Violation};
 
 impl World {
     /// Restarts `nodes` on empty disks.
@@ -81,13 +81,20 @@ impl World {
         let Some((index, cluster)) = site.rng.pick(&running).cloned() else {
             return;
         };
-        // After these faults, the member returns by itself.
-        let returns =
-            [FaultKind::CopyDirectory, FaultKind::RestoreDirectory].map(|it| self.faults.has(it));
+        // After these faults, the member returns by itself, unless its disk is wiped later.
+        let returns = |node: u32| {
+            let faults = self.faults.faults().iter().rev();
+            let mut faults = faults.filter(|it| it.at <= self.now);
+            faults.find_map(|it| match it.fault {
+                Fault::Wipe { node: wiped, .. } if wiped == node => Some(false),
+                Fault::CopyDirectory { .. } | Fault::RestoreDirectory { .. } => Some(true),
+                _ => None,
+            })
+        };
         let is_wiped = |node: u32| {
             let mut machines = self.nodes.iter().filter(|it| it.number == node);
             self.wiped.contains(&node)
-                && !returns.contains(&true)
+                && returns(node) != Some(true)
                 && machines.all(|it| it.member.is_none())
         };
         let lost = state
