@@ -19,6 +19,9 @@ use crate::store::PAGE_BYTES;
 /// What a record takes in memory besides its operation and its answer, in bytes.
 const RECORD_BYTES: usize = 200;
 
+/// A position is first looked for among so many of the newest records.
+const NEAR: usize = 256;
+
 /// A position stays valid for so many changes of its partition's primary.
 const EPOCHS_MAX: usize = 256;
 
@@ -102,8 +105,14 @@ impl Slice {
         } else if !ends.any(|end| end.epoch == after.epoch && after.seq <= end.seq) {
             return Some(Found::Foreign);
         }
-        let first = self.records.partition_point(|it| it.at <= after);
+        // Most subscribers are close to the end, and each step of a search is a cache miss.
+        let newest = self.records.iter().rev().take(NEAR);
+        let first = match newest.take_while(|it| it.at > after).count() {
+            NEAR => self.records.partition_point(|it| it.at <= after),
+            count => self.records.len() - count,
+        };
         let (mut until, mut records) = (self.head, Vec::<Arc<Record>>::new());
+        records.reserve_exact(NEAR.min(self.records.len() - first));
         for record in self.records.range(first..) {
             if *room == 0 {
                 until = records.last()?.at;
@@ -253,6 +262,16 @@ impl History {
             }
             (size, 0)
         });
+    }
+
+    /// Returns the position of the last operation of `partition`, or the start of its history.
+    pub(super) fn last_operation(&self, partition: PartitionId) -> Position {
+        let last = |slice: &Slice| slice.records.back().map_or(slice.base, |it| it.at);
+        self.inner()
+            .slices
+            .get(&partition)
+            .map(last)
+            .unwrap_or_default()
     }
 
     /// Returns what follows each position, unless that is nothing. Also returns whether there may be more.

@@ -33,6 +33,10 @@ use crate::store::Store;
 /// The shortest time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in batches.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
+/// A node with more subscribers gives each one fewer rounds: about so many in an interval for all of them together.
+const ROUNDS_MAX: usize = 4;
+const INTERVALS_MAX: u32 = 10;
+
 /// A committed operation.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -124,6 +128,8 @@ where
 /// The part of a feed that does not know the application's types.
 struct Subscriber {
     engine: Arc<Engine>,
+    /// Counts the subscribers of this node.
+    all: Arc<()>,
     state: usize,
     cursor: Cursor,
     /// The changes that the last round has found, and the positions after all of them.
@@ -183,12 +189,16 @@ impl Subscriber {
                 .extend(records.into_iter().map(|it| (partition, it)));
         }
         // The sort is stable, and the time of a partition never decreases.
-        self.ready.make_contiguous().sort_by_key(|it| it.1.time);
+        self.ready
+            .make_contiguous()
+            .sort_by_cached_key(|it| it.1.time);
         self.expired = expired;
+        let intervals = (Arc::strong_count(&self.all) - 1).div_ceil(ROUNDS_MAX);
+        let intervals = u32::try_from(intervals).map_or(INTERVALS_MAX, |it| it.min(INTERVALS_MAX));
         self.next_round = match has_more {
             true => (self.engine.now(), None),
             false => (
-                self.engine.now() + ROUND_INTERVAL,
+                self.engine.now() + ROUND_INTERVAL * intervals,
                 unserved.is_none().then_some(seen),
             ),
         };
@@ -251,6 +261,7 @@ impl Engine {
         }
         let mut subscriber = Subscriber {
             engine: Arc::clone(self),
+            all: Arc::clone(&self.watches.subscribers),
             state,
             cursor,
             ready: VecDeque::new(),

@@ -137,6 +137,23 @@ impl Engine {
     ) -> (BTreeMap<PartitionId, Found>, bool) {
         let (mut found, has_more) =
             history.read(wanted.iter().filter_map(|it| Some((it.0, it.1?))));
+        // Below `min_in_sync`, no-op entries are committed on one disk. Its loss must not invalidate a cursor.
+        let is_replicated = |partition| {
+            let mut is_replicated = false;
+            self.try_peek(partition, |it| {
+                is_replicated = !it.replica.is_below_minimum()
+            });
+            is_replicated
+        };
+        found.retain(|partition, found| {
+            let Found::Changes(until, records) = found else {
+                return true;
+            };
+            let last = records.last().map(|it| it.at);
+            last == Some(*until)
+                || is_replicated(*partition)
+                || last.map(|it| *until = it).is_some()
+        });
         for &(partition, after) in wanted {
             if after.is_some() && !matches!(found.get(&partition), Some(Found::Behind)) {
                 continue;
@@ -144,7 +161,12 @@ impl Engine {
             // Only the owner knows where the log ends.
             let mut ends = None;
             self.try_peek(partition, |local| {
-                ends = local.read_index().map(|_| local.replica.applied_and_last());
+                ends = local
+                    .read_index()
+                    .map(|_| match local.replica.is_below_minimum() {
+                        true => (history.last_operation(partition), local.replica.last()),
+                        false => local.replica.applied_and_last(),
+                    });
             });
             let ends = ends.filter(|_| self.running().ownership(partition).is_ok());
             let verdict = match (after, ends) {

@@ -11,6 +11,8 @@ use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 const FETCHES_MAX: usize = 8;
 
 pub(crate) struct Watches {
+    /// Each subscriber has a clone.
+    pub(super) subscribers: Arc<()>,
     pub(super) fetches: Semaphore,
     all: Mutex<BTreeMap<(RaftId, usize), Arc<Watch>>>,
 }
@@ -18,6 +20,7 @@ pub(crate) struct Watches {
 impl Default for Watches {
     fn default() -> Self {
         Self {
+            subscribers: Arc::default(),
             fetches: Semaphore::new(FETCHES_MAX),
             all: Mutex::default(),
         }
