@@ -91,7 +91,10 @@ pub enum Fresh {
 ///     Ok(())
 /// }
 /// ```
-pub struct Replica<S: Store> {
+pub struct Replica<S: Store>(pub(crate) Handle<S>);
+
+/// One state of a node.
+pub(crate) struct Handle<S: Store> {
     pub(crate) engine: Arc<Engine>,
     store: Arc<Adapter<S>>,
     /// The index of its state in the engine.
@@ -101,9 +104,9 @@ pub struct Replica<S: Store> {
 impl<S: Store> Clone for Replica<S> {
     fn clone(&self) -> Self {
         Self::new(
-            Arc::clone(&self.engine),
-            Arc::clone(&self.store),
-            self.state,
+            Arc::clone(&self.0.engine),
+            Arc::clone(&self.0.store),
+            self.0.state,
         )
     }
 }
@@ -149,17 +152,17 @@ impl<S: Store> Replica<S> {
     }
 
     pub(crate) const fn new(engine: Arc<Engine>, store: Arc<Adapter<S>>, state: usize) -> Self {
-        Self {
+        Self(Handle {
             engine,
             store,
             state,
-        }
+        })
     }
 
     /// Returns the node.
     #[must_use]
     pub fn cluster(&self) -> &ClusterKit {
-        self.engine.running()
+        self.0.engine.running()
     }
 
     /// Returns the partition of `key`.
@@ -182,7 +185,7 @@ impl<S: Store> Replica<S> {
     ) -> Result<Written<S::Answer>, Error> {
         let op = self.encode(&op, None)?;
         self.guarded(partition, async |epoch| {
-            let written = self.engine.submit(partition, epoch, op, Ack::All).await;
+            let written = self.0.engine.submit(partition, epoch, op, Ack::All).await;
             written.map(typed)
         })
         .await
@@ -211,13 +214,13 @@ impl<S: Store> Replica<S> {
     where
         S::Answer: DeserializeOwned,
     {
-        if !self.store.encodes_answers() {
+        if !self.0.store.encodes_answers() {
             let needs = String::from("`write_once` needs a node from `Replica::builder`");
             return Err(Error::NotConfigured { needs });
         }
         let op = self.encode(&op, id.into().map(|it| it.0))?;
         self.guarded(partition, async |epoch| {
-            let written = self.engine.submit(partition, epoch, op, Ack::All).await?;
+            let written = self.0.engine.submit(partition, epoch, op, Ack::All).await?;
             let position = written.position;
             let Some(FirstAnswer(first)) = written.answer.downcast_ref() else {
                 return Ok(typed(written));
@@ -249,10 +252,14 @@ impl<S: Store> Replica<S> {
         let op = self.encode(&op, None)?;
         self.guarded(partition, async |epoch| {
             if ack == Ack::Primary {
-                let position = self.engine.submit_to_primary(partition, epoch, op).await?;
+                let position = self
+                    .0
+                    .engine
+                    .submit_to_primary(partition, epoch, op)
+                    .await?;
                 return Ok(Written::new(position, None));
             }
-            let written = self.engine.submit(partition, epoch, op, ack).await?;
+            let written = self.0.engine.submit(partition, epoch, op, ack).await?;
             let Written { position, answer } = typed(written);
             Ok(Written::new(position, Some(answer)))
         })
@@ -261,9 +268,12 @@ impl<S: Store> Replica<S> {
 
     fn encode(&self, op: &S::Op, id: Option<IdHash>) -> Result<Encoded, Error> {
         let record = codec::encode("operation", op).map_err(|error| Error::Encode(error.into()));
-        let encoded =
-            record.and_then(|it| self.engine.encode(self.state, id, &it, S::is_delete(op)));
-        encoded.or_else(|error| self.engine.record_write(self.engine.now(), Err(error)))
+        let encoded = record.and_then(|it| {
+            self.0
+                .engine
+                .encode(self.0.state, id, &it, S::is_delete(op))
+        });
+        encoded.or_else(|error| self.0.engine.record_write(self.0.engine.now(), Err(error)))
     }
 
     /// Runs `write` with the epoch in which this node owns `partition`.
@@ -272,9 +282,9 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         write: impl AsyncFnOnce(Epoch) -> Result<Written<A>, Error>,
     ) -> Result<Written<A>, Error> {
-        let (begun, mut result) = (self.engine.now(), None);
-        if let Err(error) = self.engine.admit_state(self.state).await {
-            return self.engine.record_write(begun, Err(error));
+        let (begun, mut result) = (self.0.engine.now(), None);
+        if let Err(error) = self.0.engine.admit_state(self.0.state).await {
+            return self.0.engine.record_write(begun, Err(error));
         }
         let guarded = self.cluster().guard(partition, async |token| {
             result = Some(write(token.epoch()).await);
@@ -289,7 +299,7 @@ impl<S: Store> Replica<S> {
             (Err(error), None) => Err(not_primary(partition, error)),
             (Ok(()), None) => Err(Error::TooOld { partition }),
         };
-        self.engine.record_write(begun, result)
+        self.0.engine.record_write(begun, result)
     }
 
     /// Calls `read` with the data of `partition` on this node, once that is as recent as `fresh` requires.
@@ -308,8 +318,8 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
-        let view = || self.store.view(partition, read);
-        if self.engine.is_blocking {
+        let view = || self.0.store.view(partition, read);
+        if self.0.engine.is_blocking {
             let view = |_shared| ready(Ok(view()));
             return Box::pin(self.read_shared(partition, fresh, view)).await;
         }
@@ -317,7 +327,7 @@ impl<S: Store> Replica<S> {
             return self.read_latest(partition, async { Ok(view()) }).await;
         };
         let mut view = Some(view);
-        let found = self.engine.wait_for(partition, WAIT_TIMEOUT, |local| {
+        let found = self.0.engine.wait_for(partition, WAIT_TIMEOUT, |local| {
             // The lock is held, so the replica cannot be deleted between the check and the read.
             view.take_if(|_| local.is_readable(position))
                 .map(|view| view())
@@ -339,7 +349,7 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if !self.engine.is_blocking {
+        if !self.0.engine.is_blocking {
             return self.read(partition, fresh, read).await;
         }
         let view = |shared| self.view_on_pool(partition, shared, read);
@@ -360,9 +370,9 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<(Position, T), Error> {
-        let store = Arc::clone(&self.store);
+        let store = Arc::clone(&self.0.store);
         let view = async |shared| {
-            let viewing = self.engine.call_store(move |engine| {
+            let viewing = self.0.engine.call_store(move |engine| {
                 let (_shared, view) = (shared, |it| (it, store.view(partition, read)));
                 Ok(engine.between_operations(partition, |it| it.replica.applied(), view))
             });
@@ -378,8 +388,8 @@ impl<S: Store> Replica<S> {
         shared: OwnedRwLockReadGuard<()>,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let store = Arc::clone(&self.store);
-        let viewing = self.engine.call_store(move |_| {
+        let store = Arc::clone(&self.0.store);
+        let viewing = self.0.engine.call_store(move |_| {
             let _shared = shared;
             Ok(store.view(partition, read))
         });
@@ -396,6 +406,7 @@ impl<S: Store> Replica<S> {
         let oldest = self.oldest_allowed(partition, fresh).await?;
         let reading = async {
             let shared = self
+                .0
                 .engine
                 .share_data(partition, oldest.unwrap_or_default())
                 .await?;
@@ -413,15 +424,15 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         fresh: Fresh,
     ) -> Result<Option<Position>, Error> {
-        self.engine.pass_fence().await?;
+        self.0.engine.pass_fence().await?;
         let position = match fresh {
             Fresh::Latest => return Ok(None),
-            _ if self.engine.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
+            _ if self.0.engine.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
             Fresh::After(position) => position,
             Fresh::Within(age) => self.read_index(partition, age).await?,
         };
         // The replica may not have seen its assignment yet.
-        self.engine.update(partition, |_| ());
+        self.0.engine.update(partition, |_| ());
         Ok(Some(position))
     }
 
@@ -435,7 +446,7 @@ impl<S: Store> Replica<S> {
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let guarded = self.cluster().guard(partition, async |token| {
             result = Some(
-                match self.engine.read_barrier(partition, token.epoch()).await {
+                match self.0.engine.read_barrier(partition, token.epoch()).await {
                     Ok(_) => reading.await,
                     Err(error) => Err(error),
                 },
@@ -451,8 +462,9 @@ impl<S: Store> Replica<S> {
     /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the primary unless the
     /// cached one is recent enough.
     async fn read_index(&self, partition: PartitionId, age: Duration) -> Result<Position, Error> {
-        let begun = self.engine.now();
+        let begun = self.0.engine.now();
         let known = self
+            .0
             .engine
             .peek(partition, |local| local.cached_read_index)
             .flatten();
@@ -463,10 +475,10 @@ impl<S: Store> Replica<S> {
         }
         let requesting = async {
             loop {
-                if let Some(primary) = self.engine.primary(partition) {
+                if let Some(primary) = self.0.engine.primary(partition) {
                     let request = Request::Newest(partition);
                     if let Ok(Response::Newest(position)) =
-                        self.engine.request(primary, &request, WAIT_TIMEOUT).await
+                        self.0.engine.request(primary, &request, WAIT_TIMEOUT).await
                     {
                         return position;
                     }
@@ -476,7 +488,7 @@ impl<S: Store> Replica<S> {
         };
         let newest = tokio::time::timeout(WAIT_TIMEOUT, requesting).await;
         let newest = newest.map_err(|_| Error::TooOld { partition })?;
-        self.engine.peek(partition, |local| {
+        self.0.engine.peek(partition, |local| {
             local.cached_read_index = Some((begun, newest));
         });
         Ok(newest)
@@ -495,10 +507,10 @@ impl<S: Store> Replica<S> {
             return Ok(());
         }
         self.shutdown().await;
-        if let Some(error) = self.engine.store_failure.get() {
+        if let Some(error) = self.0.engine.store_failure.get() {
             return Err(io::Error::other(format!("the store has failed: {error}")));
         }
-        match self.engine.disk.as_ref().and_then(|disk| disk.failure()) {
+        match self.0.engine.disk.as_ref().and_then(|disk| disk.failure()) {
             Some(error) => Err(io::Error::other(format!("cannot write the WAL: {error}"))),
             None => Ok(()),
         }
@@ -512,19 +524,19 @@ impl<S: Store> Replica<S> {
     pub async fn shutdown(&self) {
         self.cluster().shutdown().await;
         let flushing = async {
-            drop(self.engine.handlers.acquire_many(HANDLERS_MAX).await);
-            self.engine.write_checkpoints();
-            self.engine.disk.iter().for_each(|it| it.flush_answers());
-            self.engine.flushed().await
+            drop(self.0.engine.handlers.acquire_many(HANDLERS_MAX).await);
+            self.0.engine.write_checkpoints();
+            self.0.engine.disk.iter().for_each(|it| it.flush_answers());
+            self.0.engine.flushed().await
         };
         let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;
         if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
             tracing::warn!(%error, "could not flush the WAL at shutdown");
         }
-        self.engine.tasks.end().await;
-        let calls = self.engine.store_calls.acquire_many(STORE_CALLS_MAX);
+        self.0.engine.tasks.end().await;
+        let calls = self.0.engine.store_calls.acquire_many(STORE_CALLS_MAX);
         drop(tokio::time::timeout(WAIT_TIMEOUT, calls).await);
-        if let Some(disk) = &self.engine.disk {
+        if let Some(disk) = &self.0.engine.disk {
             disk.close();
         }
     }

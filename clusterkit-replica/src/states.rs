@@ -163,10 +163,10 @@ impl<S: Store> Replica<S> {
     /// # Errors
     /// [`Error::NotConfigured`] when the builder was given no state of this name and type.
     pub fn state<T: Store>(&self, name: &str) -> Result<Replica<T>, Error> {
-        let machine = &self.engine.machine;
+        let machine = &self.0.engine.machine;
         let found = machine.index_of(name).ok().and_then(|index| {
             let store = Arc::clone(&machine.states[index].store) as Arc<dyn Any + Send + Sync>;
-            let engine = Arc::clone(&self.engine);
+            let engine = Arc::clone(&self.0.engine);
             Some(Replica::new(engine, store.downcast().ok()?, index))
         });
         found.ok_or_else(|| Error::NotConfigured {

@@ -288,7 +288,7 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn cursor(&self) -> Result<Cursor, Error> {
-        Box::pin(self.engine.current_cursor(self.state)).await
+        Box::pin(self.0.engine.current_cursor(self.0.state)).await
     }
 
     /// Subscribes to the changes of this state after `cursor`, in the partitions that it has. They need no replica on
@@ -301,7 +301,7 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn feed(&self, cursor: Cursor) -> Result<Feed<S::Op, S::Answer>, Error> {
-        let subscriber = Box::pin(self.engine.subscribe(self.state, cursor)).await?;
+        let subscriber = Box::pin(self.0.engine.subscribe(self.0.state, cursor)).await?;
         let types = PhantomData;
         Ok(Feed { subscriber, types })
     }

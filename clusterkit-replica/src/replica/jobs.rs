@@ -27,13 +27,13 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         job: impl FnOnce(OwnedPartition<S>) -> F,
     ) -> Result<T, Error> {
-        self.engine.pass_fence().await?;
+        self.0.engine.pass_fence().await?;
         let replica = self.clone();
         let job = |owned| job(OwnedPartition::new(replica, owned));
         let done = self.cluster().run_while_owned(partition, job);
         let done = tokio::select! {
             biased;
-            () = self.engine.restore_begins() => return Err(Error::RestoreInProgress),
+            () = self.0.engine.restore_begins() => return Err(Error::RestoreInProgress),
             done = done => done,
         };
         done.map_err(|error| match error {
@@ -131,12 +131,12 @@ impl<S: Store> Replica<S> {
             async move {
                 tokio::select! {
                     biased;
-                    () = replica.engine.restored() => {}
+                    () = replica.0.engine.restored() => {}
                     () = owned.releasing() => return Ok(()),
                 }
                 tokio::select! {
                     biased;
-                    () = replica.engine.restore_begins() => Ok(()),
+                    () = replica.0.engine.restore_begins() => Ok(()),
                     done = job(OwnedPartition::new(replica.clone(), owned)) => done,
                 }
             }
@@ -201,7 +201,7 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn changed(&self) {
-        let engine = &self.replica.engine;
+        let engine = &self.replica.0.engine;
         let partition = self.partition();
         let seen = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         tokio::select! {
@@ -218,10 +218,10 @@ impl<S: Store> OwnedPartition<S> {
     /// # Cancel safety
     /// If the future is dropped, it is not known whether the operation is written.
     pub async fn write(&self, op: S::Op) -> Result<Written<S::Answer>, Error> {
-        let (engine, op) = (&self.replica.engine, self.replica.encode(&op, None)?);
+        let (engine, op) = (&self.replica.0.engine, self.replica.encode(&op, None)?);
         let begun = engine.now();
         let writing = async {
-            engine.adopt(self.replica.state).await?;
+            engine.adopt(self.replica.0.state).await?;
             let written = engine.submit(self.partition(), self.epoch(), op, Ack::All);
             written.await.map(typed)
         };
@@ -237,7 +237,7 @@ impl<S: Store> OwnedPartition<S> {
     /// Dropping the future changes nothing.
     pub async fn read<T>(&self, read: impl FnOnce(&S::View) -> T) -> Result<T, Error> {
         let _shared = self.read_barrier().await?;
-        Ok(self.replica.store.view(self.partition(), read))
+        Ok(self.replica.0.store.view(self.partition(), read))
     }
 
     /// Reads as [`Self::read`] does, on the thread that [`Replica::read_blocking`] would use.
@@ -254,13 +254,13 @@ impl<S: Store> OwnedPartition<S> {
         let (replica, partition) = (&self.replica, self.partition());
         match self.read_barrier().await? {
             Some(shared) => replica.view_on_pool(partition, shared, read).await,
-            None => Ok(replica.store.view(partition, read)),
+            None => Ok(replica.0.store.view(partition, read)),
         }
     }
 
     /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
     async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
-        let (engine, partition) = (&self.replica.engine, self.partition());
+        let (engine, partition) = (&self.replica.0.engine, self.partition());
         engine.pass_fence().await?;
         let seen = engine.read_barrier(partition, self.epoch()).await?;
         let shared = match engine.is_blocking {
