@@ -20,9 +20,10 @@ use crate::id::{
 };
 use crate::intent::Intent;
 use crate::level::{
-    ACTIVATIONS_BATCHED, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, OPERATORS_NAMED,
-    STOPS_RESERVED,
+    ACTIVATIONS_BATCHED, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, LOAD,
+    OPERATORS_NAMED, STOPS_RESERVED,
 };
+use crate::load::{Balancing, LoadStep};
 use crate::node::NodeSpec;
 use crate::pause::Work;
 use crate::security::{Authority, Succession, TokenRecord};
@@ -474,6 +475,38 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
+    /// Sets the settings of the balancer.
+    SetBalancing {
+        /// The settings.
+        balancing: Balancing,
+        /// Whether an operator has chosen them. Otherwise they are the options of the leader, and are ignored once an
+        /// operator has.
+        is_chosen: bool,
+        /// Wall-clock time.
+        at: UnixMillis,
+        /// The operator who requested the command: see [`Self::by`].
+        by: Option<Arc<str>>,
+    },
+    /// Records the nodes that get new replicas only if no other node can take them.
+    SetNearlyFull {
+        /// All such nodes.
+        nodes: Vec<RaftId>,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
+    /// Starts a plan that takes these steps. Rejected while another plan is active or due.
+    LoadPlan {
+        /// As in [`Self::Plan`].
+        base: Epoch,
+        /// As in [`Self::Plan`].
+        eligibility_changed_at: LogIndex,
+        /// At most one step for each partition.
+        steps: Vec<LoadStep>,
+        /// Wall-clock time.
+        at: UnixMillis,
+        /// The operator who requested the command: see [`Self::by`].
+        by: Option<Arc<str>>,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -500,6 +533,8 @@ impl Command {
             | Self::AddToken { by, .. }
             | Self::RevokeToken { by, .. }
             | Self::ReserveStop { by, .. }
+            | Self::SetBalancing { by, .. }
+            | Self::LoadPlan { by, .. }
             | Self::SetIntent { by, .. } => by.as_ref(),
             Self::Bootstrap { .. }
             | Self::Join { .. }
@@ -525,6 +560,7 @@ impl Command {
             | Self::ExpireLinks { .. }
             | Self::ActivateAll { .. }
             | Self::CondenseEvents { .. }
+            | Self::SetNearlyFull { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -567,6 +603,8 @@ impl Command {
             | Self::AddToken { by, .. }
             | Self::RevokeToken { by, .. }
             | Self::ReserveStop { by, .. }
+            | Self::SetBalancing { by, .. }
+            | Self::LoadPlan { by, .. }
             | Self::SetIntent { by, .. } => *by = name,
             _ => {}
         }
@@ -580,6 +618,7 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
+            Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,
             Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
             Self::ExpireLinks { .. } => LINKS_RECORDED,
             Self::ReserveStop { .. } => STOPS_RESERVED,

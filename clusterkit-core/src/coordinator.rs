@@ -12,6 +12,8 @@ mod deaths;
 mod decision;
 mod failover;
 mod fitness;
+mod full_disks;
+mod kept_primaries;
 mod members;
 mod node_index;
 mod paused_balance;

@@ -211,6 +211,18 @@ impl Reduction {
     }
 }
 
+impl Reduction {
+    /// Returns the partition of `before` partitions that has the keys of `child`, one of `after`, a multiple of `before`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn parent(self, child: PartitionId, before: u32, after: u32) -> PartitionId {
+        PartitionId(match self {
+            Self::Modulo => child.0 % before,
+            Self::MultiplyShift => child.0 / (after / before),
+        })
+    }
+}
+
 impl fmt::Display for Reduction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())

@@ -34,6 +34,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         7,
         "replicated partitions have request ids, a change feed and named states",
     ),
+    (
+        8,
+        "nodes report their load; balancing by load; nearly full disks; an operator moves one partition",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -73,6 +77,10 @@ pub const RAFT_WAL: u32 = 6;
 /// From this level on, entries, snapshots and the WAL of `clusterkit-replica` may have more than one state's data.
 #[doc(hidden)]
 pub const REPLICA_STATES: u32 = 7;
+
+/// From this level on, nodes report their load, and the Raft log has the steps that balance it.
+#[doc(hidden)]
+pub const LOAD: u32 = 8;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

@@ -12,6 +12,7 @@
 //!   decides which nodes are down.
 //! - **Failover and rebalancing.** The leader's [`coordinator`] turns state, heartbeats and time into commands. A
 //!   [`placement`] strategy computes where the replicas belong.
+//! - **Balancing.** If the operator chooses it, the leader moves primaries and replicas by their measured [`load`].
 //! - **Leases and fencing.** A process gets ownership tokens only while it holds a [`lease`] from the leader, so no two
 //!   processes own a partition at the same time.
 //! - **Membership.** [`member`] is the protocol state machine of one process, from bootstrap or join to graceful
@@ -45,6 +46,7 @@ pub mod id;
 pub mod intent;
 pub mod lease;
 pub mod level;
+pub mod load;
 pub mod member;
 pub mod merge;
 pub mod node;

@@ -184,6 +184,18 @@ bugs! {
         LockTokenRepeats = "lock-token-repeats",
         /// The renewal of a lock is acknowledged, but does not extend it.
         LockIgnoresRenewal = "lock-ignores-renewal",
+        /// The balancer hands a primary to any less busy node, even if that is the busier one afterwards.
+        BalancerOvershoots = "balancer-overshoots",
+        /// A round of the balancer has any number of handovers.
+        BalancerIgnoresBudget = "balancer-ignores-budget",
+        /// A plan gives every node an equal number of primaries, although balancing is on.
+        PlanUndoesBalancer = "plan-undoes-balancer",
+        /// A swap moves the heavy replica, and none in return.
+        SwapIsOneWay = "swap-is-one-way",
+        /// A plan gives replicas to a nearly full node, although others have room.
+        PlanFillsFullNode = "plan-fills-full-node",
+        /// A swap does not look at the disks of its nodes.
+        SwapIgnoresDisks = "swap-ignores-disks",
     }
     /// The bugs that the protocol model in the unit tests of `clusterkit-replica` must find.
     REPLICA_MODEL {

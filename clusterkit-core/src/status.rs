@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 
 use crate::event::PlanTrigger;
 use crate::id::RaftId;
+use crate::load::PARTITIONS_PER_NODE_MIN;
 use crate::node::{Node, NodeStatus};
 use crate::operation::planned;
 use crate::partition::Partition;
@@ -101,6 +102,8 @@ pub struct Status {
     pub may_fail: usize,
     /// Whether the Raft quorum limits `may_fail`. Otherwise the replicas do.
     pub is_limited_by_voters: bool,
+    /// What the operator should know, whatever the verdict: nearly full disks, and too few partitions.
+    pub warnings: Vec<String>,
 }
 
 impl Status {
@@ -152,6 +155,7 @@ impl Status {
             read_only: count(Outage::is_read_only),
             may_fail,
             is_limited_by_voters: has_voters && (!votes.have_majority || may_fail < spare_copies),
+            warnings: warnings(state, takers),
         };
         let down = |counts: &dyn Fn(RaftId) -> bool| -> Vec<&Arc<Node>> {
             let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
@@ -238,6 +242,30 @@ impl Status {
         status.next = status.next.map(|next| flapping::qualify(next, state, now));
         status
     }
+}
+
+fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let full: Vec<_> = state
+        .nodes()
+        .filter(|it| state.is_nearly_full(it.raft_id))
+        .collect();
+    if !full.is_empty() {
+        let names = names(&full);
+        warnings.push(format!(
+            "nearly full: {names}; add space or nodes, or lower the weight"
+        ));
+    }
+    let partitions = state.partitions().len();
+    if partitions < takers * PARTITIONS_PER_NODE_MIN {
+        warnings.push(format!(
+            "{} on {}: below {PARTITIONS_PER_NODE_MIN} for each node, data and load spread unevenly; \
+             restore a backup into a cluster with a multiple of them",
+            counted(partitions, "partition"),
+            counted(takers, "node")
+        ));
+    }
+    warnings
 }
 
 /// Returns a clause that counts the partitions below `min_in_sync`. `copies` has the ISR size of each partition.

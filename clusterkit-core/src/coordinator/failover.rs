@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use super::node_index::NodeIndex;
 use super::placement_node;
 use crate::id::{PartitionId, RaftId};
+use crate::partition::Partition;
 use crate::placement::{PlacementInput, PlacementStrategy, Rows};
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
@@ -34,8 +35,12 @@ pub(super) fn promotions(
     let stays = |node: RaftId| state.is_live(node) && !down.contains(&node);
     let live: Vec<bool> = state.nodes().map(|node| stays(node.raft_id)).collect();
     let node_index = NodeIndex::of(state);
+    let is_orphan = |partition: &Partition| partition.primary.is_some_and(|it| down.contains(&it));
+    // A strategy fills the nodes with the fewest primaries. Under the balancer, those have the hottest ones.
+    let is_shown = |(_, it): &(_, &Partition)| is_orphan(it) || !state.balancing().is_on();
+    let shown: Vec<_> = state.partitions_by_id().filter(is_shown).collect();
     let mut rows = Rows::new();
-    for partition in state.partitions() {
+    for (_, partition) in &shown {
         // A copy that is behind cannot be promoted.
         node_index.push_members(&mut rows, partition, |id| !partition.is_behind(id));
     }
@@ -49,18 +54,20 @@ pub(super) fn promotions(
             .with_reluctance(reluctance)
     });
     let placed = placed.collect();
-    let (count, factor) = (config.partition_count, config.replication_factor);
+    let (count, factor) = (
+        u32::try_from(shown.len()).unwrap_or(0),
+        config.replication_factor,
+    );
     let input = PlacementInput::new(count, factor, placed).with_current(rows);
     let Ok(answer) = strategy.failover(&input, &live) else {
         // Without a promotion from here, the state promotes the first in-sync replica.
         return Vec::new();
     };
     let mut promotions = Vec::new();
-    for (id, partition) in state.partitions_by_id() {
-        let orphaned = partition.primary.is_some_and(|it| down.contains(&it));
-        let successor = answer.rows.primary(id.index());
+    for (row, (id, partition)) in shown.into_iter().enumerate() {
+        let successor = answer.rows.primary(row);
         let successor = successor.and_then(|at| node_index.0.get(usize::from(at)));
-        if let Some(&successor) = successor.filter(|_| orphaned) {
+        if let Some(&successor) = successor.filter(|_| is_orphan(partition)) {
             promotions.push((id, successor));
         }
     }

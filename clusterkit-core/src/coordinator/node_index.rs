@@ -15,7 +15,7 @@ impl NodeIndex {
         Self(state.nodes().map(|node| node.raft_id).collect())
     }
 
-    fn position(&self, id: RaftId) -> Option<u16> {
+    pub(super) fn position(&self, id: RaftId) -> Option<u16> {
         let found = self.0.binary_search(&id).ok();
         found.and_then(|at| u16::try_from(at).ok())
     }

@@ -6,6 +6,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::full_disks::spare_full_nodes;
+use super::kept_primaries::keep_primaries;
 use super::node_index::NodeIndex;
 use super::paused_balance::keep_members;
 use crate::command::Command;
@@ -15,8 +17,8 @@ use crate::node::{Drain, Node};
 use crate::partition::{Partition, Stage};
 use crate::pause::Work;
 use crate::placement::{
-    Availability, MinimalMove, NodeShare, Placement, PlacementError, PlacementInput, PlacementNode,
-    PlacementStrategy, Rows, VerifyError, shares, verify,
+    Availability, MinimalMove, NO_NODE, NodeShare, Placement, PlacementError, PlacementInput,
+    PlacementNode, PlacementStrategy, Rows, VerifyError, shares, verify,
 };
 use crate::state::ClusterState;
 use crate::time::UnixMillis;
@@ -55,7 +57,9 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
     for node in state.nodes() {
         let fit = state.may_be_primary(node.raft_id) || !any_eligible;
         let reluctance = state.primary_share_halvings(node.raft_id, at);
-        let node = placement_node(node);
+        let is_nearly_full = state.is_nearly_full(node.raft_id);
+        let mut node = placement_node(node);
+        node.is_nearly_full = is_nearly_full;
         let may_be_primary = node.may_be_primary && fit;
         nodes.push(
             node.with_may_be_primary(may_be_primary)
@@ -86,15 +90,21 @@ pub fn plan_request(state: &ClusterState, basis: u64, at: UnixMillis) -> Option<
         node_index.push_with_primary(&mut home, row.next(), row);
     }
     let mut frozen = Vec::new();
-    for (held, _) in state.paused_partitions() {
-        frozen.resize(held.index(), false);
-        frozen.push(true);
+    let paused = state.paused_partitions().into_iter().map(|(held, _)| held);
+    for held in paused.chain(state.pinned(at)) {
+        frozen.resize(frozen.len().max(held.index() + 1), false);
+        frozen[held.index()] = true;
     }
     let (trigger, trigger_node) = trigger(state);
     let config = state.config();
     let input = PlacementInput::new(config.partition_count, config.replication_factor, nodes);
     let mut input = input.with_current(current).with_home(home);
     input.policy.keep_members = state.is_paused(Work::Balance);
+    let position = |node: &Option<RaftId>| node.and_then(|it| node_index.position(it));
+    let preferred = state.preferred_primaries().iter();
+    input.preferred = preferred
+        .map(|it| position(it).unwrap_or(NO_NODE))
+        .collect();
     Some(PlanRequest {
         input: input.with_frozen(frozen),
         members: node_index.0,
@@ -217,10 +227,16 @@ pub(crate) fn compute(
     strategy: &dyn PlacementStrategy,
 ) -> Result<(Placement, Option<VerifyError>), PlacementError> {
     let (placement, refuted) = checked(input, strategy)?;
-    let placement = match input.policy.keep_members {
+    let mut placement = match input.policy.keep_members {
         true => keep_members(input, placement),
         false => placement,
     };
+    if input.nodes.iter().any(|node| node.is_nearly_full) {
+        placement = spare_full_nodes(input, placement);
+    }
+    if !input.preferred.is_empty() && !input.policy.keep_members {
+        placement = keep_primaries(input, placement);
+    }
     Ok((placement, refuted))
 }
 

@@ -212,6 +212,10 @@ impl PlanRecord {
                 halvings: known.reluctance,
             });
         }
+        if known.may_be_primary && !self.input.preferred.is_empty() {
+            // The balancer decides how many primaries the node has.
+            return;
+        }
         reasons.push(match known.may_be_primary {
             false => Reason::MayNotBePrimary { node: node() },
             true => Reason::Primaries {

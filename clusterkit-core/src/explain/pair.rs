@@ -256,10 +256,11 @@ impl Pair<'_> {
         u32::try_from((forced - chosen).max(0)).ok()
     }
 
-    /// Tells whether the node at `at` gets no copy because it is absent and has none.
+    /// Tells whether the node at `at` gets no copy because it is absent or nearly full, and has none.
     fn is_spared(&self, at: usize) -> bool {
         let node = u16::try_from(at).unwrap_or(crate::placement::NO_NODE);
-        let absent = self.record.input.nodes[at].is_absent() && !self.loads.awaits;
+        let known = &self.record.input.nodes[at];
+        let absent = (known.is_absent() && !self.loads.awaits) || known.is_nearly_full;
         absent && !self.record.input.current.contains(self.row, node)
     }
 
@@ -336,6 +337,10 @@ impl Pair<'_> {
             let known = input.nodes.get(usize::from(old));
             rows.contains(self.row, old) && known.is_some_and(|node| node.may_be_primary)
         });
+        if could_stay.is_some() && !input.preferred.is_empty() {
+            // Not for the number of primaries: the node joins, or gets the partition back.
+            return;
+        }
         let stayed = could_stay.and_then(|old| Some((usize::from(old), id(old)?)));
         reasons.push(match stayed {
             None => Reason::OrphanedPrimary {

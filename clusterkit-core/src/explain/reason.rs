@@ -24,7 +24,7 @@ pub enum Reason {
     TakesNothing { node: NodeId, cause: Cause },
     /// The node is down. Its replicas are not replaced until the repair delay expires.
     AwaitsReturn { node: NodeId },
-    /// The node is down and expected back: it keeps its replicas, and new replicas go to other nodes.
+    /// The node is down and expected back, or nearly full: it keeps its replicas, and new replicas go to other nodes.
     NothingNew { node: NodeId },
     /// The replicas that the node should hold by its weight, and those that it holds.
     Share {
@@ -236,8 +236,8 @@ impl fmt::Display for Reason {
             ),
             Self::NothingNew { node } => write!(
                 f,
-                "{node} is down and expected back: it keeps its replicas, and new replicas go to \
-                 other nodes."
+                "{node} is down and expected back, or nearly full: it keeps its replicas, and new \
+                 replicas go to other nodes."
             ),
             Self::Share {
                 node,

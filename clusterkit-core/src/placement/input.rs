@@ -61,6 +61,10 @@ pub struct PlacementNode {
     /// partitions. Other nodes take over the rest by their weights. At most [`RELUCTANCE_MAX`]; a
     /// larger value counts as that. Default 0. The share of replicas stays the same.
     pub reluctance: u8,
+    /// Whether the node gets a new replica only if no other node can take it. The caller of the strategy applies this
+    /// to the result.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_nearly_full: bool,
 }
 
 impl PlacementNode {
@@ -74,6 +78,7 @@ impl PlacementNode {
             availability: Availability::Eligible,
             may_be_primary: true,
             reluctance: 0,
+            is_nearly_full: false,
         }
     }
 
@@ -184,6 +189,10 @@ pub struct PlacementInput {
     pub home: Rows,
     /// Settings of the operator.
     pub policy: PlacementPolicy,
+    /// While the cluster balances by load, the primary that each partition should have. The caller of the strategy
+    /// applies it to the result. Empty: the strategy chooses the primaries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferred: Vec<u16>,
 }
 
 impl PlacementInput {

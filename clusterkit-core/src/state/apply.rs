@@ -217,6 +217,22 @@ impl ClusterState {
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
+            Command::SetBalancing {
+                balancing,
+                is_chosen,
+                ..
+            } => self.set_balancing(*balancing, *is_chosen)?,
+            Command::SetNearlyFull { nodes, .. } => self.set_nearly_full(nodes),
+            Command::LoadPlan {
+                base,
+                eligibility_changed_at,
+                steps,
+                by,
+                ..
+            } => {
+                let base = (*base, *eligibility_changed_at);
+                self.accept_load_plan(base, steps, by.as_ref(), &mut change)?;
+            }
             Command::ReserveStop {
                 node,
                 ttl_ms,
@@ -411,6 +427,9 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::EnforceMinInSync { at }
         | Command::ExpireLinks { at, .. }
         | Command::ReserveStop { at, .. }
+        | Command::SetBalancing { at, .. }
+        | Command::SetNearlyFull { at, .. }
+        | Command::LoadPlan { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

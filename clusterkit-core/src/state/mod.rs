@@ -17,6 +17,7 @@ mod home;
 mod intents;
 mod invariants;
 mod links;
+mod load;
 mod members;
 mod moves;
 mod partitions;
@@ -54,6 +55,7 @@ use crate::topology::{RowSource, Topology, TopologyParts};
 
 use data::Data;
 use home::Home;
+use load::LoadState;
 use records::Absence;
 use shared::{SharedMap, SharedQueue};
 
@@ -138,6 +140,8 @@ pub struct ClusterState {
     eligible: SharedMap<PartitionId, Arc<[RaftId]>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     broken_links: Vec<BrokenLink>,
+    #[serde(default, skip_serializing_if = "LoadState::is_unused")]
+    load: Arc<LoadState>,
 }
 
 impl ClusterState {
@@ -410,7 +414,7 @@ impl ClusterState {
             text.extend(node.raft_id.0.to_be_bytes());
             text.extend(node.weight.to_be_bytes());
             text.extend(node.zone.as_bytes());
-            text.push(0);
+            text.push(u8::from(self.is_nearly_full(node.raft_id)));
         }
         for pause in &self.pauses {
             // Pausing or resuming work does not raise the epoch, but it must make earlier plans outdated.

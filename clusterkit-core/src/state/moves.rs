@@ -48,6 +48,7 @@ impl ClusterState {
         for (id, row) in targets {
             self.check_target(*id, row)?;
         }
+        self.prefer_primaries(targets, change.at);
         self.plan_basis = basis;
         self.planned_at = change.at;
         self.primaries_outdated = false;

@@ -45,7 +45,8 @@ pub struct Verified {
 }
 
 /// Checks that `placement` is valid and balanced for `input`, and that its certificate proves the
-/// fewest moves and, on its rows, the fewest primary changes.
+/// fewest moves and, on its rows, the fewest primary changes. With [`PlacementInput::preferred`], primaries are not
+/// balanced by their number, and nothing is proven about them.
 ///
 /// # Errors
 /// [`VerifyError`] naming the first rule that does not hold.
@@ -69,8 +70,12 @@ pub fn verify(input: &PlacementInput, placement: &Placement) -> Result<Verified,
         &certificate.replica_prices,
     )?;
     let leads = shares::lead_shares(&rules);
-    let (primary_changes, primary_violation) =
-        bounds::check_primaries(&rules, &placement.rows, &leads, &certificate.primary_prices)?;
+    let (primary_changes, primary_violation) = match input.preferred.is_empty() {
+        true => {
+            bounds::check_primaries(&rules, &placement.rows, &leads, &certificate.primary_prices)?
+        }
+        false => (super::changes(input, &placement.rows).1, 0),
+    };
     same("moves", placement.moves, moves)?;
     same(
         "primary changes",

@@ -1,0 +1,434 @@
+//! [`Round`]: one decision of the balancer, a pure function of the state and the samples. `swap.rs` adds the swaps.
+//!
+//! Every step for load lowers the sum of the squared loads. So under constant load the rounds end, and no placement
+//! recurs. A node starts to shed load when it was hot in all 12 samples, and any other condition must have held in 11.
+//! That keeps noise from moving much.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::book::{LoadBook, WINDOW};
+use super::obstacle::Obstacle;
+use super::table::{Series, Table};
+use super::{BalanceMode, LoadStep, PARTITIONS_PER_NODE_MIN, StepCause, permille, scaled};
+use crate::command::Command;
+use crate::id::{PartitionId, RaftId};
+use crate::node::NodeStatus;
+use crate::partition::Stage;
+use crate::pause::Work;
+use crate::placement::PlacementStrategy;
+use crate::planted;
+use crate::state::ClusterState;
+use crate::time::UnixMillis;
+
+/// The number of handovers that one node takes part in, in one round.
+const HANDOVERS_PER_ROUND: u32 = 8;
+
+/// The number of samples for which a partition stays where a step has put it.
+const REST_SAMPLES: u32 = 40;
+
+/// The load of each node below which nothing is balanced: 10 requests a second.
+const RATE_MIN: u64 = 10_000;
+
+/// A node below this part of its level takes primaries, in permille.
+const COLD: u64 = 750;
+
+/// The steps that the balancer takes next, and their effect.
+#[derive(Clone, Debug)]
+pub struct Round {
+    /// The steps. The two of a swap follow each other.
+    pub steps: Vec<LoadStep>,
+    /// Why the steps for load are not taken now. They are computed anyway if balancing is off or paused.
+    pub waits: Option<Obstacle>,
+    /// The effect on each node.
+    pub nodes: BTreeMap<RaftId, Outlook>,
+    shedding: BTreeSet<RaftId>,
+}
+
+/// The effect of a round on one node.
+#[derive(Clone, Copy, Debug)]
+pub struct Outlook {
+    /// Its load, in permille of its share.
+    pub before: u32,
+    /// The same after the steps.
+    pub after: u32,
+    /// Why it does not shed more load.
+    pub obstacle: Obstacle,
+}
+
+/// A round while it is computed.
+pub(super) struct Balancer<'a> {
+    pub(super) state: &'a ClusterState,
+    pub(super) book: &'a LoadBook,
+    pub(super) table: Table,
+    pub(super) steps: Vec<LoadStep>,
+    /// The partitions that must not move.
+    pub(super) resting: BTreeSet<PartitionId>,
+    /// The handovers that each node has left.
+    budget: Vec<u32>,
+    /// The nodes that have swapped a replica, and those that could not for lack of room.
+    pub(super) swapped: BTreeSet<usize>,
+    pub(super) without_room: BTreeSet<usize>,
+    /// A node is hot above the first part of its level, and sheds load down to the second, in permille.
+    pub(super) marks: (u64, u64),
+}
+
+impl Round {
+    /// Decides the next round. `strategy` is that of the plans, which must not undo a swap.
+    #[must_use]
+    pub fn new(
+        state: &ClusterState,
+        book: &LoadBook,
+        strategy: &dyn PlacementStrategy,
+        at: UnixMillis,
+    ) -> Self {
+        let mut balancer = Balancer::new(state, book, at);
+        let is_whole = state
+            .nodes()
+            .all(|it| it.status != NodeStatus::Down || it.evicted);
+        let round = balancer.run(state.balancing().mode == BalanceMode::All && is_whole);
+        match balancer.is_undone_by(strategy, at) {
+            true => Balancer::new(state, book, at).run(false),
+            false => round,
+        }
+    }
+
+    /// Returns the effect of `steps`, which an operator has chosen.
+    #[must_use]
+    pub fn of_steps(
+        state: &ClusterState,
+        book: &LoadBook,
+        steps: &[LoadStep],
+        at: UnixMillis,
+    ) -> Self {
+        let mut balancer = Balancer::new(state, book, at);
+        let before = balancer.loads();
+        steps.iter().for_each(|it| balancer.take(*it));
+        balancer.finish(&before, None, |_| Obstacle::Resting)
+    }
+
+    /// Returns the command that takes the steps, if any are to be taken now. `book` remembers which nodes are shedding.
+    fn carry_out(
+        self,
+        state: &ClusterState,
+        book: &mut LoadBook,
+        at: UnixMillis,
+    ) -> Option<Command> {
+        let mut steps = self.steps;
+        match self.waits {
+            None => book.shedding = self.shedding,
+            // A disk fills up without load, too.
+            Some(Obstacle::Idle | Obstacle::FewSamples) => {}
+            Some(_) => steps.clear(),
+        }
+        (!steps.is_empty()).then(|| state.load_plan(steps, at))
+    }
+}
+
+impl LoadBook {
+    /// Returns what the leader proposes after a sample. `is_due` is the result of [`Self::add`].
+    pub fn decide(
+        &mut self,
+        state: &ClusterState,
+        strategy: &dyn PlacementStrategy,
+        is_due: bool,
+        at: UnixMillis,
+    ) -> Option<Command> {
+        self.full_disks(state, at).or_else(|| {
+            let is_due = is_due && state.balancing().is_on();
+            let round = is_due.then(|| Round::new(state, self, strategy, at))?;
+            round.carry_out(state, self, at)
+        })
+    }
+}
+
+impl<'a> Balancer<'a> {
+    fn new(state: &'a ClusterState, book: &'a LoadBook, at: UnixMillis) -> Self {
+        let rest = book.interval * REST_SAMPLES;
+        let recent = state
+            .load_steps()
+            .filter(|it| at.saturating_since(it.at) < rest);
+        let resting = recent.map(|it| it.step.partition).chain(state.pinned(at));
+        let threshold = u64::from(state.balancing().threshold_percent);
+        let budget = HANDOVERS_PER_ROUND;
+        planted!(BalancerIgnoresBudget => let budget = u32::MAX);
+        Self {
+            state,
+            book,
+            table: Table::new(state, book, WINDOW, at),
+            steps: Vec::new(),
+            resting: resting.collect(),
+            budget: vec![budget; state.nodes().len()],
+            swapped: BTreeSet::new(),
+            without_room: BTreeSet::new(),
+            marks: (1_000 + threshold * 10, 1_000 + threshold * 3),
+        }
+    }
+
+    fn run(&mut self, may_swap: bool) -> Round {
+        let (state, before) = (self.state, self.loads());
+        let down = state
+            .nodes()
+            .filter(|it| it.status == NodeStatus::Down && !it.evicted);
+        let is_busy = state.plan_id().is_some() || state.plan_basis() != state.planned_basis();
+        let is_idle = self.table.rate < RATE_MIN * self.members().count() as u64;
+        let blocked = [
+            (state.exceeds_max_down(down.count()), Obstacle::Protected),
+            (is_busy, Obstacle::Plan),
+            (self.book.samples.len() < WINDOW, Obstacle::FewSamples),
+            (is_idle, Obstacle::Idle),
+        ];
+        let blocked = blocked.into_iter().find(|it| it.0).map(|it| it.1);
+        if may_swap && !matches!(blocked, Some(Obstacle::Protected | Obstacle::Plan)) {
+            self.swap_for_disks();
+        }
+        let shedding = match blocked {
+            None => self.balance(may_swap),
+            Some(_) => BTreeSet::new(),
+        };
+        let waits = match () {
+            () if !state.balancing().is_on() => Some(Obstacle::Off),
+            () if state.is_paused(Work::Balance) => Some(Obstacle::Paused),
+            () => blocked,
+        };
+        let obstacle = |node| waits.unwrap_or_else(|| self.obstacle(node, &shedding));
+        let mut round = self.finish(&before, waits, obstacle);
+        let goes_on = shedding
+            .iter()
+            .filter(|it| self.is_above(**it, self.marks.1));
+        round.shedding = goes_on.map(|it| self.table.nodes[*it].id).collect();
+        round
+    }
+
+    /// Takes the steps for load. Returns the nodes that were to shed load.
+    fn balance(&mut self, may_swap: bool) -> BTreeSet<usize> {
+        let (hot, warm) = self.marks;
+        let sheds = |node: &usize| {
+            let (holder, limit) = (
+                &self.table.nodes[*node],
+                scaled(self.table.level(*node), hot, 1_000),
+            );
+            let goes_on = self.book.shedding.contains(&holder.id) && self.is_above(*node, warm);
+            goes_on || holder.load.samples.iter().all(|it| *it > limit)
+        };
+        let shedding: BTreeSet<usize> = self.members().filter(sheds).collect();
+        let mut open = shedding.clone();
+        while let Some(from) = self.busiest(open.iter().copied()) {
+            let best = self.best_handover(from, |it, _| !self.resting.contains(&it));
+            match best.filter(|_| self.is_above(from, warm)) {
+                Some((_, partition, to)) => self.hand_over(partition, from, to),
+                None => drop(open.remove(&from)),
+            }
+        }
+        for to in self.members().collect::<Vec<_>>() {
+            let is_cold = |it: &Self| {
+                let limit = scaled(it.table.level(to), COLD, 1_000);
+                mostly(|sample| it.table.nodes[to].load.samples[sample] < limit)
+            };
+            while is_cold(self) {
+                let fits = |it, node| node == to && !self.resting.contains(&it);
+                let offers = self
+                    .members()
+                    .filter_map(|it| Some((self.best_handover(it, fits)?, it)));
+                let Some(((_, partition, _), from)) = offers.max() else {
+                    break;
+                };
+                self.hand_over(partition, from, to);
+            }
+        }
+        let mut open = shedding.clone();
+        open.retain(|it| may_swap && self.budget[*it] > 0 && self.is_above(*it, hot));
+        while let Some(from) = self.busiest(open.iter().copied()) {
+            self.swap_for_load(from);
+            open.remove(&from);
+        }
+        shedding
+    }
+
+    /// Returns the nodes that take part: they may be primary, and have reported in every sample.
+    pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
+        (0..self.table.nodes.len()).filter(|it| self.takes_part(*it))
+    }
+
+    fn takes_part(&self, node: usize) -> bool {
+        self.table.nodes[node].weight > 0 && self.table.nodes[node].is_measured
+    }
+
+    /// Returns `load` in millionths of the level of `node`.
+    pub(super) fn relative(&self, node: usize, load: u64) -> u64 {
+        scaled(load, 1_000_000, self.table.level(node))
+    }
+
+    pub(super) fn busyness(&self, node: usize) -> u64 {
+        self.relative(node, self.table.nodes[node].load.mean)
+    }
+
+    fn busiest(&self, nodes: impl Iterator<Item = usize>) -> Option<usize> {
+        nodes.max_by_key(|it| (self.busyness(*it), Reverse(*it)))
+    }
+
+    fn is_above(&self, node: usize, mark: u64) -> bool {
+        let limit = scaled(self.table.level(node), mark, 1_000);
+        mostly(|sample| self.table.nodes[node].load.samples[sample] > limit)
+    }
+
+    /// Returns by how much moving `load` lowers the sum of squares, if that is worth a step. In 11 of 12 samples, `to`
+    /// would have stayed below `from` with `margin` times that load.
+    pub(super) fn gain(&self, load: &Series, margin: u64, from: usize, to: usize) -> Option<u128> {
+        let (source, target) = (&self.table.nodes[from].load, &self.table.nodes[to].load);
+        planted!(BalancerOvershoots => return Some(u128::from(load.mean)).filter(|_| source.mean > target.mean));
+        let half = load.mean / 2;
+        let gap = self
+            .relative(from, source.mean.saturating_sub(half))
+            .checked_sub(self.relative(to, target.mean + half))?;
+        // Where a node has very many partitions, all of them are small.
+        let least = 5_000.min(500_000 / self.table.nodes[from].primaries.len().max(1) as u64);
+        let lowers = |sample: usize| {
+            let after = target.samples[sample] + margin * load.samples[sample];
+            self.relative(to, after) < self.relative(from, source.samples[sample])
+        };
+        let is_worth = gap >= 5_000 && self.relative(from, load.mean) >= least && mostly(lowers);
+        is_worth.then(|| u128::from(load.mean) * u128::from(gap))
+    }
+
+    /// Returns the nodes that could become the primary of `partition` without a copy.
+    fn successors(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
+        let record = self.state.partition(partition);
+        let is_stable = self.state.handover(partition).is_none();
+        let record = record.filter(|it| is_stable && it.stage == Stage::Stable);
+        let replicas = record
+            .into_iter()
+            .flat_map(|it| it.in_sync().filter(|node| it.primary != Some(*node)));
+        let replicas = replicas.filter_map(|it| self.table.position(it));
+        replicas.filter(|it| self.takes_part(*it))
+    }
+
+    /// Returns the gain, the partition and the receiver of the best handover from `from` that `fits`.
+    fn best_handover(
+        &self,
+        from: usize,
+        fits: impl Fn(PartitionId, usize) -> bool,
+    ) -> Option<(u128, PartitionId, usize)> {
+        let primaries = self.table.nodes[from]
+            .primaries
+            .iter()
+            .filter(|_| self.budget[from] > 0);
+        let pairs = primaries.flat_map(|&it| self.successors(it).map(move |to| (it, to)));
+        let pairs = pairs.filter(|&(it, to)| self.budget[to] > 0 && fits(it, to));
+        let gain = |(it, to): (PartitionId, usize)| {
+            Some((
+                self.gain(&self.table.partitions[it.index()], 1, from, to)?,
+                it,
+                to,
+            ))
+        };
+        pairs.filter_map(gain).max()
+    }
+
+    fn hand_over(&mut self, partition: PartitionId, from: usize, to: usize) {
+        self.take(self.step_for_load(partition, from, to, false));
+        self.budget[from] -= 1;
+        self.budget[to] -= 1;
+    }
+
+    pub(super) fn step_for_load(
+        &self,
+        partition: PartitionId,
+        from: usize,
+        to: usize,
+        is_copy: bool,
+    ) -> LoadStep {
+        let load = self
+            .table
+            .of_share(from, self.moved_with(partition, from).mean);
+        LoadStep {
+            partition,
+            from: self.table.nodes[from].id,
+            to: self.table.nodes[to].id,
+            is_copy,
+            cause: StepCause::Load,
+            figures: [load, self.table.load(from), self.table.load(to)],
+        }
+    }
+
+    /// Returns the load that leaves `node` with its replica of `partition`.
+    pub(super) fn moved_with(&self, partition: PartitionId, node: usize) -> Series {
+        let primary = self.state.partition(partition).and_then(|it| it.primary);
+        match primary == Some(self.table.nodes[node].id) {
+            true => self.table.partitions[partition.index()],
+            false => Series::default(),
+        }
+    }
+
+    pub(super) fn take(&mut self, step: LoadStep) {
+        let nodes = self
+            .table
+            .position(step.from)
+            .zip(self.table.position(step.to));
+        let leads =
+            |it: &(usize, usize)| self.table.nodes[it.0].primaries.contains(&step.partition);
+        if let Some((from, to)) = nodes.filter(leads) {
+            self.table.hand_over(step.partition, from, to);
+        }
+        self.resting.insert(step.partition);
+        self.steps.push(step);
+    }
+
+    fn obstacle(&self, node: usize, shedding: &BTreeSet<usize>) -> Obstacle {
+        let holder = &self.table.nodes[node];
+        let has_successor = holder
+            .primaries
+            .iter()
+            .any(|it| self.successors(*it).next().is_some());
+        let partitions_min = PARTITIONS_PER_NODE_MIN * self.members().count();
+        let sheds = |it: &LoadStep| it.from == holder.id && it.figures[0] > 0;
+        let is_hot = u64::from(permille(holder.load.mean, self.table.level(node))) > self.marks.0;
+        match () {
+            () if !holder.is_measured => Obstacle::FewSamples,
+            () if self.budget[node] == 0 && is_hot => Obstacle::Budget,
+            () if self.steps.iter().any(sheds) => Obstacle::NextRound,
+            () if holder.weight > 0 && !shedding.contains(&node) => Obstacle::Recent,
+            () if self.best_handover(node, |_, _| true).is_some() => Obstacle::Resting,
+            () if self.without_room.contains(&node) => Obstacle::Disk,
+            () if !has_successor => Obstacle::NoInSyncReplica,
+            () if self.table.partitions.len() < partitions_min => Obstacle::FewPartitions,
+            () => Obstacle::BusyReplicas,
+        }
+    }
+
+    fn loads(&self) -> Vec<u32> {
+        (0..self.table.nodes.len())
+            .map(|it| self.table.load(it))
+            .collect()
+    }
+
+    fn finish(
+        &self,
+        before: &[u32],
+        waits: Option<Obstacle>,
+        obstacle: impl Fn(usize) -> Obstacle,
+    ) -> Round {
+        let outlook = |(node, &before): (usize, &u32)| {
+            let (after, obstacle) = (self.table.load(node), obstacle(node));
+            let outlook = Outlook {
+                before,
+                after,
+                obstacle,
+            };
+            (self.table.nodes[node].id, outlook)
+        };
+        Round {
+            steps: self.steps.clone(),
+            waits,
+            nodes: before.iter().enumerate().map(outlook).collect(),
+            shedding: BTreeSet::new(),
+        }
+    }
+}
+
+/// Returns whether `holds` is true in all samples but one.
+fn mostly(holds: impl Fn(usize) -> bool) -> bool {
+    (0..WINDOW).filter(|it| !holds(*it)).nth(1).is_none()
+}

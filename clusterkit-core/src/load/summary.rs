@@ -1,0 +1,181 @@
+//! [`Summary`]: the load of the last minute, for operators. `book.rs` has the samples.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::book::{LoadBook, ROUND_SAMPLES};
+use super::obstacle::Obstacle;
+use super::report::{Counts, HotKey, Latencies};
+use super::round::Round;
+use super::table::Table;
+use super::{permille, scaled};
+use crate::id::{PartitionId, RaftId};
+use crate::state::ClusterState;
+use crate::time::UnixMillis;
+
+/// Below this load of the whole cluster, no node counts as hot: one request a second.
+const RATE_MIN: u64 = 1_000;
+
+/// The load of a cluster. Rates are per 1,000 seconds.
+#[derive(Clone, Debug)]
+pub struct Summary {
+    /// The load of the busiest node, in permille of its share. 0 without load.
+    pub imbalance: u32,
+    /// The least imbalance that any placement can have.
+    pub bound: u32,
+    /// The rates of all nodes.
+    pub rates: Counts,
+    /// The latencies of all nodes.
+    pub latencies: Latencies,
+    /// Every node.
+    pub nodes: Vec<NodeLoad>,
+    /// Every partition, the hottest first.
+    pub partitions: Vec<PartitionLoad>,
+    /// The hottest keys, the hottest first.
+    pub keys: Vec<KeyLoad>,
+}
+
+/// The load of a node.
+#[derive(Clone, Debug)]
+pub struct NodeLoad {
+    /// The node.
+    pub node: RaftId,
+    /// The load of its present primaries, in permille of its share.
+    pub load: u32,
+    /// The number of its primaries.
+    pub primaries: usize,
+    /// What it has measured. `None` if it has not reported.
+    pub rates: Option<Counts>,
+    /// The latencies that it has measured.
+    pub latencies: Latencies,
+    /// The size of its replicas.
+    pub bytes: Option<u64>,
+    /// How many bytes of replicas it can hold.
+    pub capacity: Option<u64>,
+    /// Why it is hot. `None` if it is not.
+    pub obstacle: Option<Obstacle>,
+}
+
+/// The load of a partition.
+#[derive(Clone, Copy, Debug)]
+pub struct PartitionLoad {
+    /// The partition.
+    pub partition: PartitionId,
+    /// Its share of the cluster's load, in millionths.
+    pub share: u64,
+    /// Its rates on all nodes.
+    pub rates: Counts,
+}
+
+/// The load of a key.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyLoad {
+    /// The key.
+    pub key: HotKey,
+    /// The node that has seen it.
+    pub node: RaftId,
+    /// Its share of the cluster's load, in permille, if all requests of that node cost the same.
+    pub share: u32,
+}
+
+impl Summary {
+    /// Summarises the last samples. Without the next `round`, no node has an obstacle.
+    #[must_use]
+    pub fn new(
+        state: &ClusterState,
+        book: &LoadBook,
+        round: Option<&Round>,
+        at: UnixMillis,
+    ) -> Self {
+        let table = Table::new(state, book, ROUND_SAMPLES, at);
+        let samples = || book.samples.iter().rev().take(ROUND_SAMPLES);
+        let mut sums = BTreeMap::<PartitionId, Counts>::new();
+        for (id, rates) in samples().flat_map(|it| &it.partitions) {
+            sums.entry(*id).or_default().add(rates);
+        }
+        let (count, measure) = (samples().len() as u64, state.balancing().measure);
+        let load = |rates: &Counts| rates.load(measure).0 + rates.load(measure).1;
+        let partition = |(id, _)| {
+            let rates = sums.get(&id).copied().unwrap_or_default().scaled(1, count);
+            PartitionLoad {
+                partition: id,
+                share: scaled(load(&rates), 1_000_000, table.rate).min(1_000_000),
+                rates,
+            }
+        };
+        let mut partitions: Vec<_> = state.partitions_by_id().map(partition).collect();
+        partitions.sort_by_key(|it| Reverse((it.share, it.rates.served())));
+
+        let mut keys = Vec::new();
+        let newest = book.samples.back().into_iter().flat_map(|it| &it.nodes);
+        let all = newest.clone().map(|it| load(&it.1.rates)).sum();
+        for (&node, sample) in newest {
+            let is_here = |it: &&HotKey| {
+                state
+                    .partition(it.partition)
+                    .is_some_and(|it| it.primary == Some(node))
+            };
+            keys.extend(sample.keys.iter().filter(is_here).map(|&key| KeyLoad {
+                key,
+                node,
+                share: permille(scaled(load(&sample.rates), key.share.into(), 1_000), all),
+            }));
+        }
+        keys.retain(|it| it.share > 0);
+        keys.sort_by_key(|it| Reverse(it.share));
+
+        let limit = 1_000 + state.balancing().threshold_percent * 10;
+        let obstacle = |node: usize| {
+            let (holder, round) = (&table.nodes[node], round?);
+            if table.load(node) <= limit || table.rate < RATE_MIN {
+                return None;
+            }
+            let mean = |it: &PartitionId| table.partitions[it.index()].mean;
+            let hottest = holder.primaries.iter().copied().max_by_key(mean);
+            let Some(hottest) = hottest.filter(|it| table.of_share(node, mean(it)) > limit) else {
+                return Some(round.nodes.get(&holder.id)?.obstacle);
+            };
+            let key = keys.iter().find(|it| it.key.partition == hottest);
+            let key = key.map_or(0, |it| scaled(holder.load.mean, it.key.share.into(), 1_000));
+            Some(match table.of_share(node, key) > limit {
+                true => Obstacle::HotKey(hottest),
+                false => Obstacle::HotPartition(hottest),
+            })
+        };
+        let (mut total, mut all_latencies) = (Counts::default(), Latencies::default());
+        let mut nodes = Vec::new();
+        for (index, holder) in table.nodes.iter().enumerate() {
+            let own: Vec<_> = samples()
+                .filter_map(|it| it.nodes.get(&holder.id))
+                .collect();
+            let (mut rates, mut latencies) = (Counts::default(), Latencies::default());
+            for sample in &own {
+                rates.add(&sample.rates);
+                latencies.add(&sample.latencies);
+            }
+            let rates = rates.scaled(1, own.len() as u64);
+            total.add(&rates);
+            all_latencies.add(&latencies);
+            nodes.push(NodeLoad {
+                node: holder.id,
+                load: table.load(index),
+                primaries: holder.primaries.len(),
+                rates: (!own.is_empty()).then_some(rates),
+                latencies,
+                bytes: own.first().and_then(|it| it.bytes),
+                capacity: book.disks.get(&holder.id).map(|it| it.1),
+                obstacle: obstacle(index),
+            });
+        }
+        Self {
+            imbalance: table.imbalance(),
+            bound: table.bound(),
+            rates: total,
+            latencies: all_latencies,
+            nodes,
+            partitions,
+            keys,
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! [`Table`]: the load of every partition and node in the last samples, on one scale. `round.rs` changes it step by step.
+
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::book::{LoadBook, WINDOW};
+use super::{permille, scaled};
+use crate::id::{PartitionId, RaftId};
+use crate::placement::RELUCTANCE_MAX;
+use crate::state::ClusterState;
+use crate::time::UnixMillis;
+
+/// Every sample is scaled to this total, so that a change of the overall rate moves nothing.
+const TOTAL: u64 = 1 << 40;
+
+/// A load in each sample, and their mean. Samples that do not exist are zero.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Series {
+    pub(super) samples: [u64; WINDOW],
+    pub(super) mean: u64,
+}
+
+impl Series {
+    pub(super) fn add(&mut self, other: &Self) {
+        self.mean += other.mean;
+        let pairs = self.samples.iter_mut().zip(other.samples);
+        pairs.for_each(|(own, other)| *own += other);
+    }
+
+    fn remove(&mut self, other: &Self) {
+        self.mean -= other.mean;
+        let pairs = self.samples.iter_mut().zip(other.samples);
+        pairs.for_each(|(own, other)| *own -= other);
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Holder {
+    pub(super) id: RaftId,
+    pub(super) load: Series,
+    /// 0 if the node may not be primary.
+    pub(super) weight: u64,
+    /// Whether it has reported in every sample.
+    pub(super) is_measured: bool,
+    pub(super) primaries: Vec<PartitionId>,
+}
+
+/// The loads of one round.
+#[derive(Debug)]
+pub(super) struct Table {
+    /// In the order of their ids.
+    pub(super) nodes: Vec<Holder>,
+    pub(super) partitions: Vec<Series>,
+    /// The mean load of the cluster before scaling, per 1,000 seconds.
+    pub(super) rate: u64,
+    /// The sum of the mean loads, and of the weights.
+    total: (u64, u64),
+    /// The same without the partitions that overload a node by themselves, and without one node for each of them.
+    level: (u64, u64),
+}
+
+impl Table {
+    /// Reads the last `length` samples of `book`.
+    pub(super) fn new(
+        state: &ClusterState,
+        book: &LoadBook,
+        length: usize,
+        at: UnixMillis,
+    ) -> Self {
+        let measure = state.balancing().measure;
+        let samples = || book.samples.iter().rev().take(length);
+        let holder = |id: RaftId, weight: u32| Holder {
+            id,
+            load: Series::default(),
+            weight: u64::from(weight) << (RELUCTANCE_MAX - state.primary_share_halvings(id, at)),
+            is_measured: samples().all(|it| it.nodes.contains_key(&id)),
+            primaries: Vec::new(),
+        };
+        let nodes = state.nodes().map(|it| {
+            let is_fit = it.takes_data() && state.may_be_primary(it.raft_id);
+            holder(it.raft_id, if is_fit { it.weight } else { 0 })
+        });
+        let mut nodes: Vec<Holder> = nodes.collect();
+        let mut partitions = vec![Series::default(); state.partitions().len()];
+        let (count, mut rate) = (samples().len() as u64, 0);
+        for (number, sample) in samples().enumerate() {
+            let moving = || {
+                sample
+                    .partitions
+                    .iter()
+                    .map(|it| (it.0, it.1.load(measure).0))
+            };
+            let staying = |id| {
+                sample
+                    .nodes
+                    .get(&id)
+                    .map_or(0, |it| it.rates.load(measure).1)
+            };
+            let sum = moving()
+                .map(|it| it.1)
+                .chain(nodes.iter().map(|it| staying(it.id)));
+            let sum: u64 = sum.sum();
+            rate += sum / count;
+            let set = |series: &mut Series, load: u64| {
+                series.samples[number] = scaled(load, TOTAL, sum);
+                series.mean += series.samples[number] / count;
+            };
+            moving().for_each(|(id, load)| set(&mut partitions[id.index()], load));
+            for node in &mut nodes {
+                set(&mut node.load, staying(node.id));
+            }
+        }
+        let mut table = Self {
+            nodes,
+            partitions,
+            rate,
+            total: (0, 0),
+            level: (0, 0),
+        };
+        for (id, partition) in state.partitions_by_id() {
+            if let Some(node) = partition.primary.and_then(|it| table.position(it)) {
+                table.nodes[node].load.add(&table.partitions[id.index()]);
+                table.nodes[node].primaries.push(id);
+            }
+        }
+        let sums = |(load, weight), it: &Holder| (load + it.load.mean, weight + it.weight);
+        table.total = table.nodes.iter().fold((0, 0), sums);
+        table.level = table.level_without_giants();
+        table
+    }
+
+    fn level_without_giants(&self) -> (u64, u64) {
+        let largest_first = |mut values: Vec<u64>| {
+            values.sort_unstable_by_key(|it| Reverse(*it));
+            values
+        };
+        let loads = largest_first(self.partitions.iter().map(|it| it.mean).collect());
+        let weights = largest_first(self.nodes.iter().map(|it| it.weight).collect());
+        let (mut load, mut weight) = self.total;
+        for (hottest, strongest) in loads.into_iter().zip(weights) {
+            if strongest == weight || hottest <= scaled(load, strongest, weight) {
+                break;
+            }
+            (load, weight) = (load.saturating_sub(hottest), weight - strongest);
+        }
+        (load, weight)
+    }
+
+    pub(super) fn position(&self, node: RaftId) -> Option<usize> {
+        self.nodes.binary_search_by_key(&node, |it| it.id).ok()
+    }
+
+    /// Returns `load` in permille of the share of `node`. A node without a share is compared with the average one.
+    pub(super) fn of_share(&self, node: usize, load: u64) -> u32 {
+        let share = match self.nodes[node].weight {
+            0 => self.total.0 / self.nodes.len() as u64,
+            weight => scaled(self.total.0, weight, self.total.1),
+        };
+        permille(load, share)
+    }
+
+    /// Returns the load of `node`, in permille of its share.
+    pub(super) fn load(&self, node: usize) -> u32 {
+        self.of_share(node, self.nodes[node].load.mean)
+    }
+
+    /// Returns the load that `node` has when the cluster is balanced. It is never 0.
+    pub(super) fn level(&self, node: usize) -> u64 {
+        // If one partition has nearly all the load, the rest is not worth balancing.
+        let load = self.level.0.max(TOTAL / 16);
+        scaled(load, self.nodes[node].weight, self.level.1).max(1)
+    }
+
+    /// Returns the load of the busiest node, in permille of its share.
+    pub(super) fn imbalance(&self) -> u32 {
+        (0..self.nodes.len())
+            .map(|it| self.load(it))
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the least imbalance that any placement can have: the mean, or the hottest partition.
+    pub(super) fn bound(&self) -> u32 {
+        let hottest = self.partitions.iter().map(|it| it.mean).max().unwrap_or(0);
+        let strongest = (0..self.nodes.len()).max_by_key(|it| self.nodes[*it].weight);
+        strongest
+            .map_or(0, |it| self.of_share(it, hottest))
+            .max(1_000)
+    }
+
+    /// Makes `to` the primary of `partition` instead of `from`.
+    pub(super) fn hand_over(&mut self, partition: PartitionId, from: usize, to: usize) {
+        let load = &self.partitions[partition.index()];
+        self.nodes[from].load.remove(load);
+        self.nodes[from].primaries.retain(|it| *it != partition);
+        self.nodes[to].load.add(load);
+        self.nodes[to].primaries.push(partition);
+    }
+}
