@@ -12,15 +12,18 @@ use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::explain::PreviewId;
-use clusterkit_core::id::{ClusterId, NodeId, PartitionId, RaftId};
+use clusterkit_core::id::{ClusterId, NodeId, PartitionId, PlanId, RaftId};
 use clusterkit_core::lease::DeathNotice;
+use clusterkit_core::load::{Balancing, LoadStep};
 use clusterkit_core::operation::Operation;
 use clusterkit_core::security::Standing;
+use clusterkit_core::state::ClusterState;
 use clusterkit_core::time::UnixMillis;
 use clusterkit_raft::transport::PeerHandler;
 
 use crate::Durations;
 use crate::api::compat::{JoinDocument, JoinReplyDocument};
+use crate::api::load::{LoadDocument, LoadPlanDocument};
 use crate::api::v1::{
     ExplainDocument, PlansDocument, RebalanceDocument, RotationRequest, StatusDocument,
     TokenRequest,
@@ -164,6 +167,28 @@ pub trait Snapshots: Send + Sync + 'static {
     }
 }
 
+/// The load of the whole cluster, and its balancer.
+#[doc(hidden)]
+#[async_trait]
+pub trait Balancer: Send + Sync + 'static {
+    /// Returns the load with at most `limit` partitions.
+    async fn load(&self, limit: usize, has_names: bool) -> Result<LoadDocument, Problem>;
+
+    /// Returns the effect of `steps`, or of the next round.
+    async fn preview(&self, steps: Option<Vec<LoadStep>>) -> Result<LoadPlanDocument, Problem>;
+
+    /// Sets the settings of the balancer.
+    async fn set(&self, balancing: Balancing, operator: Option<&str>) -> Result<Applied, Problem>;
+
+    /// Takes `steps`, unless the topology has changed since `state`.
+    async fn take(
+        &self,
+        state: &ClusterState,
+        steps: Vec<LoadStep>,
+        operator: Option<&str>,
+    ) -> Result<PlanId, Problem>;
+}
+
 /// The operations that the endpoints need from the embedded node. `operator` is the name of the caller who requests a
 /// change; it is recorded in the Raft log and its events.
 #[async_trait]
@@ -263,6 +288,12 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the replicated partitions, if the application has them; none by default.
     #[doc(hidden)]
     fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {
+        None
+    }
+
+    /// Returns the access to the load; none by default.
+    #[doc(hidden)]
+    fn balancer(&self) -> Option<Arc<dyn Balancer>> {
         None
     }
 

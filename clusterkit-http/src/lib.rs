@@ -25,7 +25,6 @@ pub mod input;
 mod link;
 mod method;
 #[cfg(feature = "server")]
-#[doc(hidden)]
 pub mod metrics;
 pub mod net;
 pub mod query;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use clusterkit_core::id::ClusterId;
+use clusterkit_core::load::Balancing;
 use clusterkit_core::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,11 @@ pub const FORMAT: u32 = 1;
 
 /// The key of custom data that exists while a restore is unfinished. Its value is a [`RestoreMarker`].
 pub const RESTORE_KEY: &str = "clusterkit:restore";
+
+/// An uploaded snapshot may begin with this byte and a big-endian number of 32 bits: the number of partitions in the backup.
+/// The partition then takes only its own keys from the snapshot that follows, which is that of its parent.
+#[doc(hidden)]
+pub const SPLIT_PREFIX: u8 = 0xff;
 
 /// `GET /v1/backup`: the manifest of a backup that begins now.
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -34,6 +40,9 @@ pub struct ManifestDocument {
     pub hash: HashConfigDocument,
     /// Whether the application uses `clusterkit-replica`, so that each partition has a snapshot.
     pub replicated: bool,
+    /// The settings of the balancer, if an operator has chosen them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balancing: Option<Balancing>,
 }
 
 impl ManifestDocument {

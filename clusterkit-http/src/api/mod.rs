@@ -8,6 +8,7 @@ pub mod backup;
 pub mod compat;
 pub(crate) mod delta;
 mod events;
+pub mod load;
 mod operations;
 mod placement;
 mod problem;

@@ -156,6 +156,9 @@ pub struct ExplainDocument {
     /// The responding node retains all plans after this Raft log index; 0 means the whole log.
     #[serde(default)]
     pub recorded_after: LogIndex,
+    /// The last step of the balancer or of an operator that affected the partition or node, among the last 1,024.
+    #[serde(default)]
+    pub last_step: Option<super::load::StepDocument>,
     /// All reasons, with one sentence per line.
     pub text: String,
 }
@@ -185,6 +188,7 @@ impl ExplainDocument {
         });
         Self {
             recorded_after: after,
+            last_step: None,
             partition,
             node,
             present: present.into(),

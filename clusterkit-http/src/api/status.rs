@@ -25,6 +25,9 @@ pub struct StatusDocument {
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
+    /// What the operator should know, whatever the state: nearly full disks, and too few partitions.
+    #[serde(default)]
+    pub warnings: Vec<String>,
     /// The partitions.
     pub partitions: PartitionTotals,
     /// The nodes.
@@ -164,6 +167,7 @@ impl StatusDocument {
             since: status.since.map(rfc3339),
             text: status.text,
             next: status.next,
+            warnings: status.warnings,
             partitions: PartitionTotals {
                 total: status.partitions,
                 full: status.partitions - status.short,

@@ -29,6 +29,10 @@ impl ClusterApi {
             settings: config.into(),
             hash: HashConfigDocument::describe(config.hash, config.partition_count),
             replicated: self.backend.snapshots().is_some(),
+            balancing: view
+                .state
+                .is_balancing_chosen()
+                .then(|| view.state.balancing()),
         };
         Ok(Response::json(200, &document))
     }

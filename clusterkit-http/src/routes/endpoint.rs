@@ -41,6 +41,11 @@ pub(super) enum Endpoint {
     Rebalance,
     Explain,
     Plans,
+    Load,
+    LoadKeys,
+    LoadPlan,
+    Balancing,
+    Move,
     Config,
     Pauses,
     Settled,
@@ -92,6 +97,11 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/rebalance", Endpoint::Rebalance),
     ("/v1/explain", Endpoint::Explain),
     ("/v1/plans", Endpoint::Plans),
+    ("/v1/load", Endpoint::Load),
+    ("/v1/load/keys", Endpoint::LoadKeys),
+    ("/v1/load/plan", Endpoint::LoadPlan),
+    ("/v1/load/balancing", Endpoint::Balancing),
+    ("/v1/move", Endpoint::Move),
     ("/v1/config", Endpoint::Config),
     ("/v1/operations", Endpoint::Operations),
     ("/v1/may-stop", Endpoint::MayStop),
@@ -260,6 +270,9 @@ impl Endpoint {
             | Self::Locate
             | Self::Events
             | Self::Explain
+            | Self::Load
+            | Self::LoadKeys
+            | Self::LoadPlan
             | Self::Plans
             | Self::Pauses
             | Self::Settled
@@ -274,12 +287,15 @@ impl Endpoint {
             Self::Snapshot(_) => &[Method::Get, Method::Head, Method::Post, Method::Put],
             Self::Tokens => &[Method::Get, Method::Head, Method::Post],
             Self::Token(_) => &[Method::Delete],
-            Self::Node(_) | Self::Config => &[Method::Get, Method::Head, Method::Post],
+            Self::Node(_) | Self::Config | Self::Balancing => {
+                &[Method::Get, Method::Head, Method::Post]
+            }
             Self::Watch => &[Method::Get],
             Self::Join
             | Self::Remove(_)
             | Self::Recovery
             | Self::Rebalance
+            | Self::Move
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
             | Self::Verify(_)
@@ -313,7 +329,8 @@ impl Endpoint {
             Self::Explain => &["key", "node", "partition"],
             Self::Node(_) | Self::Config | Self::Pause(_) | Self::Recovery => &["dry_run"],
             Self::MayStop => &["nodes"],
-            Self::Operations => &["limit"],
+            Self::Operations | Self::Load | Self::LoadKeys => &["limit"],
+            Self::Move => &["dry_run", "from", "key", "partition", "to"],
             Self::DataList => &["after", "limit", "prefix"],
             Self::Data(_) => &["consistent"],
             Self::CheckSnapshot(_) => &["offset", "transfer"],
@@ -326,6 +343,8 @@ impl Endpoint {
             | Self::Snapshot(_)
             | Self::Members
             | Self::Plans
+            | Self::LoadPlan
+            | Self::Balancing
             | Self::Pauses
             | Self::Settled
             | Self::Status

@@ -12,6 +12,7 @@ mod endpoint;
 #[cfg(feature = "grpc")]
 mod grpc;
 mod legacy;
+mod load;
 mod metrics;
 #[cfg(feature = "openapi")]
 mod openapi;
@@ -292,6 +293,11 @@ impl ClusterApi {
             Endpoint::Rebalance => self.rebalance(request).await,
             Endpoint::Explain => self.explain(request).await,
             Endpoint::Plans => self.plans().await,
+            Endpoint::Load => self.load(request, false).await,
+            Endpoint::LoadKeys => self.load(request, true).await,
+            Endpoint::LoadPlan => self.load_plan().await,
+            Endpoint::Balancing => self.balancing(request).await,
+            Endpoint::Move => self.move_partition(request).await,
             Endpoint::Config => self.config(request).await,
             Endpoint::Operations => self.operations(request),
             Endpoint::Operation(id) => self.operation(request, &id).await,

@@ -1,6 +1,7 @@
 //! The OpenAPI document of all client endpoints, generated from the endpoint table and the document types.
 
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
+use clusterkit_core::load::Balancing;
 use clusterkit_core::security::Grant;
 use schemars::generate::{Contract, SchemaSettings};
 use schemars::{JsonSchema, SchemaGenerator};
@@ -15,6 +16,7 @@ use crate::api::compat::{
     JoinReplyDocument, KeyDocument, LeaderDocument, NodesDocument, PartitionStatsDocument,
     PartitionsDocument, ReadyDocument,
 };
+use crate::api::load::{BalancingRequest, LoadDocument, LoadPlanDocument};
 use crate::api::v1::{
     ChangedDocument, ConfigChangeDocument, ConfigDocument, DataListDocument, EventsDocument,
     ExplainDocument, LocateDocument, MayStopDocument, NodeChangeDocument, NodeDetailDocument,
@@ -191,6 +193,10 @@ fn parameter(name: &str) -> Value {
         ),
         "dry_run" => ("boolean", "Change nothing, and return what would move."),
         "force" => ("boolean", "Proceed even if data or redundancy is lost."),
+        "from" => (
+            "string",
+            "The node whose replica moves. Default: the primary.",
+        ),
         "interval_ms" => ("integer", "The minimum interval between two documents."),
         "key" => ("string", "An application key."),
         "last" => ("integer", "Only this many of the newest events."),
@@ -212,13 +218,14 @@ fn parameter(name: &str) -> Value {
             "integer",
             "The number of the restore's run, as in its marker.",
         ),
+        "to" => ("string", "The node that takes the partition."),
         "transfer" => ("integer", "A number that all chunks of one transfer share."),
         "ttl_ms" => ("integer", "How long the restart intent is valid."),
         "type" => ("string", "Only events of these kinds, separated by commas."),
         "wait_ms" => ("integer", "How long to wait for a change."),
         _ => ("string", ""),
     };
-    let is_required = matches!(name, "nodes" | "ttl_ms");
+    let is_required = matches!(name, "nodes" | "to" | "ttl_ms");
     json!({
         "name": name,
         "in": "query",
@@ -293,6 +300,24 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         Endpoint::Rebalance => ("Run or preview a rebalance", schema::<RebalanceDocument>(s)),
         Endpoint::Explain => ("Explain the placement", schema::<ExplainDocument>(s)),
         Endpoint::Plans => ("Recent plans", schema::<PlansDocument>(s)),
+        Endpoint::Load => (
+            "The load of nodes, partitions and keys",
+            schema::<LoadDocument>(s),
+        ),
+        Endpoint::LoadKeys => (
+            "The load, with the names of keys",
+            schema::<LoadDocument>(s),
+        ),
+        Endpoint::LoadPlan => (
+            "Preview the balancer's next round",
+            schema::<LoadPlanDocument>(s),
+        ),
+        Endpoint::Balancing if posts => ("Change the settings of the balancer", done),
+        Endpoint::Balancing => ("The settings of the balancer", schema::<Balancing>(s)),
+        Endpoint::Move => (
+            "Move one partition to a node",
+            schema::<LoadPlanDocument>(s),
+        ),
         Endpoint::Config if posts => ("Change the settings of the cluster", done),
         Endpoint::Config => ("The settings of the cluster", schema::<ConfigDocument>(s)),
         Endpoint::Pauses => ("The paused work", schema::<PausesDocument>(s)),
@@ -354,6 +379,7 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
     let body = match endpoint {
         Endpoint::Node(_) if posts => Some((JSON, body::<NodeChangeDocument>())),
         Endpoint::Config if posts => Some((JSON, body::<ConfigChangeDocument>())),
+        Endpoint::Balancing if posts => Some((JSON, body::<BalancingRequest>())),
         Endpoint::Pause(_) if sends => Some((JSON, body::<PauseRequest>())),
         Endpoint::Recovery => Some((JSON, body::<RecoveryRequest>())),
         Endpoint::Join => Some((JSON, body::<JoinDocument>())),

@@ -28,8 +28,10 @@ impl Requirement {
             Endpoint::Peer(kind) => Self::Node(*kind),
             // The notice carries the signature of the node that it is about.
             Endpoint::Death => Self::Public,
-            // Custom data may hold secrets.
-            Endpoint::Data(_) | Endpoint::DataList => Self::Client(Permission::Data),
+            // Custom data and the names of keys may hold secrets.
+            Endpoint::Data(_) | Endpoint::DataList | Endpoint::LoadKeys => {
+                Self::Client(Permission::Data)
+            }
             Endpoint::Tokens | Endpoint::Manifest | Endpoint::AllData | Endpoint::Snapshot(_) => {
                 Self::Client(Permission::Operate)
             }

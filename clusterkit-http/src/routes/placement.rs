@@ -13,6 +13,7 @@ use clusterkit_core::topology::Topology;
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
 use crate::api::Problem;
+use crate::api::load::StepDocument;
 use crate::api::v1::{ConfigChangeDocument, ConfigDocument, LocateDocument, NodeChangeDocument};
 use crate::input;
 use crate::server::{Request, Response};
@@ -56,7 +57,21 @@ impl ClusterApi {
                 Some(known.id.clone())
             }
         };
-        let document = self.backend.explain(partition, node.as_ref()).await?;
+        let mut document = self.backend.explain(partition, node.as_ref()).await?;
+        let member = node.and_then(|it| Some(view.state.node_by_id(it.as_str())?.raft_id));
+        let taken = view.state.load_steps().find(|it| {
+            let step = it.step;
+            partition.is_none_or(|it| it == step.partition)
+                && member.is_none_or(|it| it == step.from || it == step.to)
+        });
+        document.last_step = taken.map(|it| StepDocument::of_taken(&view.state, it));
+        if let Some(StepDocument {
+            at: Some(at), text, ..
+        }) = &document.last_step
+        {
+            document.text +=
+                &format!("\nThe last step that affected it was taken at {at}:\n{text}");
+        }
         Ok(Response::json(200, &document))
     }
 
@@ -123,7 +138,7 @@ impl ClusterApi {
 }
 
 /// Reads `partition` (`12` or `partition-12`) or `key`.
-fn requested_partition(
+pub(super) fn requested_partition(
     request: &Request,
     topology: &Topology,
 ) -> Result<Option<PartitionId>, Problem> {

@@ -34,6 +34,7 @@ const FILES: &[File] = files![
     "/ui/style.css" "text/css; charset=utf-8" "style.css",
     "/ui/app.js" "text/javascript; charset=utf-8" "app.js",
     "/ui/cluster.js" "text/javascript; charset=utf-8" "cluster.js",
+    "/ui/load.js" "text/javascript; charset=utf-8" "load.js",
     "/ui/map.js" "text/javascript; charset=utf-8" "map.js",
     "/ui/page.js" "text/javascript; charset=utf-8" "page.js",
     "/ui/panels.js" "text/javascript; charset=utf-8" "panels.js",

@@ -1,4 +1,5 @@
 import { byName, columns, count, duration, number, ofZone, read, sentence, some, story, time, underway } from "./cluster.js";
+import { fetchLoad, paintLoad } from "./load.js";
 import { drawNode, drawSum, readColours } from "./map.js";
 import { $, call, h, needsToken, replace, show } from "./page.js";
 import * as panels from "./panels.js";
@@ -13,7 +14,7 @@ const WORK = {
   balance: ["Rebalance after changes", "New nodes stay empty, and changed weights and zones move nothing."],
 };
 
-let cluster, order, status, operations = [], paused = [], events = [];
+let cluster, order, status, load, operations = [], paused = [], events = [];
 let seen = 0, isLive = false, pointed = null, selected = null, painting = false;
 const open = new Set();
 
@@ -80,6 +81,15 @@ async function look() {
   if (selected && selected.epoch !== cluster?.epoch) inspect(selected);
 }
 
+/** Follows the load. Only the leader has it, so a failure here says nothing about this node. */
+async function keepLoad() {
+  for (;;) {
+    if (status) load = await fetchLoad().catch(error => error);
+    paint();
+    await pause(status ? Math.min(5000, Math.max(1000, (load?.interval_ms ?? 0) / 3)) : 100);
+  }
+}
+
 // Rendering.
 
 function paint() {
@@ -93,6 +103,7 @@ function paintAll() {
   if (isLive) show($("link"), "Live");
   $("link").className = isLive ? "" : "warn";
   paintVerdict();
+  if (load) paintLoad(load, cluster);
   paintRows();
   paintWork();
   show($("events"), events.at(-1)?.seq ?? 0, () => story(events).slice(0, 60).map(({ at, tone, text }) =>
@@ -110,7 +121,7 @@ function paintVerdict() {
   show($("headline"), title);
   const began = since && `Since ${time(since)}, ${duration(Date.now() - Date.parse(since))}.`;
   show($("story"), [began, state === "degraded" && !text.includes("min_in_sync") && "Every partition is still available.",
-    sentence(next)].filter(Boolean).join(" "));
+    sentence(next), ...(status.warnings ?? []).map(sentence)].filter(Boolean).join(" "));
   if ($("mark").dataset.state !== state) {
     $("mark").dataset.state = state;
     $("mark").firstElementChild.setAttribute("d", mark);
@@ -231,7 +242,7 @@ async function inspect(what) {
   if (selected !== what) return;
   replace($("details"), content);
   $("details").querySelector("[data-close]").onclick = () => inspect(null);
-  if (isNew) $("details").focus({ preventScroll: true });
+  if (isNew) $("details").focus({ preventScroll: $("traffic").hidden });
 }
 
 const columnAt = event => Math.min(cluster.size - 1, Math.max(0, Math.floor(event.offsetX / event.target.clientWidth * cluster.size)));
@@ -239,6 +250,10 @@ const point = column => { pointed = column; paintPointed(); };
 $("rows").addEventListener("pointermove", event => event.target.tagName === "CANVAS" && point(columnAt(event)));
 $("rows").addEventListener("pointerleave", () => cluster && point(null));
 $("rows").addEventListener("click", event => event.target.tagName === "CANVAS" && inspect({ partition: order[columnAt(event)] }));
+$("load").addEventListener("click", event => {
+  const { node, partition } = event.target.closest("[data-node], [data-partition]")?.dataset ?? {};
+  if (node || partition) inspect(node ? { node } : { partition: Number(partition) });
+});
 $("rebalance").addEventListener("click", () => act("rebalance", {}));
 $("find").addEventListener("submit", event => {
   event.preventDefault();
@@ -268,3 +283,4 @@ if (new URLSearchParams(location.search).has("look")) document.documentElement.d
 readColours();
 keep(watch, 100);
 keep(look, 1000);
+keepLoad();

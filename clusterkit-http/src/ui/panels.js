@@ -12,7 +12,7 @@ const range = (least, most) => least === most ? number(least) : `${number(least)
 /** Explains a partition, given by its number or by a key. */
 export async function partition(cluster, { partition: asked, key }, open) {
   const query = key == null ? `partition=${asked}` : `key=${encodeURIComponent(key)}`;
-  const { partition: found, present, recorded } = await call("GET", `/v1/explain?${query}`);
+  const { partition: found, present, recorded, last_step: step } = await call("GET", `/v1/explain?${query}`);
   const holders = [cluster.primaries[found], ...cluster.replicas[found]].filter(at => at >= 0).map(at => cluster.nodes[at]);
   const reasons = node => present.placed.filter(it => it.node === node.id).flatMap(it => it.reasons.map(reason => reason.text));
   const state = node => ({ [DOWN]: "down", [BEHIND]: "behind" })[node.cells[found]];
@@ -22,6 +22,7 @@ export async function partition(cluster, { partition: asked, key }, open) {
     holders.map(node => h("div", { class: "holder" },
       h("button", { class: "plain", onclick: () => open({ node: node.id }) }, h("strong", {}, node.id), ` ${role(node)}`),
       state(node) && h("span", { class: "warn" }, ` ${state(node)}`), reasons(node).map(soft))),
+    step && [h("h3", {}, `Last step at ${time(step.at)}`), soft(step.text)],
     recorded && [h("h3", {}, `Last moved at ${time(recorded.at)}`),
       recorded.placed.filter(it => it.outcome === "added").flatMap(it => it.reasons.map(reason => soft(reason.text)))]];
 }
