@@ -50,11 +50,28 @@ mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-/// The metric types for [`ClusterKit::register_metrics`].
-#[doc(hidden)]
+pub mod load {
+    //! The load of a cluster, and balancing by it.
+    //!
+    //! Every node measures the work under [`guard`](crate::ClusterKit::guard), and `GET /v1/load` shows it. With
+    //! [`Options::balance`](crate::Options::balance), the leader moves primaries from busy nodes to others. [`Load`] adds
+    //! what only the application knows.
+
+    pub use clusterkit_core::load::{
+        BalanceMode, Balancing, LoadMeasure, LoadStep, StepCause, TakenStep,
+    };
+
+    pub use crate::node::load::Load;
+}
+
 pub mod metrics {
+    //! The application's own metrics in `GET /metrics`, through [`register_metrics`](crate::ClusterKit::register_metrics).
+    //!
+    //! Names get the prefix `clusterkit_`. Begin them with `app_`, as no metric of ClusterKit ever does, and use only ASCII
+    //! letters, digits and `_`.
+
     pub use clusterkit_http::Durations;
-    pub use clusterkit_http::metrics::{Counters, Gauges};
+    pub use clusterkit_http::metrics::{Counters, Gauges, Metric};
 }
 
 pub use admin::Admin;

@@ -1,6 +1,7 @@
-//! [`Admin`]: the operator commands of a node. `placement.rs` and `operations.rs` implement them.
+//! [`Admin`]: the operator commands of a node. The other files implement them.
 
 pub(crate) mod custom_data;
+pub(crate) mod load;
 pub(crate) mod operations;
 pub(crate) mod placement;
 

@@ -115,7 +115,7 @@ impl Inner {
         Ok(self.raft.propose_for(operator, command).await?)
     }
 
-    fn find(&self, node: &NodeId) -> Result<Arc<Node>, NodeError> {
+    pub(super) fn find(&self, node: &NodeId) -> Result<Arc<Node>, NodeError> {
         let view = self.view();
         let found = view.state.node_by_id(node.as_str()).cloned();
         found.ok_or_else(|| NodeError::UnknownNode {

@@ -30,6 +30,7 @@ mod etcd;
 #[cfg(feature = "clap")]
 mod flags;
 mod key_hasher;
+mod load;
 mod protection;
 mod settings;
 #[cfg(test)]
@@ -91,6 +92,7 @@ pub struct Options {
     catch_signals: bool,
     stop_limit: Duration,
     blocked_limit: Duration,
+    load: load::LoadOptions,
     legacy_addresses: bool,
     hooks: Arc<dyn Subscriber>,
     hook_settings: HookSettings,
@@ -155,6 +157,7 @@ impl Options {
             catch_signals: false,
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
+            load: load::LoadOptions::default(),
             legacy_addresses: false,
             hooks: Arc::new(Hooks::default()),
             hook_settings: HookSettings::default(),

@@ -6,6 +6,7 @@
 
 mod deaths;
 pub(crate) mod hooks;
+mod load;
 pub(crate) mod watchdog;
 
 use std::collections::BTreeMap;
@@ -70,6 +71,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         }
         () = inner.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
+        () = Box::pin(inner.balance_load()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}
     }
@@ -388,6 +390,9 @@ impl<'a> Driver<'a> {
             Output::Note(note) => {
                 if note == Note::LeadsNoMore {
                     self.heartbeats.clear();
+                }
+                if matches!(note, Note::Leads(_) | Note::LeadsNoMore) {
+                    inner.leads.notify_one();
                 }
                 log(&note, view, self.inner);
             }

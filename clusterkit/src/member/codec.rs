@@ -30,6 +30,18 @@ pub(crate) fn unavailable(detail: &str) -> PeerError {
     }
 }
 
+/// Returns a message of `protocol`, whose name has at most 255 bytes.
+pub(crate) fn write_message(from: RaftId, protocol: &str, content: &[u8]) -> Bytes {
+    let length = u8::try_from(protocol.len()).expect("invariant: the caller has checked it");
+    let parts = [
+        &from.0.to_be_bytes()[..],
+        &[length],
+        protocol.as_bytes(),
+        content,
+    ];
+    parts.concat().into()
+}
+
 /// Returns the sender, the protocol and the content of a message.
 pub(crate) fn read_message(body: &Bytes) -> Result<(RaftId, &str, Bytes), PeerError> {
     let malformed = |detail: &str| PeerError::Malformed {

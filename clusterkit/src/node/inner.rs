@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwapOption;
 use clusterkit_core::control::View;
+use clusterkit_core::load::rules::{LoadBook, Sketch};
 use clusterkit_core::member::joining::ClusterSearch;
 use clusterkit_core::node::NodeSpec;
 use clusterkit_http::server::Handler;
 use clusterkit_raft::storage::{Identity, Storage};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::config::options::Settings;
 use crate::discovery::Discovery;
@@ -30,6 +31,7 @@ use crate::rt::runtime::Runtimes;
 use crate::rt::signals::SignalGate;
 use crate::security::credentials::Credentials;
 use crate::security::manager::SecurityManager;
+use crate::telemetry::meter::Meter;
 use crate::telemetry::metrics::Measured;
 
 /// The parts of a running node.
@@ -56,6 +58,11 @@ pub(crate) struct Inner {
     pub(crate) fallbacks: AtomicU64,
     pub(crate) signals: SignalGate,
     pub(crate) measured: Arc<Measured>,
+    pub(crate) meter: Meter,
+    /// The load of the whole cluster, while this node is the leader.
+    pub(crate) load_book: ArcSwapOption<LoadBook>,
+    /// Notifies the balancer that this node has become the leader, or is no longer.
+    pub(crate) leads: Notify,
     /// The application's handler for paths that are not the cluster's.
     pub(crate) program: ArcSwapOption<Arc<dyn Handler>>,
 }
@@ -114,7 +121,14 @@ impl Inner {
             Arc::clone(&raft),
             Arc::clone(&member),
         );
+        let sketch = Sketch::new(
+            settings.environment.entropy.number(),
+            settings.load.hot_key_names,
+        );
         Self {
+            meter: Meter::new(sketch, clock.now()),
+            load_book: ArcSwapOption::empty(),
+            leads: Notify::new(),
             settings,
             runtimes,
             clock,

@@ -5,6 +5,7 @@
 
 pub(crate) mod inner;
 mod jobs;
+pub(crate) mod load;
 mod readiness;
 mod work;
 
@@ -438,8 +439,7 @@ impl ClusterKit {
         }
     }
 
-    /// Adds `metrics` to `GET /metrics`. Their names must differ from those of all other metrics.
-    #[doc(hidden)]
+    /// Adds `metrics` to `GET /metrics`: see [`metrics`](crate::metrics). Call it once for each metric.
     pub fn register_metrics(&self, metrics: impl IntoIterator<Item = Metric>) {
         let registered = self.inner.measured.registered.lock();
         let mut registered = registered.unwrap_or_else(PoisonError::into_inner);

@@ -10,6 +10,7 @@ use clusterkit_core::lease::OwnershipToken;
 
 use crate::error::GuardError;
 use crate::node::ClusterKit;
+use crate::node::load::Call;
 use crate::ownership::work::Owned;
 
 impl ClusterKit {
@@ -61,12 +62,35 @@ impl ClusterKit {
         partition: PartitionId,
         write: impl AsyncFnOnce(OwnershipToken) -> T,
     ) -> Result<T, GuardError> {
-        let (token, _running) = self.inner.ownership.begin_work(partition).await?;
-        let written = self.inner.ownership.as_work(token, write(token)).await;
-        match self.inner.ownership.await_renewal(&token).await {
-            Ok(_) => Ok(written),
-            Err(reason) => Err(GuardError::Lost(reason)),
+        self.guard_checked(partition, write, |_| false).await
+    }
+
+    /// As [`Self::guard`]. The request counts as an error if `is_error` says so of its result.
+    #[doc(hidden)]
+    pub async fn guard_checked<T>(
+        &self,
+        partition: PartitionId,
+        write: impl AsyncFnOnce(OwnershipToken) -> T,
+        is_error: fn(&T) -> bool,
+    ) -> Result<T, GuardError> {
+        let (ownership, begun_at) = (&self.inner.ownership, self.now());
+        let (token, running) = ownership.begin_work(partition).await?;
+        let call = Call::begin(
+            &self.inner,
+            running.as_ref().map(|_| partition),
+            Some(begun_at),
+        );
+        let written = {
+            let mut writing = pin!(ownership.as_work(token, write(token)));
+            poll_fn(|context| call.timed(|| writing.as_mut().poll(context))).await
+        };
+        if let Err(reason) = ownership.await_renewal(&token).await {
+            return Err(GuardError::Lost(reason));
         }
+        if !is_error(&written) {
+            call.succeed();
+        }
+        Ok(written)
     }
 
     /// Runs `job` as the only node that does so: no two nodes run a job of one partition at the same time. The job
@@ -116,7 +140,8 @@ impl ClusterKit {
         job: impl AsyncFnOnce(Owned) -> T,
     ) -> Result<T, GuardError> {
         let ownership = &self.inner.ownership;
-        let (token, _running) = ownership.begin_work(partition).await?;
+        let (token, running) = ownership.begin_work(partition).await?;
+        let call = Call::begin(&self.inner, running.as_ref().map(|_| partition), None);
         let owned = Owned::new(Arc::clone(ownership), token);
         let job = ownership.as_work(token, job(owned));
         let (mut job, mut lost) = (pin!(job), pin!(ownership.lost(&token)));
@@ -128,7 +153,7 @@ impl ClusterKit {
             if let Poll::Ready(reason) = lost.as_mut().poll(context) {
                 return Poll::Ready(Err(GuardError::Lost(reason)));
             }
-            job.as_mut().poll(context).map(Ok)
+            call.timed(|| job.as_mut().poll(context)).map(Ok)
         })
         .await
     }

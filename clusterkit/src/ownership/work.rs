@@ -99,6 +99,16 @@ impl OwnershipManager {
         std::ptr::from_ref(self).addr()
     }
 
+    /// Returns the token of the work on `partition` whose code runs now.
+    fn outer(&self, partition: PartitionId) -> Option<OwnershipToken> {
+        let (node, token) = OUTER.try_get().ok()?;
+        ((node, token.partition()) == (self.number(), partition)).then_some(token)
+    }
+
+    pub(crate) fn is_within_work(&self, partition: PartitionId) -> bool {
+        self.outer(partition).is_some()
+    }
+
     /// Waits for the ownership of `partition`, and counts work under it as running.
     ///
     /// Work within other work of the same partition belongs to that one. During a handover it must not wait for a new
@@ -107,9 +117,7 @@ impl OwnershipManager {
         &self,
         partition: PartitionId,
     ) -> Result<(OwnershipToken, Option<Running<'_>>), GuardError> {
-        if let Ok((node, outer)) = OUTER.try_get()
-            && (node, outer.partition()) == (self.number(), partition)
-        {
+        if let Some(outer) = self.outer(partition) {
             // If the lease expires in between, a guarded write may continue, and a job is dropped before its next poll.
             let token = self.await_renewal(&outer).await;
             return Ok((token.map_err(GuardError::NotOwner)?, None));

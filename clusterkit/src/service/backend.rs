@@ -30,7 +30,7 @@ use clusterkit_http::api::v1::{
 };
 use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::{
-    Access, Backend, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
+    Access, Backend, Balancer, Figure, FigureValue, NodeInfo, PeerIdentity, Snapshots,
 };
 use clusterkit_http::server::{Handler, Request};
 use clusterkit_raft::engine::ExternalLog;
@@ -329,7 +329,13 @@ impl Backend for NodeBackend {
 
     fn registered_metrics(&self) -> Vec<clusterkit_http::metrics::Metric> {
         let registered = self.inner.measured.registered.lock();
-        registered.map(|it| it.clone()).unwrap_or_default()
+        let mut metrics = self.inner.measured.load.all(&self.inner.meter);
+        metrics.extend(registered.iter().flat_map(|it| it.iter().cloned()));
+        metrics
+    }
+
+    fn balancer(&self) -> Option<Arc<dyn Balancer>> {
+        Some(Arc::<Inner>::clone(&self.inner))
     }
 
     fn snapshots(&self) -> Option<Arc<dyn Snapshots>> {

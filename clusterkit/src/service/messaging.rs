@@ -10,6 +10,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::text::describe;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 
+use crate::member::codec::write_message;
 use crate::member::local::Phase;
 use crate::node::ClusterKit;
 
@@ -59,16 +60,13 @@ impl ClusterKit {
             )));
         };
         let peer = PeerAddress::member(to, node.peer_address());
-        let length = u8::try_from(protocol.len()).ok();
-        let length = length.filter(|length| usize::from(*length) <= PROTOCOL_MAX_BYTES);
-        let length = length.ok_or_else(|| {
-            AskError::NotDelivered(format!(
+        if protocol.len() > PROTOCOL_MAX_BYTES {
+            return Err(AskError::NotDelivered(format!(
                 "protocol is `{protocol}`, must be at most {PROTOCOL_MAX_BYTES} bytes"
-            ))
-        })?;
-        let from = me.0.to_be_bytes();
-        let body = [&from[..], &[length], protocol.as_bytes(), &message].concat();
-        let sent = inner.transport.send(&peer, RpcKind::Program, body.into());
+            )));
+        }
+        let body = write_message(me, protocol, &message);
+        let sent = inner.transport.send(&peer, RpcKind::Program, body);
         match inner.runtimes.timeout(limit, sent).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(

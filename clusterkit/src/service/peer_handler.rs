@@ -11,6 +11,7 @@ use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
+use crate::admin::load;
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
@@ -84,6 +85,9 @@ impl PeerHandler for Peers {
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
                 self.check_sender(proof, from)?;
+                if protocol == load::PROTOCOL && self.0.local.phase() == Phase::Member {
+                    return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
+                }
                 handle_app_message(&self.0, from, protocol, message).await
             }
             RpcKind::Certificate | RpcKind::Authority => {

@@ -421,6 +421,14 @@ impl OwnerLayer {
     }
 }
 
+/// Returns whether `response` reports a fault of the server. A gRPC status counts only if it is in the head.
+fn is_server_error<B>(response: &Response<B>) -> bool {
+    // Unknown, DeadlineExceeded, Internal, Unavailable and DataLoss.
+    let is_fault = |it: &HeaderValue| matches!(it.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15");
+    response.status().is_server_error()
+        || response.headers().get("grpc-status").is_some_and(is_fault)
+}
+
 fn process_of(node: &Node) -> (RaftId, Incarnation) {
     (node.raft_id, node.incarnation)
 }
@@ -547,9 +555,10 @@ where
             }
             let is_bounded = length.upper().is_some_and(|it| it <= BODY_MAX_BYTES as u64);
             let mut waiting = Some((head, body));
-            let guarded = layer.node.guard(partition, async |token| {
+            let handle = async |token| {
                 // No limit can be put on a body of the caller's type, so the owner forwards it to itself.
                 let (mut head, body) = waiting.take_if(|_| is_bounded || !is_limited)?;
+                node.meter.add_key(partition, &key);
                 record_client(&mut head);
                 let is_connect = head.method == Method::CONNECT;
                 head.extensions.insert(layer.streams.key(token));
@@ -582,6 +591,11 @@ where
                         running.map(|it| (token, it)),
                     )
                 }))
+            };
+            let guarded = layer.node.guard_checked(partition, handle, |handled| match handled {
+                Some(Ok((response, ..))) => is_server_error(response),
+                Some(Err(_)) => true,
+                None => false,
             });
             let guarded = guarded.await;
             let response = match (guarded, waiting) {

@@ -13,6 +13,8 @@ use clusterkit_core::time::Instant;
 use clusterkit_http::Durations;
 use clusterkit_http::metrics::Metric;
 
+use crate::telemetry::load::LoadMetrics;
+
 const COMMIT_BOUNDS: &[f64] = &[0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0];
 const FSYNC_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 const HEARTBEAT_BOUNDS: &[f64] = &[0.0005, 0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0];
@@ -35,7 +37,8 @@ pub(crate) struct Measured {
     pub(crate) replaced: AtomicU64,
     /// How often this node has become the leader.
     pub(crate) leaderships: AtomicU64,
-    /// The metrics of layers above the node.
+    pub(crate) load: LoadMetrics,
+    /// The metrics of the application, and of layers above the node.
     pub(crate) registered: Mutex<Vec<Metric>>,
 }
 
@@ -84,6 +87,7 @@ impl Default for Measured {
             copied: AtomicU64::new(0),
             replaced: AtomicU64::new(0),
             leaderships: AtomicU64::new(0),
+            load: LoadMetrics::default(),
             registered: Mutex::default(),
         }
     }

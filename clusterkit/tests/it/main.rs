@@ -33,6 +33,7 @@ mod input;
 mod jobs;
 mod killed;
 mod links;
+mod load;
 mod logs;
 mod metrics;
 mod nginx;

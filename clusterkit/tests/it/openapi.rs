@@ -27,7 +27,7 @@ fn the_openapi_document_is_that_of_the_types() {
 
 /// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
 /// body.
-const REQUESTS: [(Method, &str, &str, &str); 48] = [
+const REQUESTS: [(Method, &str, &str, &str); 54] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
     (Method::Get, "/ready", "", ""),
@@ -50,6 +50,22 @@ const REQUESTS: [(Method, &str, &str, &str); 48] = [
     (Method::Get, "/v1/explain", "/v1/explain?node=node-1", ""),
     (Method::Get, "/v1/plans", "", ""),
     (Method::Get, "/v1/config", "", ""),
+    (
+        Method::Post,
+        "/v1/move",
+        "/v1/move?partition=0&to=node-2&dry_run=true",
+        "",
+    ),
+    (
+        Method::Post,
+        "/v1/load/balancing",
+        "",
+        r#"{"measure":"units"}"#,
+    ),
+    (Method::Get, "/v1/load/balancing", "", ""),
+    (Method::Get, "/v1/load", "", ""),
+    (Method::Get, "/v1/load/keys", "", ""),
+    (Method::Get, "/v1/load/plan", "", ""),
     (
         Method::Get,
         "/v1/may-stop",

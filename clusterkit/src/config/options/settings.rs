@@ -18,6 +18,7 @@ use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
 
+use super::load::LoadOptions;
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};
@@ -59,6 +60,7 @@ pub struct Settings {
     pub(crate) catch_signals: bool,
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
+    pub(crate) load: LoadOptions,
     pub(crate) legacy_addresses: bool,
     pub(crate) hooks: Arc<dyn Subscriber>,
     pub(crate) hook_settings: HookSettings,

@@ -12,6 +12,7 @@ use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::STANDBYS_MAX;
 use clusterkit_raft::disk::OsDirectory;
 
+use super::load::LOAD_INTERVALS;
 use super::{Options, Protection, Settings};
 use crate::config::address::HostPort;
 use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, check_time, grace};
@@ -94,6 +95,8 @@ impl Options {
         }
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
+        check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
+        self.load.balancing.unwrap_or_default().validate()?;
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
         let mut config = self.config.clone();
         config.name = clean(&config.name).to_owned();
@@ -145,6 +148,7 @@ impl Options {
             catch_signals: self.catch_signals,
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
+            load: self.load,
             legacy_addresses: self.legacy_addresses,
             hooks: Arc::clone(&self.hooks),
             hook_settings: HookSettings {

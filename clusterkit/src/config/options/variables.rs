@@ -184,6 +184,22 @@ variables! {
     "CLUSTERKIT_HANDOVER_DEADLINE_MS" "MS" "How long a planned change of a primary waits for its work",
         |it, value| it.handover_deadline(value.millis()?);
     "CLUSTERKIT_EVENTS_KEPT" "NUMBER" "Events that the cluster keeps", |it, value| it.events_kept(value.number()?);
+    "CLUSTERKIT_BALANCE" "off|primaries|all" "What the balancer may move by load, until an operator sets it at run time. Default: off",
+        |it, value| {
+            let mut balancing = it.load.balancing.unwrap_or_default();
+            balancing.mode = value.text.parse().map_err(|_| value.refuse("off, primaries or all"))?;
+            it.balance(balancing)
+        };
+    "CLUSTERKIT_BALANCE_BY" "requests|units|time" "What counts as load. Default: requests",
+        |it, value| {
+            let measure = value.text.parse().map_err(|_| value.refuse("requests, units or time"))?;
+            let balancing = it.load.balancing.unwrap_or_default();
+            it.balance(balancing.by(measure))
+        };
+    "CLUSTERKIT_LOAD_INTERVAL_MS" "MS" "Time between two samples of the load; the balancer's periods follow it. Default: 15000",
+        |it, value| it.load_interval(value.millis()?);
+    "CLUSTERKIT_HOT_KEY_NAMES" "true|false" "Whether the node shows the names of its hottest keys to those who may read data",
+        |it, value| it.hot_key_names(value.is_true()?);
     "CLUSTERKIT_ETCD" "URL,.." "Endpoints of an etcd that replaces embedded Raft. Needs the feature `etcd`",
         |it, value| it.with_etcd(|etcd| Ok(EtcdVariables { endpoints: Some(value.text.into()), ..etcd }))?;
     "CLUSTERKIT_ETCD_PREFIX" "TEXT" "Prefix of the cluster's keys in etcd. Default: `/clusterkit/NAME/`, with the cluster's name",

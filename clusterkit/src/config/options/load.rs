@@ -1,0 +1,55 @@
+//! The options for measuring load, and for balancing by it.
+
+use std::time::Duration;
+
+use clusterkit_core::load::Balancing;
+
+use super::Options;
+
+/// The limits of [`Options::load_interval`].
+pub(super) const LOAD_INTERVALS: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_secs(3_600));
+
+/// The options about load.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoadOptions {
+    /// `None`: this node leaves the settings of the cluster as they are.
+    pub(crate) balancing: Option<Balancing>,
+    pub(crate) interval: Duration,
+    pub(crate) hot_key_names: bool,
+}
+
+impl Default for LoadOptions {
+    fn default() -> Self {
+        Self {
+            balancing: None,
+            interval: Duration::from_secs(15),
+            hot_key_names: false,
+        }
+    }
+}
+
+impl Options {
+    /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. Default: off.
+    ///
+    /// The cluster follows the option of its leader, until an operator
+    /// [sets it at run time](crate::Admin::set_balancing).
+    pub fn balance(mut self, balancing: impl Into<Balancing>) -> Self {
+        self.load.balancing = Some(balancing.into());
+        self
+    }
+
+    /// Sets the time between two samples of the load. Default 15 s; 20 ms to 1 hour. The balancer decides after every
+    /// 4 samples on the last 12, and leaves a partition where it has put it for 40.
+    pub const fn load_interval(mut self, interval: Duration) -> Self {
+        self.load.interval = interval;
+        self
+    }
+
+    /// Sets whether this node keeps the first 64 bytes of its hottest keys, and shows them to those who may read data.
+    /// Default false: it shows only their partitions and shares.
+    pub const fn hot_key_names(mut self, on: bool) -> Self {
+        self.load.hot_key_names = on;
+        self
+    }
+}

@@ -1,0 +1,150 @@
+//! The leader's task that samples the load of all nodes, and proposes what `clusterkit_core::load` decides on it.
+//!
+//! The leader asks and the nodes respond. So the reports of one sample cover the same time, and a follower needs no timer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::command::Command;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::level::LOAD;
+use clusterkit_core::load::rules::{LoadBook, LoadReport, Summary};
+use clusterkit_core::state::ClusterState;
+use futures_util::{StreamExt as _, stream};
+use tokio::time::sleep;
+
+use crate::admin::load::LoadRequest;
+use crate::node::inner::Inner;
+
+/// The timeout for a report is the interval, within these limits. A report is never requested twice.
+const REPORT_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+
+/// The number of nodes that are asked at the same time.
+const REPORTS_AT_ONCE: usize = 128;
+
+/// How often a new leader looks whether the Raft log names it.
+const NAMED_POLL: Duration = Duration::from_millis(50);
+
+impl Inner {
+    /// Samples and balances the load whenever this node is the leader. Never returns.
+    pub(super) async fn balance_load(&self) {
+        loop {
+            let leadership = self.view().leadership;
+            match leadership.is_leader {
+                true => self.lead_load(leadership.term).await,
+                false => self.leads.notified().await,
+            }
+            self.load_book.store(None);
+            self.measured.load.set_imbalance(None);
+        }
+    }
+
+    /// Returns the state, unless the leadership of `term` has ended.
+    fn state_in(&self, term: u64) -> Option<Arc<ClusterState>> {
+        let view = self.view();
+        let leads = view.leadership.is_leader && view.leadership.term == term;
+        leads.then(|| Arc::clone(&view.state))
+    }
+
+    async fn lead_load(&self, term: u64) {
+        let interval = self.settings.load.interval;
+        let mut book = LoadBook::new(interval);
+        while let Some(state) = self.state_in(term) {
+            let is_known = state.feature_level() >= LOAD;
+            if state.cluster().is_none() || (is_known && state.term() < term) {
+                sleep(NAMED_POLL).await;
+                continue;
+            }
+            let own = self.settings.load.balancing;
+            let own = own
+                .filter(|it| is_known && *it != state.balancing() && !state.is_balancing_chosen());
+            drop(state);
+            if let Some(balancing) = own {
+                let command = Command::SetBalancing {
+                    balancing,
+                    is_chosen: false,
+                    at: self.clock.wall(),
+                    by: None,
+                };
+                self.propose_about_load(term, command).await;
+            }
+            tokio::select! {
+                () = sleep(interval) => {}
+                () = self.leads.notified() => continue,
+            }
+            if is_known && let Some(newer) = self.sample(term, &book).await {
+                book = newer;
+            }
+        }
+    }
+
+    /// Takes a sample, and acts on it. Returns `book` with the sample.
+    async fn sample(&self, term: u64, book: &LoadBook) -> Option<LoadBook> {
+        let state = self.state_in(term)?;
+        let live = state.nodes().filter(|it| it.status.is_live());
+        let reports = self
+            .collect_reports(live.map(|it| it.raft_id).collect())
+            .await;
+        let (state, now) = (self.state_in(term)?, self.clock.wall());
+        let (mut book, strategy) = (book.clone(), Arc::clone(&self.settings.strategy));
+        let deciding = self.settings.environment.execution.run(move || {
+            let is_due = book.add(&state, reports, now);
+            let command = book.decide(&state, &*strategy, is_due, now);
+            let summary = Summary::new(&state, &book, None, now);
+            (book, command, (summary.imbalance, summary.bound))
+        });
+        let decided = deciding.await.inspect_err(|panic| {
+            tracing::error!(%panic, "could not evaluate a load sample");
+        });
+        let (book, command, imbalance) = decided.ok()?;
+        self.load_book.store(Some(Arc::new(book.clone())));
+        self.measured.load.set_imbalance(Some(imbalance));
+        if let Some(command) = command {
+            self.propose_about_load(term, command).await;
+        }
+        Some(book)
+    }
+
+    async fn collect_reports(&self, nodes: Vec<RaftId>) -> Vec<(RaftId, LoadReport)> {
+        let limit = (self.settings.load.interval).clamp(REPORT_TIMEOUTS.0, REPORT_TIMEOUTS.1);
+        let ask = |node| async move {
+            let report = self.ask_about_load(node, LoadRequest::Sample, limit).await;
+            let report =
+                report.inspect_err(|error| tracing::debug!(%node, %error, "no load report"));
+            Some((node, report.ok()?))
+        };
+        let reports = stream::iter(nodes)
+            .map(ask)
+            .buffer_unordered(REPORTS_AT_ONCE);
+        reports
+            .collect::<Vec<_>>()
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Proposes `command`. If that fails, a later sample leads to it again.
+    async fn propose_about_load(&self, term: u64, command: Command) {
+        if let Err(error) = self.raft.propose_as_leader(term, command.clone()).await {
+            tracing::debug!(%error, "a proposal of the balancer failed");
+            return;
+        }
+        match command {
+            Command::LoadPlan { steps, .. } => {
+                let copies = steps.iter().filter(|it| it.is_copy).count();
+                let (handovers, swaps) = (steps.len() - copies, copies / 2);
+                tracing::info!(handovers, swaps, "balancing the load");
+                self.measured.load.count_steps(handovers, swaps);
+            }
+            Command::SetNearlyFull { nodes, .. } if nodes.is_empty() => {
+                tracing::info!("no node is nearly full any more");
+            }
+            Command::SetNearlyFull { nodes, .. } => tracing::warn!(
+                nodes = super::names(&self.view(), &nodes),
+                "nearly full: new replicas go to other nodes"
+            ),
+            _ => {}
+        }
+    }
+}
