@@ -1,5 +1,7 @@
 //! [`check_store`]: the conformance test for an application's [`Store`].
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Display};
 
 use bytes::Bytes;
@@ -21,7 +23,7 @@ const PAGES_MAX: usize = 1 << 20;
 #[error("the store breaks the rule `{rule}`: {detail}")]
 #[non_exhaustive]
 pub struct StoreDefect {
-    /// The rule: `open`, `operations`, `determinism`, `isolation`, `snapshot`, `kept` or `clear`.
+    /// The rule: `open`, `operations`, `determinism`, `isolation`, `snapshot`, `kept`, `clear` or `retain`.
     pub rule: &'static str,
     /// What was expected, and what was found.
     pub detail: String,
@@ -41,6 +43,7 @@ pub struct StoreDefect {
 /// | `snapshot` | later operations do not change a snapshot; restored from small or large pages, it gives the same data and later results |
 /// | `kept` | a reopened store has exactly the data of the position that it reports, and has lost none that it reported before |
 /// | `clear` | data and position are gone, also from a reopened store, and the partition behaves like a new one |
+/// | `retain` | if the store can split a snapshot: each key goes to exactly one of two parts, and a part with all keys has all data |
 ///
 /// It cannot cut the power, so it does not notice a missing fsync.
 ///
@@ -101,7 +104,8 @@ where
         check.snapshot(at, page_bytes)?;
     }
     check.kept()?;
-    check.clear()
+    check.clear()?;
+    check.retain()
 }
 
 struct Check<'a, S: Store, V> {
@@ -264,6 +268,41 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
             target = self.reopen(&name, target, at)?;
         }
         self.advance(RULE, &target, at, count)
+    }
+
+    fn retain(&mut self) -> Result<(), StoreDefect> {
+        const RULE: &str = "retain";
+        let (store, count) = (self.open("retain")?, self.operations.len());
+        self.advance("determinism", &store, 0, count)?;
+        let pages = read_pages(store.snapshot(TESTED), PAGE_BYTES)?;
+        // Returns the pages of the keys that `belongs` chooses, and all keys that it was asked about.
+        let split = |pages: &[Bytes], belongs: &dyn Fn(&[u8]) -> bool| {
+            let keys = RefCell::new(BTreeSet::new());
+            let noting = |key: &[u8]| {
+                keys.borrow_mut().insert(key.to_vec());
+                belongs(key)
+            };
+            let kept = pages
+                .iter()
+                .map(|page| store.retain_keys(page.clone(), &noting));
+            let kept: Vec<Bytes> = kept.collect::<Result<_, _>>()?;
+            Ok((kept, keys.into_inner()))
+        };
+        // The default refuses.
+        let Ok((whole, keys)) = split(&pages, &|_| true) else {
+            return Ok(());
+        };
+        for first in [0, 1] {
+            let own: BTreeSet<_> = keys.iter().skip(first).step_by(2).cloned().collect();
+            let (part, _) = called(RULE, "retain", split(&pages, &|key| own.contains(key)))?;
+            let (_, left) = called(RULE, "retain", split(&part, &|_| true))?;
+            equal(RULE, "the keys of a part", &left, &own)?;
+        }
+        called("clear", "clear", store.clear(TESTED))?;
+        for page in whole {
+            called(RULE, "restore", store.restore(TESTED, page))?;
+        }
+        self.expect_state(RULE, "after retaining every key", &store, count)
     }
 
     /// Opens `store` again, which has applied `count` operations, and checks what it has kept.

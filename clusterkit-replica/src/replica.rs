@@ -8,7 +8,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Epoch, GuardError, NoToken, Options, PartitionId, StopCause};
+use clusterkit::{
+    ClusterKit, Epoch, GuardError, Instant, NoToken, Options, OwnershipToken, PartitionId,
+    StopCause,
+};
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -286,9 +289,11 @@ impl<S: Store> Replica<S> {
         if let Err(error) = self.0.engine.admit_state(self.0.state).await {
             return self.0.engine.record_write(begun, Err(error));
         }
-        let guarded = self.cluster().guard(partition, async |token| {
-            result = Some(write(token.epoch()).await);
-        });
+        let write =
+            async |token: OwnershipToken| result.insert(write(token.epoch()).await).is_err();
+        let guarded = self
+            .cluster()
+            .guard_checked(partition, write, |is_error| *is_error);
         let result = match (guarded.await, result) {
             // The operation may be written although this node has lost the partition.
             (Err(_), Some(Ok(Written { position, .. }))) => Err(Error::Unknown {
@@ -297,7 +302,7 @@ impl<S: Store> Replica<S> {
             }),
             (_, Some(result)) => result,
             (Err(error), None) => Err(not_primary(partition, error)),
-            (Ok(()), None) => Err(Error::TooOld { partition }),
+            (Ok(_), None) => Err(Error::TooOld { partition }),
         };
         self.0.engine.record_write(begun, result)
     }
@@ -323,6 +328,7 @@ impl<S: Store> Replica<S> {
             let view = |_shared| ready(Ok(view()));
             return Box::pin(self.read_shared(partition, fresh, view)).await;
         }
+        let begun = self.0.engine.now();
         let Some(position) = self.oldest_allowed(partition, fresh).await? else {
             return self.read_latest(partition, async { Ok(view()) }).await;
         };
@@ -332,7 +338,11 @@ impl<S: Store> Replica<S> {
             view.take_if(|_| local.is_readable(position))
                 .map(|view| view())
         });
-        found.await.ok_or(Error::TooOld { partition })
+        self.count_read(
+            partition,
+            begun,
+            found.await.ok_or(Error::TooOld { partition }),
+        )
     }
 
     /// Reads as [`Self::read`] does, but calls `read` on tokio's pool for blocking work if the store
@@ -403,6 +413,7 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         view: impl FnOnce(OwnedRwLockReadGuard<()>) -> F,
     ) -> Result<T, Error> {
+        let begun = self.0.engine.now();
         let oldest = self.oldest_allowed(partition, fresh).await?;
         let reading = async {
             let shared = self
@@ -413,9 +424,23 @@ impl<S: Store> Replica<S> {
             view(shared).await
         };
         match oldest {
-            Some(_) => reading.await,
+            Some(_) => self.count_read(partition, begun, reading.await),
             None => self.read_latest(partition, reading).await,
         }
+    }
+
+    /// Adds a read that needed no primary to the load of this node.
+    fn count_read<T>(
+        &self,
+        partition: PartitionId,
+        begun: Instant,
+        read: Result<T, Error>,
+    ) -> Result<T, Error> {
+        let latency = self.0.engine.now().saturating_since(begun);
+        self.cluster()
+            .load()
+            .add_read(partition, latency, read.is_err());
+        read
     }
 
     /// Returns the position that a read on any replica needs, or `None` if only the primary can serve it.
@@ -444,17 +469,19 @@ impl<S: Store> Replica<S> {
     ) -> Result<T, Error> {
         let mut result = None;
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
-        let guarded = self.cluster().guard(partition, async |token| {
-            result = Some(
-                match self.0.engine.read_barrier(partition, token.epoch()).await {
-                    Ok(_) => reading.await,
-                    Err(error) => Err(error),
-                },
-            );
-        });
+        let read = async |token: OwnershipToken| {
+            let read = match self.0.engine.read_barrier(partition, token.epoch()).await {
+                Ok(_) => reading.await,
+                Err(error) => Err(error),
+            };
+            result.insert(read).is_err()
+        };
+        let guarded = self
+            .cluster()
+            .guard_checked(partition, read, |is_error| *is_error);
         match (guarded.await, result) {
-            (Ok(()), Some(result)) => result,
-            (Ok(()), None) => Err(Error::TooOld { partition }),
+            (Ok(_), Some(result)) => result,
+            (Ok(_), None) => Err(Error::TooOld { partition }),
             (Err(error), _) => Err(not_primary(partition, error)),
         }
     }

@@ -59,6 +59,13 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     fn canonical(&self) -> Option<impl Serialize> {
         None::<()>
     }
+
+    /// Deletes the data of every routing key for which `belongs` is false, and returns true. That lets a backup be
+    /// restored into a cluster with a multiple of its partitions. The default returns false: the state cannot be split.
+    #[doc(alias("split", "reshard"))]
+    fn retain_keys(&mut self, _belongs: &dyn Fn(&[u8]) -> bool) -> bool {
+        false
+    }
 }
 
 /// The data of all partitions on one node, for applications with their own storage engine. [`InMemory`] makes a store
@@ -218,6 +225,25 @@ pub trait Store: Send + Sync + 'static {
         Ok(false)
     }
 
+    /// Returns this page of a backup with only the data of the routing keys for which `belongs` is true, and changes
+    /// nothing: see [`State::retain_keys`].
+    ///
+    /// # Errors
+    /// The store cannot split the page, which is the default. The restore is refused.
+    fn retain_keys(
+        &self,
+        _page: Bytes,
+        _belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError> {
+        Err("the application does not implement `Store::retain_keys`".into())
+    }
+
+    /// Returns about how many bytes `partition` takes. Called once in each load interval, if the partition has changed,
+    /// so it should not read all of the data. The default is `None`: its size in the WAL counts.
+    fn partition_size(&self, _partition: PartitionId) -> Option<u64> {
+        None
+    }
+
     /// Returns whether `partition` has no data. A restore from a backup does not replace other partitions unless the
     /// operator says so. The default is whether its snapshot has no page.
     ///
@@ -330,6 +356,18 @@ impl<T: State> Store for InMemory<T> {
         Ok(decoded.map_err(|error| {
             format!("the snapshot is not from an InMemory store with this State: {error}")
         })?)
+    }
+
+    fn retain_keys(
+        &self,
+        page: Bytes,
+        belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError> {
+        let mut state: T = codec::decode("state", &page)?;
+        match state.retain_keys(belongs) {
+            true => Ok(codec::encode("state", &state)?.into()),
+            false => Err("the application does not implement `State::retain_keys`".into()),
+        }
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {

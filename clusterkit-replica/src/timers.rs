@@ -86,6 +86,12 @@ impl<K: Ord + Clone> Timers<K> {
         Some(time)
     }
 
+    /// Removes the time of every key for which `is_kept` is false.
+    pub fn retain(&mut self, mut is_kept: impl FnMut(&K) -> bool) {
+        self.times.retain(|key, _| is_kept(key));
+        self.queue.retain(|(_, key)| self.times.contains_key(key));
+    }
+
     /// Returns the time of `key`.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<UnixMillis>
     where

@@ -14,11 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use clusterkit_core::hash::Reduction;
+use clusterkit_core::id::PartitionId;
 use clusterkit_http::Method;
 use clusterkit_http::api::ProblemCode;
 use clusterkit_http::api::backup::{
-    FORMAT, ManifestDocument, PartitionContentDocument, RESTORE_KEY, RestoreMarker, UploadDocument,
-    decode_custom_data,
+    FORMAT, ManifestDocument, PartitionContentDocument, RESTORE_KEY, RestoreMarker, SPLIT_PREFIX,
+    UploadDocument, decode_custom_data,
 };
 use clusterkit_http::client::{HttpError, HttpRequest, HttpResponse};
 use clusterkit_http::query::escape;
@@ -65,6 +67,7 @@ pub(super) async fn restore(
     let restore = Restore {
         nodes,
         backup: &backup,
+        partitions: cluster.snapshot_count(),
         own: RestoreMarker::new(id, fastrand::u64(..), overwrite),
         tracker,
     };
@@ -120,7 +123,7 @@ async fn verify(directory: &Path, tracker: &Tracker) -> Result<Verified, BackupE
     })
 }
 
-/// Checks that `cluster` maps keys to the same partitions as `backup`, and can take their snapshots.
+/// Checks that `cluster` maps keys to the same partitions as `backup`, or to parts of them, and can take their snapshots.
 fn check_compatible(
     backup: &ManifestDocument,
     cluster: &ManifestDocument,
@@ -130,8 +133,10 @@ fn check_compatible(
         format!("{count} partitions and the hash {hash}")
     };
     let (expected, found) = (describe(backup), describe(cluster));
-    let reason = if expected != found {
-        let (count, name) = (backup.settings.partition_count, &backup.hash.algorithm);
+    let (count, name) = (backup.settings.partition_count, &backup.hash.algorithm);
+    let reason = if *name != cluster.hash.algorithm
+        || !cluster.settings.partition_count.is_multiple_of(count)
+    {
         let algorithm = name.strip_suffix("+groups").unwrap_or(name);
         let has_groups = algorithm != name;
         let hash = match algorithm.starts_with("custom:") {
@@ -140,7 +145,7 @@ fn check_compatible(
         };
         format!(
             "the backup has {expected}, the cluster has {found}: start a new cluster with \
-             CLUSTERKIT_PARTITIONS={count}, {hash} and CLUSTERKIT_KEY_GROUPS={has_groups}, or with these in `Options`"
+             CLUSTERKIT_PARTITIONS={count}, {hash} and CLUSTERKIT_KEY_GROUPS={has_groups}, or with these in `Options`; a multiple of {count} partitions works too"
         )
     } else if backup.replicated && !cluster.replicated {
         String::from(
@@ -163,6 +168,8 @@ fn data_path(key: &str) -> String {
 struct Restore<'a> {
     nodes: &'a Nodes<'a>,
     backup: &'a Verified,
+    /// The number of the cluster's replicated partitions: that of the backup, or a multiple.
+    partitions: u32,
     /// The marker of this run, without its progress.
     own: RestoreMarker,
     tracker: &'a Tracker,
@@ -193,6 +200,10 @@ impl Restore<'_> {
             let request = HttpRequest::post("/v1/config").json_body(&settings);
             self.nodes.call(request, |_, _| Ok(())).await?;
         }
+        if let Some(balancing) = self.backup.manifest.balancing {
+            let request = HttpRequest::post("/v1/load/balancing").json_body(&balancing);
+            self.nodes.call(request, |_, _| Ok(())).await?;
+        }
         self.restore_partitions(&mut marker, restored).await?;
         self.restore_custom_data(existing, &mut marker).await
     }
@@ -206,7 +217,7 @@ impl Restore<'_> {
                 return Err(BackupError::NotEmpty { found });
             }
         }
-        let mut checks = stream::iter(0..self.backup.summary.partitions)
+        let mut checks = stream::iter(0..self.partitions)
             .map(|partition| async move { (partition, self.is_empty(partition).await) })
             .buffered(CONCURRENCY);
         while let Some((partition, is_empty)) = checks.next().await {
@@ -222,7 +233,11 @@ impl Restore<'_> {
     async fn check_readable(&self) -> Result<(), BackupError> {
         let partitions = self.backup.summary.partitions;
         self.tracker.begin(BackupPhase::Checking, partitions);
-        let checks = stream::iter(0..partitions)
+        // One child of each partition finds every fault that the others would.
+        let children: BTreeMap<_, _> = (0..self.partitions)
+            .map(|it| (self.parent(it), it))
+            .collect();
+        let checks = stream::iter(children.into_values())
             .map(|partition| self.nodes.retry(move || self.check_first_page(partition)))
             .buffered(CONCURRENCY)
             .inspect_ok(|()| self.tracker.add_partition());
@@ -242,8 +257,13 @@ impl Restore<'_> {
 
     async fn check_first_page(&self, partition: u32) -> Result<(), BackupError> {
         let (transfer, mut offset) = (fastrand::u64(..), 0);
-        let mut reader = self.backup.files.reader(&partition_file(partition)).await?;
+        let mut reader = self
+            .backup
+            .files
+            .reader(&partition_file(self.parent(partition)))
+            .await?;
         while let Some((chunk, rest)) = reader.next().await? {
+            let chunk = self.with_prefix(offset == 0, chunk);
             let path = format!("/v1/backup/checks/{partition}?transfer={transfer}&offset={offset}");
             (offset, reader) = (offset + chunk.len(), rest);
             self.tracker.add_bytes(chunk.len());
@@ -256,6 +276,29 @@ impl Restore<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the partition of the backup that has the keys of the cluster's `partition`.
+    fn parent(&self, partition: u32) -> u32 {
+        let reduction = match self.backup.manifest.hash.reduce.as_deref() {
+            Some("multiply_shift") => Reduction::MultiplyShift,
+            _ => Reduction::Modulo,
+        };
+        let before = self.backup.summary.partitions;
+        reduction
+            .parent(PartitionId(partition), before, self.partitions)
+            .value()
+    }
+
+    /// Returns `chunk` as it is sent. The first one tells the primary if it is to split the snapshot.
+    fn with_prefix(&self, is_first: bool, chunk: Bytes) -> Bytes {
+        let before = self.backup.summary.partitions;
+        match is_first && before != self.partitions {
+            true => [&[SPLIT_PREFIX][..], &before.to_be_bytes(), &chunk]
+                .concat()
+                .into(),
+            false => chunk,
+        }
     }
 
     async fn is_empty(&self, partition: u32) -> Result<bool, BackupError> {
@@ -326,7 +369,7 @@ impl Restore<'_> {
         marker: &mut Option<Bytes>,
         restored: u32,
     ) -> Result<(), BackupError> {
-        let partitions = self.backup.summary.partitions;
+        let partitions = self.partitions;
         self.tracker.begin(BackupPhase::Restoring, partitions);
         let mut uploads = stream::iter(0..partitions)
             .map(|partition| self.restore_partition(partition, partition < restored))
@@ -369,8 +412,13 @@ impl Restore<'_> {
             self.nodes
                 .send(request, HttpResponse::json::<UploadDocument>)
         };
-        let mut reader = self.backup.files.reader(&partition_file(partition)).await?;
+        let mut reader = self
+            .backup
+            .files
+            .reader(&partition_file(self.parent(partition)))
+            .await?;
         while let Some((chunk, rest)) = reader.next().await? {
+            let chunk = self.with_prefix(offset == 0, chunk);
             let length = chunk.len();
             send(offset, chunk).await?;
             self.tracker.add_bytes(length);
@@ -387,7 +435,7 @@ impl Restore<'_> {
         existing: &BTreeMap<String, Bytes>,
         marker: &mut Option<Bytes>,
     ) -> Result<(), BackupError> {
-        let all = Some(self.backup.summary.partitions);
+        let all = Some(self.partitions);
         for key in existing.keys() {
             if self.own.overwrite && !self.backup.data.contains_key(key) {
                 self.advance_marker(marker, all).await?;

@@ -1,7 +1,8 @@
 //! Snapshots for backups and restores. `clusterkit-client` runs both, through the endpoints of any node.
 //!
 //! That node relays each request to the primary of the partition. There, `download` reads snapshots and `upload`
-//! receives them, both in the encoding of `format`. `replace` installs one on the ISR. `transfers` keeps the state
+//! receives them, both in the encoding of `format`. `split` divides one among more partitions, and `replace` installs
+//! one on the ISR. `transfers` keeps the state
 //! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas.
 
 mod compare;
@@ -9,6 +10,7 @@ mod download;
 mod fence;
 mod format;
 mod replace;
+mod split;
 pub(crate) mod transfers;
 mod upload;
 

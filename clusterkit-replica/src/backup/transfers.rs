@@ -11,6 +11,7 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::sync::{Notify, oneshot};
 
 use super::format::PageDecoder;
+use super::split::Split;
 use crate::engine::fetched::FetchedSnapshot;
 use crate::net::outgoing::Chunks;
 use crate::position::Position;
@@ -32,7 +33,7 @@ pub(crate) struct Backups {
     /// The snapshots that this node installs as a follower.
     pub(super) installations: Transfers<Position, Job<()>>,
     /// The snapshots whose first page is to be checked, each with the number of bytes that have arrived.
-    pub(super) checks: Transfers<u64, (u64, PageDecoder)>,
+    pub(super) checks: Transfers<u64, (u64, Option<Split>, PageDecoder)>,
     /// The comparisons that this node makes as a primary, and its parts in them as a follower.
     pub(super) comparisons: Transfers<u64, Job<Comparison>>,
     pub(super) digests: Transfers<u64, Job<Digest>>,
@@ -55,6 +56,7 @@ pub(super) enum Upload {
 pub(super) struct Receiving {
     /// The number of bytes that have arrived.
     pub(super) offset: u64,
+    pub(super) split: Option<Split>,
     pub(super) decoder: PageDecoder,
     pub(super) data: FetchedSnapshot,
     /// Whether the store has confirmed that it can read each page so far.

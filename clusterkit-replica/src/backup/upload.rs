@@ -75,6 +75,9 @@ impl Engine {
         run: u64,
         chunk: &mut Bytes,
     ) -> Result<Upload, Problem> {
+        let split = self
+            .take_split(chunk)
+            .map_err(|it| malformed(partition, &it))?;
         let (original, time) = decode_header(chunk).map_err(|it| malformed(partition, &it))?;
         self.running()
             .read_barrier()
@@ -97,13 +100,15 @@ impl Engine {
             .ok_or_else(|| self.not_ready(partition))?;
         Ok(Upload::Receiving(Box::new(Receiving {
             offset: 0,
+            split,
             decoder: PageDecoder::default(),
             data: FetchedSnapshot::empty_at(position, time),
             is_checked: true,
         })))
     }
 
-    /// Takes the next chunk. Returns whether the store has found no fault with the first page, or there is none.
+    /// Takes the next chunk. Returns whether the store has found no fault with the first page, or there is none. Of a
+    /// snapshot that is split, it checks all pages.
     pub(super) async fn check_first_page(
         self: &Arc<Self>,
         partition: PartitionId,
@@ -112,12 +117,15 @@ impl Engine {
         mut chunk: Bytes,
     ) -> Result<bool, Problem> {
         let (checks, end) = (&self.backups.checks, offset + chunk.len() as u64);
-        let mut decoder = match checks.take(partition, transfer) {
+        let (split, mut decoder) = match checks.take(partition, transfer) {
             _ if offset == 0 => {
+                let split = self
+                    .take_split(&mut chunk)
+                    .map_err(|it| malformed(partition, &it))?;
                 decode_header(&mut chunk).map_err(|it| malformed(partition, &it))?;
-                PageDecoder::default()
+                (split, PageDecoder::default())
             }
-            Some((expected, decoder)) if expected == offset => decoder,
+            Some((expected, split, decoder)) if expected == offset => (split, decoder),
             _ => return Err(try_again(partition, "this node does not know the transfer")),
         };
         decoder.push(&chunk);
@@ -126,14 +134,16 @@ impl Engine {
             .map_err(|it| malformed(partition, &it))?
         {
             let is_of_store = !lists_names(&page);
-            self.check_page(partition, page).await?;
-            if is_of_store {
-                return Ok(true);
+            self.check_page(partition, page.clone()).await?;
+            match split {
+                Some(split) => drop(self.split_page(partition, split, page).await?),
+                None if is_of_store => return Ok(true),
+                None => {}
             }
         }
         let is_complete = decoder.is_complete();
         if !is_complete {
-            checks.keep(partition, transfer, (end, decoder), self.now());
+            checks.keep(partition, transfer, (end, split, decoder), self.now());
         }
         Ok(is_complete)
     }
@@ -174,6 +184,10 @@ impl Engine {
             .map_err(|it| malformed(partition, &it))?
         {
             upload.is_checked &= self.check_page(partition, page.clone()).await?;
+            let page = match upload.split {
+                Some(split) => self.split_page(partition, split, page).await?,
+                None => page,
+            };
             let added = self.add_page(partition, &mut upload.data, page).await;
             added.map_err(|error| try_again(partition, describe(&*error)))?;
         }

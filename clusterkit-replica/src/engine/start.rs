@@ -98,6 +98,7 @@ impl Engine {
         engine.tasks.spawn(Arc::clone(&engine).stop_when_failed());
         engine.tasks.spawn(Arc::clone(&engine).run_timers());
         engine.tasks.spawn(Arc::clone(&engine).expire_ids());
+        engine.tasks.spawn(Arc::clone(&engine).report_sizes());
         Ok(engine)
     }
 }

@@ -99,6 +99,12 @@ impl State for Locks {
     fn canonical(&self) -> Option<impl Serialize> {
         Some(self)
     }
+
+    fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.grants.retain(|name, _| belongs(name.as_bytes()));
+        self.expiries.retain(|name| belongs(name.as_bytes()));
+        true
+    }
 }
 
 #[cfg(test)]

@@ -37,6 +37,12 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn failure(&self) -> Option<String>;
     fn reclaim_space(&self) -> Result<(), StoreError>;
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError>;
+    fn retain_keys(
+        &self,
+        page: Bytes,
+        belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError>;
+    fn partition_size(&self, partition: PartitionId) -> Option<u64>;
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError>;
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
@@ -223,6 +229,20 @@ impl<S: Store> AnyStore for Adapter<S> {
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
         let _call = self.calls.begin("Store::check_page");
         self.store.check_page(page)
+    }
+
+    fn retain_keys(
+        &self,
+        page: Bytes,
+        belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError> {
+        let _call = self.calls.begin("Store::retain_keys");
+        self.store.retain_keys(page, belongs)
+    }
+
+    fn partition_size(&self, partition: PartitionId) -> Option<u64> {
+        let _call = self.calls.begin("Store::partition_size");
+        self.store.partition_size(partition)
     }
 
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError> {

@@ -62,6 +62,15 @@ fn tag(kind: u8, name: &str, body: &[u8]) -> Bytes {
     page.into()
 }
 
+/// Returns a page of the store of the state `name`, as a snapshot has it.
+fn store_page(name: &str, page: Bytes) -> Bytes {
+    // A page of the default state may begin with bytes that a user has chosen.
+    match name == DEFAULT && !is_tagged(&page) {
+        true => page,
+        false => tag(STORE, name, &page),
+    }
+}
+
 /// Returns the kind of `page`, the name of its state, and its body.
 fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     let Some(mut rest) = page.strip_prefix(MAGIC) else {
@@ -110,13 +119,8 @@ impl Machine {
         }
         for (_, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
             let name = state.name.clone();
-            // A page of the default state may begin with bytes that a user has chosen.
-            let tag = move |page: Bytes| match name == DEFAULT && !is_tagged(&page) {
-                true => page,
-                false => tag(STORE, &name, &page),
-            };
             let pages = pages_of(state.store.snapshot(partition));
-            parts.push(Box::new(pages.map(move |it| it.map(&tag))));
+            parts.push(Box::new(pages.map(move |it| Ok(store_page(&name, it?)))));
         }
         let ids = self.ids.pages(partition);
         parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
@@ -176,6 +180,24 @@ impl Machine {
             (IDS, _, body) => super::ids::decode_page(&body).map(|_| true),
             _ => Err("a backup has no change feed".into()),
         }
+    }
+
+    /// As [`Store::retain_keys`](crate::Store::retain_keys). Request ids know no keys, so every child keeps all of them.
+    pub(crate) fn retain_keys(
+        &self,
+        page: &Bytes,
+        belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError> {
+        let (STORE, name, body) = untag(page)? else {
+            return Ok(page.clone());
+        };
+        let kept = self.states[self.index_of(name)?]
+            .store
+            .retain_keys(body, belongs);
+        Ok(store_page(
+            name,
+            kept.map_err(|error| format!("state `{name}`: {error}"))?,
+        ))
     }
 
     /// Adds one page of a snapshot to `partition`.

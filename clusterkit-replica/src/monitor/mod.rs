@@ -2,4 +2,5 @@
 
 pub(crate) mod calls;
 pub(crate) mod metrics;
+mod sizes;
 pub(crate) mod watchdog;

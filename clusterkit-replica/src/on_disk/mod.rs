@@ -55,6 +55,12 @@ pub trait DiskState: 'static {
     fn next_timer(_data: &DiskView) -> Result<Option<(UnixMillis, Self::Op)>, Error> {
         Ok(None)
     }
+
+    /// Returns whether a partition keeps this record when a backup is restored into more partitions: usually
+    /// `Some(belongs(routing_key))`. The default is `None`: the state cannot be [split](crate::State::retain_keys).
+    fn retain_keys(_key: &[u8], _value: &[u8], _belongs: &dyn Fn(&[u8]) -> bool) -> Option<bool> {
+        None
+    }
 }
 
 /// A durable [`Store`] that keeps all partitions in one [redb](https://docs.rs/redb) file, `replica.store`.
@@ -256,6 +262,25 @@ impl<T: DiskState> Store for OnDisk<T> {
         decode_page(page).map(|_| true)
     }
 
+    fn retain_keys(
+        &self,
+        page: Bytes,
+        belongs: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Bytes, StoreError> {
+        let mut kept = vec![PAGE_FORMAT];
+        for (key, value) in decode_page(page)? {
+            let is_kept = T::retain_keys(&key, &value, belongs);
+            if is_kept.ok_or("the application does not implement `DiskState::retain_keys`")? {
+                put_record(&mut kept, &key, &value)?;
+            }
+        }
+        Ok(kept.into())
+    }
+
+    fn partition_size(&self, partition: PartitionId) -> Option<u64> {
+        self.view(partition, DiskView::estimated_bytes)
+    }
+
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
         let records = decode_page(page)?;
         self.database.write(partition, Commit::Page, |data| {
@@ -284,10 +309,7 @@ impl Snapshot for Pages {
             if last_key.is_some() && page.len() + 8 + key.len() + value.len() > max_bytes {
                 break;
             }
-            for field in [&key, &value] {
-                page.put_u32(u32::try_from(field.len())?);
-                page.extend_from_slice(field);
-            }
+            put_record(&mut page, &key, &value)?;
             last_key = Some(key);
         }
         Ok(last_key.map(|mut key| {
@@ -296,6 +318,14 @@ impl Snapshot for Pages {
             page.into()
         }))
     }
+}
+
+fn put_record(page: &mut Vec<u8>, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    for field in [key, value] {
+        page.put_u32(u32::try_from(field.len())?);
+        page.extend_from_slice(field);
+    }
+    Ok(())
 }
 
 fn decode_page(mut page: Bytes) -> Result<Vec<(Bytes, Bytes)>, StoreError> {

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use clusterkit::PartitionId;
 use clusterkit_core::planted;
-use redb::ReadOnlyTable;
+use redb::{ReadOnlyTable, ReadableTableMetadata as _};
 
 use crate::error::Error;
-use crate::on_disk::records::{Fault, Inverted, Raw, Records, Writable};
+use crate::on_disk::records::{Fault, Inverted, Raw, Records, Writable, guarded};
 
 /// The data of one partition while an operation is applied: a map of byte strings, ordered by key.
 ///
@@ -122,6 +122,10 @@ pub struct DiskView {
     damage: Damage,
 }
 
+/// The most that is read to estimate the size of a partition.
+const SAMPLED_RECORDS: usize = 64;
+const SAMPLED_BYTES: usize = 64 << 10;
+
 type Readable = Records<ReadOnlyTable<Raw, Raw>, ReadOnlyTable<Inverted, u64>>;
 
 impl fmt::Debug for DiskView {
@@ -145,6 +149,23 @@ impl DiskView {
 
     pub(super) const fn has_no_tables(&self) -> bool {
         matches!(self.records, Ok(None))
+    }
+
+    /// Returns the number of records times the mean size of the first ones. Damage is left for a real read to find.
+    pub(super) fn estimated_bytes(&self) -> Option<u64> {
+        let Some(records) = self.records.as_ref().ok()? else {
+            return Some(0);
+        };
+        let (mut count, mut bytes) = (0, 0);
+        for record in records.scan_from(&[]).take(SAMPLED_RECORDS) {
+            let (key, value) = record.ok()?;
+            (count, bytes) = (count + 1, bytes + key.len() + value.len());
+            if bytes > SAMPLED_BYTES {
+                break;
+            }
+        }
+        let all = guarded(|| Ok(records.data.len()?)).ok()?;
+        Some(all.saturating_mul(bytes as u64) / count.max(1))
     }
 
     fn records(&self) -> Result<Option<&Readable>, Error> {

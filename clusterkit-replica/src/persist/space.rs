@@ -127,6 +127,22 @@ impl Space {
         self.sizes.get(&partition).copied().unwrap_or(0)
     }
 
+    /// Returns the estimated size of `partition` in the WAL.
+    pub(crate) fn size_of(&self, partition: PartitionId) -> u64 {
+        self.size(partition).unsigned_abs()
+    }
+
+    /// Returns how much more data fits after the next compaction, unless the disk does not report its space.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let garbage = (self.wal + self.copied() - self.live).max(0);
+        let room = if self.is_full {
+            0
+        } else {
+            (self.headroom() + garbage) / 2
+        };
+        (self.available < UNLIMITED).then(|| room.max(0).unsigned_abs())
+    }
+
     fn resize(&mut self, partition: PartitionId, size: i64) {
         self.live += size - self.sizes.insert(partition, size).unwrap_or(0);
     }

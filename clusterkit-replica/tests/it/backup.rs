@@ -14,7 +14,7 @@ use clusterkit::{ClusterKit, ConfigChange, Grant, HashAlgorithm, Permission, Pro
 use clusterkit_http::Method;
 use clusterkit_http::api::backup::RESTORE_KEY;
 use clusterkit_replica::{
-    Error, Fresh, InMemory, Options, PartitionId, Replica, State, Store as _, Write,
+    Error, Fresh, InMemory, Options, PartitionId, Replica, State, Store as _, Write, check_store,
 };
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -397,6 +397,84 @@ async fn sum_of_three(machine: &Arc<Machine>) -> Replica<InMemory<Sum>> {
     let node = Replica::start(options, InMemory::default()).await.unwrap();
     node.write(P, 3).await.unwrap();
     node
+}
+
+/// Numbers that are their own routing keys. The careless one also keeps those of other partitions.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Numbers<const IS_CARELESS: bool>(Vec<u8>);
+
+impl<const IS_CARELESS: bool> State for Numbers<IS_CARELESS> {
+    type Op = u8;
+    type Answer = ();
+
+    fn apply(&mut self, write: Write<u8>) {
+        self.0.push(write.op);
+    }
+
+    fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.0.retain(|it| belongs(&[*it]) || IS_CARELESS);
+        true
+    }
+}
+
+#[test]
+fn check_store_finds_a_state_that_keeps_the_keys_of_other_partitions() {
+    let careful = |_: &str| Ok(InMemory::<Numbers<false>>::default());
+    check_store(careful, &[1, 2, 3], |it| it.0.clone()).unwrap();
+    let careless = |_: &str| Ok(InMemory::<Numbers<true>>::default());
+    let defect = check_store(careless, &[1, 2, 3], |it| it.0.clone()).unwrap_err();
+    assert_eq!(defect.rule, "retain");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
+    async fn refusal<T: State<Op: From<u8>>>() -> String {
+        let start = async |count| {
+            let options = options(1, None)
+                .partitions(count)
+                .directory(Machine::large().disk());
+            Replica::start(options, InMemory::<T>::default())
+                .await
+                .unwrap()
+        };
+        let (old, backup) = (start(2).await, tempfile::tempdir().unwrap());
+        // Some of these keys belong to the other partition.
+        for number in 0..16 {
+            old.write(P, number.into()).await.unwrap();
+        }
+        old.cluster()
+            .admin()
+            .backups()
+            .backup(&backup)
+            .await
+            .unwrap();
+        old.shutdown().await;
+        let new = start(4).await;
+        let error = new
+            .cluster()
+            .admin()
+            .backups()
+            .restore(&backup)
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(error, BackupError::Incompatible { .. }),
+            "{error:?}"
+        );
+        assert_eq!(new.cluster().list_data(""), []);
+        new.shutdown().await;
+        describe(&error)
+    }
+    let unsupported = Box::pin(refusal::<Sum>()).await;
+    assert!(
+        unsupported.contains("`State::retain_keys`"),
+        "{unsupported}"
+    );
+    let stray = Box::pin(refusal::<Numbers<false>>()).await;
+    assert!(
+        stray.contains("partition 0 of the backup has a key that hashes to another"),
+        "{stray}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

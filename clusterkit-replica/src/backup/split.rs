@@ -1,0 +1,81 @@
+//! [`Split`]: restores a backup into a cluster with a multiple of its partitions. `upload` applies it to each page.
+//!
+//! Every partition receives the snapshot of its parent, and keeps its own keys. That happens before a page reaches the WAL
+//! or a store, so the rest of a restore does not know of it.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use clusterkit::{PartitionId, describe};
+use clusterkit_http::api::backup::SPLIT_PREFIX;
+use clusterkit_http::api::{Problem, ProblemCode};
+
+use crate::engine::Engine;
+
+/// The number of partitions in the backup, of which the cluster has a multiple.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Split(u32);
+
+impl Engine {
+    /// Takes the prefix from the first bytes of an upload, if it has one.
+    pub(super) fn take_split(&self, chunk: &mut Bytes) -> Result<Option<Split>, String> {
+        let Some(mut rest) = chunk.strip_prefix(&[SPLIT_PREFIX]) else {
+            return Ok(None);
+        };
+        let (before, count) = (
+            rest.try_get_u32().unwrap_or(0),
+            self.running().topology().partition_count(),
+        );
+        if !count.is_multiple_of(before) {
+            return Err(format!(
+                "it is one of {before} partitions, must be a divisor of {count}"
+            ));
+        }
+        *chunk = chunk.slice_ref(rest);
+        Ok(Some(Split(before)))
+    }
+
+    /// Returns `page` with only the keys of `partition`.
+    pub(super) async fn split_page(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        Split(before): Split,
+        page: Bytes,
+    ) -> Result<Bytes, Problem> {
+        let topology = self.running().topology();
+        let reduction = self
+            .running()
+            .log_view()
+            .state
+            .config()
+            .hash
+            .algorithm
+            .reduction();
+        let splitting = self.call_store(move |engine| {
+            let parent = |child| reduction.parent(child, before, topology.partition_count());
+            let has_stray = Cell::new(false);
+            let belongs = |key: &[u8]| {
+                let own = topology.partition(key);
+                has_stray.set(has_stray.get() || parent(own) != parent(partition));
+                own == partition
+            };
+            let page = engine.machine.retain_keys(&page, &belongs)?;
+            match has_stray.get() {
+                // No partition that gets this snapshot would keep the key.
+                true => Err(format!(
+                    "partition {} of the backup has a key that hashes to another one",
+                    parent(partition)
+                )
+                .into()),
+                false => Ok(page),
+            }
+        });
+        splitting.await.map_err(|error| {
+            let error = describe(&*error);
+            let message =
+                format_args!("the {before} partitions of the backup cannot be split: {error}");
+            Problem::new(ProblemCode::Rejected, message)
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! Tells the node how large its replicas are, and how much its disk can hold. The leader balances by that.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use clusterkit::PartitionId;
+
+use crate::engine::Engine;
+use crate::position::Position;
+
+/// What the stores have said of each replica, and at which position.
+type Known = BTreeMap<PartitionId, (Position, Option<u64>)>;
+
+impl Engine {
+    /// Reports the sizes once in each load interval. Never returns.
+    pub(crate) async fn report_sizes(self: Arc<Self>) {
+        let (load, mut known) = (self.running().load(), Known::new());
+        loop {
+            let view = self.running().log_view();
+            let me = self.member_in(&view);
+            let held = view
+                .state
+                .partitions_by_id()
+                .filter(|it| me.is_some_and(|me| it.1.involves(me)));
+            let mut current = Known::new();
+            for partition in held.map(|it| it.0).collect::<Vec<_>>() {
+                let applied = self
+                    .peek(partition, |it| it.replica.applied())
+                    .unwrap_or_default();
+                let size = match known.get(&partition) {
+                    Some(&(at, size)) if at == applied => size,
+                    _ => self.size_in_stores(partition).await,
+                };
+                current.insert(partition, (applied, size));
+            }
+            drop(view);
+            known = current;
+            let mut total = 0;
+            for (&partition, &(_, stored)) in &known {
+                // The WAL has the data of the stores that do not keep theirs.
+                let logged = self.disk.as_ref().map(|it| it.space().size_of(partition));
+                if let Some(size) = stored.max(logged) {
+                    load.set_size(partition, size);
+                    total += size;
+                }
+            }
+            if let Some(room) = self.disk.as_ref().and_then(|it| it.space().room()) {
+                load.set_capacity(total + room);
+            }
+            tokio::time::sleep(load.interval()).await;
+        }
+    }
+
+    async fn size_in_stores(self: &Arc<Self>, partition: PartitionId) -> Option<u64> {
+        let size = move |engine: &Arc<Self>| {
+            let sizes = engine
+                .machine
+                .used()
+                .filter_map(|it| it.1.store.partition_size(partition));
+            Ok(sizes.reduce(u64::saturating_add))
+        };
+        match self.is_blocking {
+            true => self.call_store(size).await.ok()?,
+            false => size(self).ok()?,
+        }
+    }
+}
