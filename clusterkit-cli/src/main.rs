@@ -99,6 +99,9 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Plan(args) => commands::change::plan(&cluster, &args).await,
         Command::Apply { id, wait } => commands::change::apply(&cluster, &id, wait).await,
         Command::Set(args) => commands::change::set(&cluster, &args).await,
+        Command::Load(args) => commands::load::load(&cluster, &args).await,
+        Command::Balance(args) => commands::load::balance(&cluster, args).await,
+        Command::Move(args) => commands::load::move_partition(&cluster, &args).await,
         Command::Drain(args) => commands::change::drain(&cluster, &args).await,
         Command::Remove(args) => commands::change::remove(&cluster, &args).await,
         Command::Recover { lost, dry_run, yes } => {

@@ -1,6 +1,7 @@
 //! The commands and their options.
 
 pub(crate) mod common;
+pub(crate) mod load;
 pub(crate) mod normalize;
 
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
 use crate::args::common::Common;
+use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
 use crate::args::normalize::{Lenient, keyword, name, node_id};
 use crate::clock::duration;
 use crate::commands::completions::nodes;
@@ -66,6 +68,8 @@ pub(crate) enum Command {
     Locate(LocateArgs),
     /// Explain the placement of a key, a partition or a node's replicas.
     Explain(ExplainArgs),
+    /// Show the load of nodes, partitions or keys, and what the balancer does about it.
+    Load(LoadArgs),
     /// List cluster events, oldest first.
     Events(EventsArgs),
     /// List running operations, or cancel one.
@@ -98,6 +102,10 @@ pub(crate) enum Command {
     },
     /// Change the weight or the zone of a node.
     Set(SetArgs),
+    /// Show or set how the cluster balances by load.
+    Balance(BalanceArgs),
+    /// Move one partition, or only its primary, to a node.
+    Move(MoveArgs),
     /// Move all data of a node to other nodes.
     Drain(DrainArgs),
     /// Remove a node permanently from the cluster.
@@ -175,6 +183,7 @@ impl Command {
             Self::Status(args) => args.wait.is_some(),
             Self::Apply { wait, .. } | Self::MayStop { wait, .. } | Self::Ready { wait } => *wait,
             Self::Drain(args) => args.wait,
+            Self::Move(args) => args.wait,
             Self::Handover(args) => args.wait,
             _ => false,
         }

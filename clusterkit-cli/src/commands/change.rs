@@ -1,6 +1,6 @@
 //! The commands that change the cluster. Expensive ones show their cost first and ask for confirmation.
 
-use std::fmt::Write as _;
+use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
 use clusterkit_client::{Drain, NodeId};
@@ -164,20 +164,25 @@ pub(crate) async fn apply(cluster: &Cluster, id: &str, wait: bool) -> Result<Ans
         None => String::from("Nothing had to move."),
     });
     if let Some(plan) = done.read.plan.filter(|_| wait) {
-        let path = format!("/v1/operations/plan-{plan}");
-        cluster
-            .wait_while(async || {
-                let found = cluster.get::<OperationDocument>(&path).await?.read;
-                let (progress, reason) = (found.progress, reason(&found));
-                Ok(Some(format!(
-                    "{} of {} partitions have moved{reason}",
-                    progress.done, progress.total
-                )))
-            })
-            .await?;
-        tell("the plan has finished");
+        wait_for_plan(cluster, plan).await?;
     }
     Ok(Answer::Yes)
+}
+
+pub(crate) async fn wait_for_plan(cluster: &Cluster, plan: impl Display) -> Result<(), Failure> {
+    let path = format!("/v1/operations/plan-{plan}");
+    cluster
+        .wait_while(async || {
+            let found = cluster.get::<OperationDocument>(&path).await?.read;
+            let (progress, reason) = (found.progress, reason(&found));
+            Ok(Some(format!(
+                "{} of {} partitions have moved{reason}",
+                progress.done, progress.total
+            )))
+        })
+        .await?;
+    tell("the plan has finished");
+    Ok(())
 }
 
 /// Returns what blocks an operation, such as its slowest transfer.

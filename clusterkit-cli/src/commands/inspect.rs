@@ -138,6 +138,9 @@ fn describe(status: &StatusDocument) -> String {
     if let Some(next) = &status.next {
         line("next", next.clone());
     }
+    for warning in &status.warnings {
+        line("warning", warning.clone());
+    }
     text
 }
 
@@ -204,7 +207,7 @@ pub(crate) async fn watch(cluster: &Cluster) -> Result<Answer, Failure> {
 }
 
 /// Crops `text` to the terminal's size, leaving the last row free.
-fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
+pub(crate) fn fitted(text: &str, (rows, columns): (u16, u16)) -> String {
     let lines = text.lines().take(usize::from(rows).saturating_sub(1));
     let cut = lines.map(|line| console::truncate_str(line, columns.into(), "…"));
     cut.collect::<Vec<_>>().join("\n")

@@ -8,6 +8,7 @@ pub(crate) mod data;
 mod death;
 pub(crate) mod dev;
 pub(crate) mod inspect;
+pub(crate) mod load;
 pub(crate) mod new;
 #[cfg(unix)]
 pub(crate) mod run;

@@ -1,0 +1,272 @@
+//! The commands about load: `load` shows it, `balance` sets the balancer, and `move` moves one partition.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clusterkit_http::Method;
+use clusterkit_http::api::load::{
+    BalancingRequest, LoadDocument, LoadPlanDocument, StepDocument, TrafficDocument,
+};
+use clusterkit_http::api::v1::ChangedDocument;
+use clusterkit_http::input::escaped;
+use clusterkit_http::query::escape;
+use console::Term;
+use serde::Deserialize;
+use tokio::time::sleep;
+
+use crate::args::common::Format;
+use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
+use crate::clock::{human, local};
+use crate::cluster::{Cluster, Document};
+use crate::commands::change::{NONE, wait_for_plan};
+use crate::commands::inspect::fitted;
+use crate::failure::{Answer, Failure};
+use crate::output::{say, table, warn};
+
+/// How often `--watch` asks.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of steps below the nodes.
+const STEPS_SHOWN: usize = 5;
+
+const BALANCING: &str = "/v1/load/balancing";
+
+/// The settings of the balancer, whose words a later node may add to.
+#[derive(Deserialize)]
+struct Settings {
+    mode: String,
+    measure: String,
+    threshold_percent: u32,
+}
+
+pub(crate) async fn load(cluster: &Cluster, args: &LoadArgs) -> Result<Answer, Failure> {
+    let term = Term::stdout();
+    let redraws = args.watch && term.is_term() && cluster.format != Format::Json;
+    let (mut shown, mut lines) = (None, 0);
+    loop {
+        let (text, json) = match (look(cluster, args).await, &shown) {
+            (Ok(found), _) => found,
+            (Err(failure), None) => return Err(failure),
+            (Err(failure), Some(before)) => {
+                if *before != failure.to_string() {
+                    warn(&failure);
+                }
+                (shown, lines) = (Some(failure.to_string()), 0);
+                sleep(WATCH_INTERVAL).await;
+                continue;
+            }
+        };
+        if redraws {
+            // A terminal that cannot clear lines shows the frames one below the other.
+            let _ = term.clear_last_lines(lines);
+            let frame = fitted(&text, term.size());
+            lines = frame.lines().count();
+            say(frame);
+        } else if shown.as_ref() != Some(&text) {
+            say(if cluster.format == Format::Json {
+                &json
+            } else {
+                &text
+            });
+        }
+        if !args.watch {
+            return Ok(Answer::Yes);
+        }
+        shown = Some(text);
+        sleep(WATCH_INTERVAL).await;
+    }
+}
+
+/// Returns what `args` ask for, as text and as the node's JSON.
+async fn look(cluster: &Cluster, args: &LoadArgs) -> Result<(String, String), Failure> {
+    fn both<T>(found: &Document<T>, write: fn(&T) -> String) -> (String, String) {
+        let json = String::from_utf8_lossy(found.response.body());
+        (write(&found.read), json.into_owned())
+    }
+    if args.plan {
+        return Ok(both(&cluster.get("/v1/load/plan").await?, plan));
+    }
+    let (path, write): (_, fn(&LoadDocument) -> String) = match () {
+        () if args.keys => ("/v1/load/keys", keys),
+        () if args.partitions => ("/v1/load", partitions),
+        () => ("/v1/load", nodes),
+    };
+    Ok(both(
+        &cluster.get(&format!("{path}?limit={}", args.limit)).await?,
+        write,
+    ))
+}
+
+fn or_dash<T>(value: Option<T>, write: impl FnOnce(T) -> String) -> String {
+    value.map_or_else(|| String::from("-"), write)
+}
+
+fn rate(per_second: f64) -> String {
+    let digits = usize::from(per_second > 0.0 && per_second < 10.0);
+    format!("{per_second:.digits$}")
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.1} %", share * 100.0)
+}
+
+fn latency(millis: f64) -> String {
+    match millis {
+        1_000.0.. => format!("{:.1} s", millis / 1_000.0),
+        10.0.. => format!("{millis:.0} ms"),
+        _ => format!("{millis:.2} ms"),
+    }
+}
+
+fn bytes(count: u64) -> String {
+    indicatif::BinaryBytes(count).to_string()
+}
+
+const TRAFFIC: [&str; 4] = ["REQUESTS/S#", "ERRORS/S#", "UNITS/S#", "BUSY#"];
+
+fn traffic(traffic: Option<TrafficDocument>) -> [String; 4] {
+    [
+        or_dash(traffic, |it| rate(it.requests_per_s)),
+        or_dash(traffic, |it| rate(it.errors_per_s)),
+        or_dash(traffic, |it| rate(it.units_per_s)),
+        or_dash(traffic, |it| percent(it.busy)),
+    ]
+}
+
+fn nodes(load: &LoadDocument) -> String {
+    let heads = [
+        &["NODE", "LOAD#", "PRIMARIES#"][..],
+        &TRAFFIC,
+        &["P50#", "P99#", "STORED#", "NOTE"],
+    ];
+    let rows = load.nodes.iter().map(|it| {
+        let mut row = vec![
+            it.node.clone(),
+            format!("{:.2}", it.load),
+            it.primaries.to_string(),
+        ];
+        row.extend(traffic(it.traffic));
+        row.push(or_dash(it.traffic.and_then(|it| it.p50_ms), latency));
+        row.push(or_dash(it.traffic.and_then(|it| it.p99_ms), latency));
+        row.push(or_dash(it.stored_bytes, bytes));
+        let hot = it.cause.as_ref().map(|it| format!("hot: {}", it.code));
+        let full = it.nearly_full.then(|| String::from("nearly full"));
+        row.push(Vec::from_iter(hot.into_iter().chain(full)).join(", "));
+        row
+    });
+    let (balancing, interval) = (load.balancing, Duration::from_millis(load.interval_ms));
+    let mut shown = format!(
+        "{}\n{}\nbalancing: {}, by {}; a sample every {}",
+        escaped(&load.text),
+        table(&heads.concat(), rows),
+        balancing.mode,
+        balancing.measure,
+        human(interval)
+    );
+    for step in load.steps.iter().take(STEPS_SHOWN).rev() {
+        let at = step.at.as_deref().map(local).unwrap_or_default();
+        let _ = write!(shown, "\n{at}  {}", escaped(&step.text));
+    }
+    shown
+}
+
+fn partitions(load: &LoadDocument) -> String {
+    let heads = [
+        &["PARTITION#", "PRIMARY", "SHARE#"][..],
+        &TRAFFIC,
+        &["STORED#"],
+    ];
+    let rows = load.partitions.iter().map(|it| {
+        let primary = or_dash(it.primary.clone(), String::from);
+        let mut row = vec![it.partition.to_string(), primary, percent(it.share)];
+        row.extend(traffic(Some(it.traffic)));
+        row.push(or_dash(it.stored_bytes, bytes));
+        row
+    });
+    table(&heads.concat(), rows)
+}
+
+fn keys(load: &LoadDocument) -> String {
+    if load.keys.is_empty() {
+        return String::from("No key is hot.");
+    }
+    let rows = load.keys.iter().map(|it| {
+        let key = it.name.clone().unwrap_or_else(|| format!("#{}", it.id));
+        vec![
+            key,
+            percent(it.share),
+            it.partition.to_string(),
+            it.node.clone(),
+        ]
+    });
+    let mut shown = table(&["KEY", "SHARE#", "PARTITION#", "NODE"], rows);
+    if load.keys.iter().all(|it| it.name.is_none()) {
+        shown += "\nNodes show the names of keys only with CLUSTERKIT_HOT_KEY_NAMES=true.";
+    }
+    shown
+}
+
+fn plan(plan: &LoadPlanDocument) -> String {
+    let text = |step: &StepDocument| escaped(&step.text);
+    let mut lines: Vec<String> = plan.steps.iter().map(text).collect();
+    if plan.steps.is_empty() {
+        lines.push(String::from("Nothing would move."));
+    }
+    if plan.steps.iter().any(|it| it.copies) {
+        let size = plan
+            .bytes
+            .map_or_else(|| String::from("an unknown size"), bytes);
+        lines.push(format!("To copy: {size}."));
+    }
+    lines.extend(
+        plan.waits
+            .iter()
+            .map(|it| format!("The balancer waits: {}.", escaped(&it.text))),
+    );
+    let rows = plan.nodes.iter().map(|it| {
+        let cause = it.cause.as_ref().map(|it| it.text.clone());
+        let [before, after] = [it.before, it.after].map(|it| format!("{it:.2}"));
+        vec![it.node.clone(), before, after, cause.unwrap_or_default()]
+    });
+    lines.push(table(
+        &["NODE", "LOAD#", "AFTER#", "STAYS HOT BECAUSE"],
+        rows,
+    ));
+    lines.join("\n")
+}
+
+pub(crate) async fn balance(cluster: &Cluster, args: BalanceArgs) -> Result<Answer, Failure> {
+    let mut change = BalancingRequest::default();
+    (change.mode, change.measure, change.threshold_percent) = (args.mode, args.by, args.threshold);
+    if change != BalancingRequest::default() {
+        let changing = cluster.change::<ChangedDocument>(Method::Post, BALANCING, Some(&change));
+        changing.await?;
+    }
+    cluster.show(&cluster.get::<Settings>(BALANCING).await?, |it| {
+        escaped(&format!(
+            "balancing: {}, by {}; a node is hot {} % above its share",
+            it.mode, it.measure, it.threshold_percent
+        ))
+    });
+    Ok(Answer::Yes)
+}
+
+pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result<Answer, Failure> {
+    let (partition, to, dry_run) = (args.partition, escape(&args.to), args.dry_run);
+    let from = args.from.as_ref().map(|it| format!("&from={}", escape(it)));
+    let from = from.unwrap_or_default();
+    let path = format!("/v1/move?partition={partition}&to={to}&dry_run={dry_run}{from}");
+    let done: Document<LoadPlanDocument> = cluster.change(Method::Post, &path, NONE).await?;
+    cluster.show(&done, |it| match it.steps.first() {
+        None => escaped(&format!("Partition {partition} is on {} already.", args.to)),
+        Some(_) if dry_run => plan(it) + "\nNothing has changed: this is a preview.",
+        Some(step) => {
+            escaped(&step.text)
+                + "\nIt stays there for an hour, unless a failure or a drain moves it."
+        }
+    });
+    if let Some(plan) = done.read.plan.filter(|_| args.wait) {
+        wait_for_plan(cluster, plan).await?;
+    }
+    Ok(Answer::Yes)
+}
