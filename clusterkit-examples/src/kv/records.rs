@@ -93,6 +93,13 @@ impl State for Records {
     fn canonical(&self) -> Option<impl Serialize> {
         Some(self)
     }
+
+    // Lets `clusterkit restore` fill a cluster that has more partitions than the backup.
+    fn retain_keys(&mut self, belongs: &dyn Fn(&[u8]) -> bool) -> bool {
+        self.values.retain(|key, _| belongs(key.as_bytes()));
+        self.expiries.retain(|key| belongs(key.as_bytes()));
+        true
+    }
 }
 
 impl Table for Records {
@@ -178,6 +185,14 @@ impl DiskState for Records {
 
     fn is_delete(op: &Op) -> bool {
         is_delete(op)
+    }
+
+    fn retain_keys(record: &[u8], _value: &[u8], belongs: &dyn Fn(&[u8]) -> bool) -> Option<bool> {
+        Some(belongs(match record.first() {
+            Some(&BY_KEY) => &record[1..],
+            Some(&BY_TIME) => record.get(9..)?,
+            _ => record,
+        }))
     }
 }
 

@@ -12,6 +12,7 @@ mod earlier;
 #[cfg(unix)]
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
+mod load;
 mod outside;
 mod printed;
 mod process;
