@@ -67,6 +67,8 @@
 //! assert_eq!(delays, (0..3).map(|_| again.below(100)).collect::<Vec<_>>());
 //! ```
 
+#[doc(hidden)]
+pub mod balancing;
 pub mod check;
 pub mod core_level;
 mod deprecated;

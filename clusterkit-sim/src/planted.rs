@@ -346,6 +346,32 @@ const TABLE: &[Row] = &[
         "two grants have the same fencing token",
     ),
     full("lock-ignores-renewal", 20, "two clients hold a lock"),
+    core(
+        "balancer-overshoots",
+        50,
+        "primaries move for ever under constant load",
+    ),
+    core(
+        "balancer-ignores-budget",
+        500,
+        "one round interrupts too many partitions of a node",
+    ),
+    core(
+        "plan-undoes-balancer",
+        50,
+        "a plan hands the balancer's primaries back",
+    ),
+    core(
+        "swap-is-one-way",
+        100,
+        "a plan moves a swapped replica back",
+    ),
+    core("swap-ignores-disks", 200, "a swap fills a disk"),
+    core(
+        "plan-fills-full-node",
+        200,
+        "a repair fills a disk while another has room",
+    ),
     full(
         "certify-strangers",
         50,

@@ -15,7 +15,14 @@ fn run(cli: &Cli, seed: u64, options: &RunOptions) -> Result<SeedReport, String>
         Level::Core if cli.external_log => Ok(clusterkit_sim::core_level::run_with_external_log(
             seed, options,
         )),
-        Level::Core => Ok(clusterkit_sim::core_level::run(seed, options)),
+        Level::Core => {
+            let mut report = clusterkit_sim::core_level::run(seed, options);
+            let violation = &mut report.outcome.violation;
+            *violation = violation
+                .take()
+                .or_else(|| clusterkit_sim::balancing::run(seed).err());
+            Ok(report)
+        }
         Level::Full if cli.external_log => Ok(clusterkit_sim::full::run_on_etcd(seed, options)),
         Level::Full => Ok(clusterkit_sim::full::run(seed, options)),
     }

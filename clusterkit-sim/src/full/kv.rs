@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit::load::BalanceMode;
 use clusterkit::{Hooks, describe};
 use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::RaftId;
@@ -20,6 +21,7 @@ use super::availability::check_served;
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
 use super::restores::{Restores, backups};
 use super::services::Services;
+use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::linear::{self, Linear};
 use crate::check::records::{self, Copies, Losses};
@@ -49,6 +51,13 @@ const MEDIA: [Medium; 6] = [
 ];
 /// The sizes of the change feed's history, in bytes: cursors expire in the first one, and never in the last one.
 const FEED_BYTES: [usize; 3] = [6 << 10, 32 << 20, 32 << 20];
+/// How the runs balance by load, with their frequencies.
+const MODES: [BalanceMode; 4] = [
+    BalanceMode::Off,
+    BalanceMode::Primaries,
+    BalanceMode::All,
+    BalanceMode::All,
+];
 /// Number of runs in a thousand with a backup and restores.
 const RESTORES_PERMILLE: u32 = 333;
 
@@ -74,6 +83,7 @@ struct Shape {
     repair_delay: Duration,
     medium: Medium,
     feed_bytes: usize,
+    balance: BalanceMode,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
@@ -85,6 +95,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
         medium: MEDIA[rng.split("medium").index(MEDIA.len())],
         feed_bytes: FEED_BYTES[rng.split("feed").index(FEED_BYTES.len())],
+        balance: MODES[rng.split("balance").index(MODES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
     let (about, has_store) = (
@@ -120,6 +131,10 @@ impl Program for Kv {
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
             .expect(self.shape.expect);
+        let options = match self.shape.balance {
+            BalanceMode::Off => options,
+            mode => tenants::balanced(options, mode),
+        };
         let mut limits = KvLimits::default();
         limits.feed_bytes = self.shape.feed_bytes;
         let node = KvNode::start_with(options, &address, None, self.shape.medium, limits)
@@ -136,6 +151,7 @@ impl Program for Kv {
             biased;
             () = process.stopped() => {}
             () = cluster.left() => {}
+            () = tenants::run(&process, &cluster), if self.shape.balance != BalanceMode::Off => {}
         }
         node.shutdown().await;
         Ok(())

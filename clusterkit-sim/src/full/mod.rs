@@ -46,6 +46,7 @@ mod restores;
 mod scenes;
 mod services;
 mod simulation;
+mod tenants;
 mod workload;
 mod world;
 

@@ -307,6 +307,11 @@ impl Process {
         options
     }
 
+    /// As [`SimClient::is_closing`].
+    pub(super) fn is_closing(&self) -> bool {
+        self.shared.closing.load(Ordering::Relaxed)
+    }
+
     /// Returns whether the run has a secured cluster.
     pub(super) fn is_secured(&self) -> bool {
         self.shared.keys.is_some()
