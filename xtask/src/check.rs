@@ -149,7 +149,7 @@ impl Step {
                     .into_iter()
                     .try_for_each(|strategy| xtask(&format!("example {strategy}")))
             }
-            Self::Dashboard => scenarios(&["dashboard"]),
+            Self::Dashboard => scenarios(&["dashboard", "dashboard-load"]),
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
                 run_command(&mut command(

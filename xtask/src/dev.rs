@@ -1,9 +1,11 @@
 //! `cargo xtask dev`: builds the CLI and `kv`, and runs them as a local cluster.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
@@ -14,10 +16,16 @@ use serde_json::Value;
 
 use crate::clock::Stopwatch;
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
+use crate::kv::Records;
 use crate::runtime;
+use crate::skew::{self, Skew};
 
 /// The base port of the clusters that [`check_three_nodes`] starts: above those of a developer's own cluster.
 const CHECK_PORT: u16 = 28_200;
+/// The base port of `clusterkit dev`.
+const DEFAULT_PORT: u32 = 28_000;
+/// How long one node's keys stay hot under `--load`.
+const HOT_FOR: Duration = Duration::from_secs(60);
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Ctrl-C reaches `clusterkit dev` too, and a second signal would make it kill its nodes. So a signal is forwarded only
 /// if it still runs after this time.
@@ -29,6 +37,9 @@ pub(crate) struct DevArgs {
     /// The control plane of the cluster.
     #[arg(long, value_enum, default_value = "raft")]
     control_plane: ControlPlane,
+    /// Write hot keys that are all on one node, and let the cluster balance them. Every minute another node gets hot.
+    #[arg(long)]
+    load: bool,
     /// Options of `clusterkit dev`, such as `--nodes 5`, `--zones a,b`, `--port 29000` or `--keep DIR`.
     #[arg(allow_hyphen_values = true, value_name = "OPTION")]
     options: Vec<String>,
@@ -44,6 +55,7 @@ impl DevArgs {
             let value = match word.split_once('=') {
                 Some(("--control-plane", value)) => value,
                 None if word == "--control-plane" => words.next().unwrap_or_default(),
+                None if word == "--load" => continue,
                 _ => {
                     options.push(word);
                     continue;
@@ -54,9 +66,20 @@ impl DevArgs {
         }
         Ok((control_plane, options))
     }
+
+    /// Returns the address of the first node, if it is to get a load.
+    fn loaded(&self) -> Option<String> {
+        let words = self.options.iter().flat_map(|it| it.split('='));
+        let port = words.skip_while(|it| *it != "--port").nth(1);
+        let port = port
+            .and_then(|it| it.trim().parse::<u32>().ok())
+            .unwrap_or(DEFAULT_PORT);
+        let has_load = self.load || self.options.iter().any(|it| it == "--load");
+        has_load.then(|| format!("127.0.0.1:{}", port + 1))
+    }
 }
 
-/// Runs `clusterkit dev`, and exits with its exit code. On Raft, it replaces this process.
+/// Runs `clusterkit dev`, and exits with its exit code. On Raft and without a load, it replaces this process.
 pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     let (control_plane, options) = args.split()?;
     if control_plane == ControlPlane::Etcd {
@@ -69,16 +92,44 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<()> {
     let (cli, kv) = (build("clusterkit")?, build("kv")?);
     let mut dev = Command::new(&cli);
     dev.arg("dev").args(options).arg("--").arg(kv);
-    match control_plane {
-        ControlPlane::Raft => {
-            Err(dev.exec()).with_context(|| format!("cannot run {}", cli.display()))
-        }
-        ControlPlane::Etcd => std::process::exit(run_on_etcd(dev)?.code().unwrap_or(1)),
+    let loaded = args.loaded();
+    if loaded.is_some() {
+        let options = skew::OPTIONS
+            .into_iter()
+            .chain([("CLUSTERKIT_BALANCE", "primaries")]);
+        dev.envs(options.filter(|it| std::env::var_os(it.0).is_none()));
+    } else if control_plane == ControlPlane::Raft {
+        return Err(dev.exec()).with_context(|| format!("cannot run {}", cli.display()));
+    }
+    let etcd = (control_plane == ControlPlane::Etcd).then(|| start_etcd(&mut dev));
+    let (etcd, status) = (etcd.transpose()?, supervise(dev, loaded.as_deref()));
+    drop(etcd);
+    std::process::exit(status?.code().unwrap_or(1))
+}
+
+/// Makes the nodes of the cluster at `seed` hot, one after the other. Never returns.
+async fn load(seed: &str) {
+    for turn in 0_usize.. {
+        let Ok(records) = Records::connect(&[seed.to_owned()]).await.map(Arc::new) else {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            continue;
+        };
+        let primaries = (0..1_000).filter_map(|it| records.locate(&it.to_string()).1);
+        let nodes = Vec::from_iter(BTreeSet::from_iter(primaries));
+        let Some(node) = nodes.iter().cycle().nth(turn) else {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            continue;
+        };
+        println!(
+            "load    new hot keys on {node}: watch http://{seed}/ui/ or `clusterkit load --watch`"
+        );
+        let _writers = Skew::start(&records, node);
+        tokio::time::sleep(HOT_FOR).await;
     }
 }
 
-/// Starts etcd, and runs `dev` on it until that exits.
-fn run_on_etcd(mut dev: Command) -> anyhow::Result<ExitStatus> {
+/// Starts the etcd on which `dev` is to run.
+fn start_etcd(dev: &mut Command) -> anyhow::Result<Etcd> {
     // From here on, a signal does not end this process before it has stopped etcd.
     let etcd = runtime::run(async { Etcd::start() })?;
     let urls = etcd.urls();
@@ -91,6 +142,11 @@ fn run_on_etcd(mut dev: Command) -> anyhow::Result<ExitStatus> {
     }
     dev.env("CLUSTERKIT_ETCD", urls);
     dev.env("CLUSTERKIT_ETCD_PREFIX", "/clusterkit/dev/");
+    Ok(etcd)
+}
+
+/// Runs `dev` until it exits, with a load if there is a `seed` for one.
+fn supervise(mut dev: Command, seed: Option<&str>) -> anyhow::Result<ExitStatus> {
     let mut dev = dev.spawn().context("cannot run `clusterkit dev`")?;
     let mut wait = async |timeout: Duration| {
         let watch = Stopwatch::start();
@@ -99,7 +155,13 @@ fn run_on_etcd(mut dev: Command) -> anyhow::Result<ExitStatus> {
         }
         Ok(())
     };
-    if runtime::run(wait(Duration::MAX)).is_err() {
+    let running = async {
+        tokio::select! {
+            ended = wait(Duration::MAX) => ended,
+            () = load(seed.unwrap_or_default()), if seed.is_some() => Ok(()),
+        }
+    };
+    if runtime::run(running).is_err() {
         // A second signal only ends the wait.
         let _ = runtime::run(wait(FORWARD_AFTER));
     }

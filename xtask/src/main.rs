@@ -28,6 +28,7 @@ mod release;
 mod runtime;
 mod scenarios;
 mod sim;
+mod skew;
 mod skipped;
 mod tidy;
 mod ui;

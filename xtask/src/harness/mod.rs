@@ -419,6 +419,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sets variables for the next start of every node.
+    pub(crate) fn set_for_all(&mut self, options: &[(&'static str, &str)]) -> anyhow::Result<()> {
+        for id in Vec::from_iter(self.members().map(|it| it.id.clone())) {
+            for &(name, value) in options {
+                self.set_option(&id, name, value)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Sets the control plane of `id` for its next start.
     pub(crate) fn set_control_plane(
         &mut self,

@@ -105,6 +105,13 @@ impl Cluster {
         self.change(&through, "/v1/config", Some(change)).await
     }
 
+    /// Sets the mode of the balancer.
+    pub(crate) async fn set_balancing(&self, mode: &str) -> anyhow::Result<()> {
+        let (leader, change) = (self.leader().await?, json!({ "mode": mode }));
+        self.change(&leader, "/v1/load/balancing", Some(change))
+            .await
+    }
+
     async fn change(&self, through: &str, path: &str, body: Option<Value>) -> anyhow::Result<()> {
         let sent = self.send(Method::Post, through, path, body);
         sent.await.map(drop)

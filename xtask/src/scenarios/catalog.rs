@@ -7,6 +7,7 @@
 //! scenarios, grouped by theme.
 
 mod alerts;
+mod balancing;
 mod bootstrap;
 mod changes;
 mod containers;
@@ -169,6 +170,8 @@ impl Test {
             Scenario::RejoinOtherAddress => self.rejoin_other_address().await?,
             Scenario::Drain => self.drain().await?,
             Scenario::ExactlyOnce => self.exactly_once().await?,
+            Scenario::Balancing => return self.balancing().await,
+            Scenario::DashboardLoad => return self.dashboard_load().await,
             Scenario::KillTwo => self.kill_two().await?,
             Scenario::KillAThird => self.kill_a_third().await?,
             Scenario::LoseMajority => return self.lose_majority().await,

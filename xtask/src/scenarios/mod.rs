@@ -49,7 +49,7 @@ pub(crate) struct ClusterTestArgs {
     /// How to cut links between nodes. Each run prints what it uses.
     #[arg(long, value_enum, default_value = "auto")]
     network: NetworkArg,
-    /// Copy the screenshots of the scenario `dashboard` into the guide.
+    /// Copy the screenshots of the scenarios `dashboard` and `dashboard-load` into the guide.
     #[arg(long)]
     pictures: bool,
     /// Stop after the first failed run.
@@ -99,8 +99,12 @@ pub(crate) fn run(args: &ClusterTestArgs) -> anyhow::Result<()> {
         is_applicable,
         "every chosen scenario needs the other control plane"
     );
-    if args.pictures && !scenarios.contains(&Scenario::Dashboard) {
-        bail!("--pictures needs a run of --scenario dashboard");
+    if args.pictures
+        && ![Scenario::Dashboard, Scenario::DashboardLoad]
+            .iter()
+            .all(|it| scenarios.contains(it))
+    {
+        bail!("--pictures needs a run of --scenario dashboard --scenario dashboard-load");
     }
     args.node_args.check_tools()?;
     let first_seed = args.seed.unwrap_or_else(seed_of_now);

@@ -2,6 +2,7 @@
 //!
 //! Each section returns rows, and `row` prints them. docs/performance.md explains the method.
 
+mod balancing;
 mod failover;
 mod footprint;
 mod formation;
@@ -62,6 +63,8 @@ enum Section {
     Kv,
     /// What request ids, subscribers and timers cost `kv`.
     Services,
+    /// How even the balancer makes the load, and with how many handovers.
+    Balancing,
     /// Replicated writes through the library, without HTTP.
     Library,
     /// Writes of the Go releases' clients, against the release f3c2f78, which is built for it.
@@ -82,7 +85,7 @@ impl Section {
     const fn programs(self) -> &'static [Program] {
         match self {
             Self::Commits | Self::Idle => &[Program::Hooks],
-            Self::Kv | Self::Services => &[Program::Kv],
+            Self::Kv | Self::Services | Self::Balancing => &[Program::Kv],
             Self::Library => &[Program::Kv, Program::Measure],
             Self::GoClients => &[Program::Kv, Program::FirstKv],
             Self::Failover => &[Program::Kv, Program::Cli],
@@ -97,6 +100,7 @@ impl Section {
             Self::Commits => Box::pin(throughput::commits(programs, turns)).await,
             Self::Kv => Box::pin(throughput::kv(programs, turns)).await,
             Self::Services => Box::pin(services::rows(programs, turns)).await,
+            Self::Balancing => Box::pin(balancing::rows(programs)).await,
             Self::Library => Box::pin(library::writes(programs, turns)).await,
             Self::GoClients => Box::pin(throughput::go_clients(programs, turns)).await,
             Self::Idle => Box::pin(idle::rows(programs)).await,

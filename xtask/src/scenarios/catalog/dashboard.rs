@@ -16,7 +16,7 @@ const GUIDE: &str = "docs/img";
 const ELEMENTS_MAX: u64 = 1_500;
 /// The most bars that this page draws for one change: a few for each row and each two pixels.
 const BARS_MAX: u64 = 200_000;
-const SHOWN: [&str; 3] = ["healthy", "preview", "down"];
+const SHOWN: [&str; 3] = ["balancing", "preview", "down"];
 /// Gives the page's next preview of a rebalance the moves that the paused balancer holds back. Without the pause, the
 /// cluster may carry them out before the page has requested the preview.
 const PREVIEW_PAUSED_BALANCE: &str = "const real = window.fetch;
@@ -244,7 +244,7 @@ impl Test {
     }
 
     /// Waits until the element that `selector` finds contains `text`, and takes the picture `name`.
-    async fn shows(
+    pub(super) async fn shows(
         &mut self,
         browser: &Browser,
         selector: &str,

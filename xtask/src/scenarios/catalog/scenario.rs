@@ -23,6 +23,7 @@ pub(in crate::scenarios) enum Scenario {
     RejoinOtherAddress,
     Drain,
     ExactlyOnce,
+    Balancing,
     KillTwo,
     #[value(name = "kill-a-third")]
     KillAThird,
@@ -64,6 +65,7 @@ pub(in crate::scenarios) enum Scenario {
     Containers,
     Dashboard,
     DashboardLarge,
+    DashboardLoad,
     ReplaceAuthority,
     RollingRestart,
     RollingUpgrade,
@@ -112,6 +114,10 @@ impl Scenario {
             Self::WipeOneDisk => "kill -9 of a node, restart with an empty disk",
             Self::RejoinOtherAddress => "kill -9 of a node, restart on its disk with new ports",
             Self::Drain => "a node is drained during writes and then leaves",
+            Self::Balancing => {
+                "all hot keys begin on one node; the cluster spreads them, also after a kill, and no write fails"
+            }
+            Self::DashboardLoad => "a browser shows a hot node, and how the cluster balances it",
             Self::ExactlyOnce => {
                 "counters and their change feed stay exact through ten kills, a join and a drain"
             }
@@ -319,6 +325,7 @@ impl Scenario {
             | Self::Leave
             | Self::Dashboard
             | Self::ReplaceAuthority => (4, 4),
+            Self::Balancing | Self::DashboardLoad => (6, 6),
             Self::Weight
             | Self::ExactlyOnce
             | Self::ReplicationFactor

@@ -48,7 +48,9 @@ impl Scenario {
     const fn programs(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Alerts => &[("promtool", "prometheus"), ("prometheus", "prometheus")],
-            Self::Dashboard | Self::DashboardLarge => &[("chromedriver", "chromium-driver")],
+            Self::Dashboard | Self::DashboardLarge | Self::DashboardLoad => {
+                &[("chromedriver", "chromium-driver")]
+            }
             Self::Containers => &[
                 ("docker", "docker.io"),
                 ("docker-compose", "docker-compose"),
