@@ -70,6 +70,15 @@ groups:
         annotations:
           summary: "Work of the kind {{ $labels.work }} has been paused for 4 hours."
           description: To resume it, run `clusterkit resume {{ $labels.work }}`. To see the cluster, run `clusterkit status`.
+      - alert: ClusterKitNodeHot
+        expr: >-
+          max by (cluster) (clusterkit_load_imbalance_permille) / 1000 > 1.5
+          and (sum by (cluster) (rate(clusterkit_load_requests_total[5m])) > 10 or sum by (cluster) (rate(clusterkit_load_units_total[5m])) > 10)
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A node has had {{ $value }} times its share of the load for 30 minutes."
+          description: To see which one and why, run `clusterkit load`. To see the cluster, run `clusterkit status`.
       - alert: ClusterKitCertificateEnds
         expr: min by (cluster, instance) (clusterkit_certificate_ends_timestamp_seconds) - time() < 4 * 86400
         for: 10m

@@ -143,6 +143,23 @@ tests:
               summary: Work of the kind balance has been paused for 4 hours.
               description: To resume it, run `clusterkit resume balance`. To see the cluster, run `clusterkit status`.
 
+  - name: a node stays hot, and another cluster is uneven but idle
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_load_imbalance_permille{cluster="main", instance="a"}', values: 2000x60 }
+      - { series: 'clusterkit_load_requests_total{cluster="main", instance="a"}', values: 0+6000x60 }
+      - { series: 'clusterkit_load_imbalance_permille{cluster="idle", instance="b"}', values: 3000x60 }
+      - { series: 'clusterkit_load_requests_total{cluster="idle", instance="b"}', values: 0+6x60 }
+    alert_rule_test:
+      - { eval_time: 20m, alertname: ClusterKitNodeHot }
+      - eval_time: 40m
+        alertname: ClusterKitNodeHot
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: A node has had 2 times its share of the load for 30 minutes.
+              description: To see which one and why, run `clusterkit load`. To see the cluster, run `clusterkit status`.
+
   - name: a certificate is not renewed
     interval: 1m
     input_series:
