@@ -291,7 +291,7 @@ async fn the_dashboard_has_every_file_that_it_names_and_runs_nothing_of_other_si
         });
         open.extend(names);
     }
-    assert_eq!(seen.len(), 7, "{seen:?}");
+    assert_eq!(seen.len(), 8, "{seen:?}");
 }
 
 #[tokio::test]

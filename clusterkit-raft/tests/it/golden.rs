@@ -15,6 +15,7 @@ use clusterkit_core::id::{
     StageId, StoreId, TokenId,
 };
 use clusterkit_core::intent::Intent;
+use clusterkit_core::load::{BalanceMode, Balancing, LoadMeasure};
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::{NodeSpec, NodeStatus};
 use clusterkit_core::pause::Work;
@@ -303,6 +304,30 @@ fn upkeep_commands() -> Vec<Command> {
     ]
 }
 
+/// Returns the commands about load. They have a golden file of their own.
+fn load_commands() -> Vec<Command> {
+    let state = history().0;
+    let mut balancing = Balancing::from(BalanceMode::All).by(LoadMeasure::Units);
+    balancing.threshold_percent = 15;
+    let step = serde_json::json!({
+        "partition": 0, "from": 1, "to": 2, "is_copy": true, "cause": "disk", "figures": [40, 900, 300]
+    });
+    let steps = vec![serde_json::from_value(step).unwrap()];
+    vec![
+        Command::SetBalancing {
+            balancing,
+            is_chosen: true,
+            at: AT,
+            by: Some(Arc::from("alice")),
+        },
+        Command::SetNearlyFull {
+            nodes: vec![RaftId(1)],
+            at: AT,
+        },
+        state.load_plan(steps, AT),
+    ]
+}
+
 /// Returns one rejection of every kind.
 fn refusals() -> Vec<Rejected> {
     let (id, node, address) = (node_id(2), RaftId(7), Arc::<str>::from("10.0.0.2:8080"));
@@ -588,9 +613,10 @@ fn commands_of_every_level_are_read() {
         let named = command.asked_by(Some("bob"), 1);
         assert_eq!(named.by().map(|by| &**by), Some("bob"), "{named:?}");
     }
-    is_complete(&[commands(), upkeep_commands()].concat());
+    is_complete(&[commands(), upkeep_commands(), load_commands()].concat());
     check("command", &commands());
     check("command-upkeep", &upkeep_commands());
+    check("command-load", &load_commands());
 }
 
 #[test]
