@@ -275,7 +275,7 @@ impl<'a> Balancer<'a> {
     }
 
     /// Returns by how much moving `load` lowers the sum of squares, if that is worth a step. In 11 of 12 samples, `to`
-    /// would have stayed below `from` with `margin` times that load.
+    /// would have stayed below `from` with `margin` percent of that load.
     pub(super) fn gain(&self, load: &Series, margin: u64, from: usize, to: usize) -> Option<u128> {
         let (source, target) = (&self.table.nodes[from].load, &self.table.nodes[to].load);
         planted!(BalancerOvershoots => return Some(u128::from(load.mean)).filter(|_| source.mean > target.mean));
@@ -286,7 +286,7 @@ impl<'a> Balancer<'a> {
         // Where a node has very many partitions, all of them are small.
         let least = 5_000.min(500_000 / self.table.nodes[from].primaries.len().max(1) as u64);
         let lowers = |sample: usize| {
-            let after = target.samples[sample] + margin * load.samples[sample];
+            let after = target.samples[sample] + scaled(load.samples[sample], margin, 100);
             self.relative(to, after) < self.relative(from, source.samples[sample])
         };
         let is_worth = gap >= 5_000 && self.relative(from, load.mean) >= least && mostly(lowers);
@@ -319,7 +319,7 @@ impl<'a> Balancer<'a> {
         let pairs = pairs.filter(|&(it, to)| self.budget[to] > 0 && fits(it, to));
         let gain = |(it, to): (PartitionId, usize)| {
             Some((
-                self.gain(&self.table.partitions[it.index()], 1, from, to)?,
+                self.gain(&self.table.partitions[it.index()], 100, from, to)?,
                 it,
                 to,
             ))

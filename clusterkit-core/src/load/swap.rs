@@ -21,6 +21,9 @@ const TRIES: usize = 8;
 /// The least load that is worth a swap, in millionths of the level.
 const LOAD_MIN: u64 = 20_000;
 
+/// The loads of the two nodes must differ by this part of the load that a swap moves, in percent.
+const MARGIN: u64 = 150;
+
 /// A swap leaves its receiver at most this full, or emptier than before, in permille.
 const FILL_MAX: u32 = 800;
 
@@ -103,7 +106,7 @@ impl Balancer<'_> {
                 pairs.for_each(|(net, back)| *net = net.saturating_sub(back));
                 let is_large =
                     self.relative(from, net.mean) >= LOAD_MIN && 2 * net.mean >= load.mean;
-                match self.gain(&net, 2, from, to).filter(|_| is_large) {
+                match self.gain(&net, MARGIN, from, to).filter(|_| is_large) {
                     Some(_) if !self.has_room(heavy, light, from, to) => lacks_room = true,
                     gain => best = best.max(gain.map(|it| (it, heavy, light, to))),
                 }
