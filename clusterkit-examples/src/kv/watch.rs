@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse as _, Response};
@@ -35,9 +35,10 @@ pub(super) async fn watch<S: KvStore>(
             Error::Invalid(ConfigError::new("Last-Event-ID", text, limit))
         })?,
     };
+    let prefix = query_parameter(&uri, "prefix").into_owned();
+    let feed = replica.feed(cursor).await?;
     let watcher = Watcher {
-        feed: replica.feed(cursor).await?,
-        prefix: query_parameter(&uri, "prefix").into_owned(),
+        feed: feed.filter(move |it| parts(&it.op).1.starts_with(&prefix)),
         cluster: replica.cluster().clone(),
         unready: 0,
     };
@@ -53,7 +54,6 @@ pub(super) async fn watch<S: KvStore>(
 
 struct Watcher {
     feed: Feed<Op, Option<i64>>,
-    prefix: String,
     cluster: ClusterKit,
     /// The number of heartbeats in a row at which the node was not ready.
     unready: u32,
@@ -65,7 +65,7 @@ impl Watcher {
         let next_event = async {
             loop {
                 let change = self.feed.next().await.ok()??;
-                if let Some(data) = describe(&change, &self.prefix) {
+                if let Some(data) = describe(&change) {
                     return Some(format!("id: {}\ndata: {data}\n\n", self.feed.cursor()));
                 }
             }
@@ -87,17 +87,19 @@ impl Watcher {
     }
 }
 
-/// Returns the JSON of `change`, if it has changed a key with `prefix`.
-fn describe(change: &ChangeEvent<Op, Option<i64>>, prefix: &str) -> Option<serde_json::Value> {
-    let (name, key, value) = match &change.op {
+/// Returns the name, the key and the value of `op`.
+const fn parts(op: &Op) -> (&'static str, &String, Option<&Bytes>) {
+    match op {
         Op::Set(key, value) | Op::SetExpiring(key, value, _) => ("set", key, Some(value)),
         Op::Increment(key) => ("incr", key, None),
         Op::Delete(key) => ("delete", key, None),
         Op::Expire(key) => ("expire", key, None),
-    };
-    if !key.starts_with(prefix) {
-        return None;
     }
+}
+
+/// Returns the JSON of `change`, if it has changed its key.
+fn describe(change: &ChangeEvent<Op, Option<i64>>) -> Option<serde_json::Value> {
+    let (name, key, value) = parts(&change.op);
     let value = match change.op {
         Op::Increment(_) => Some(change.answer??.to_string().into()),
         _ => value.map(|it| String::from_utf8_lossy(it)),

@@ -71,6 +71,27 @@ where
     Op: DeserializeOwned + Send + Sync + 'static,
     Answer: DeserializeOwned + Send + Sync + 'static,
 {
+    /// Returns only the changes for which `keeps` is true, among those of earlier filters. That is faster than
+    /// skipping the others after [`Self::next`].
+    #[must_use]
+    pub fn filter(
+        mut self,
+        keeps: impl Fn(&ChangeEvent<Op, Answer>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let earlier = self.subscriber.keeps;
+        let keeps = move |partition, record: &Record| {
+            earlier(partition, record)
+                && match record.decoded.get().and_then(|it| it.downcast_ref()) {
+                    Some(change) => keeps(change),
+                    // `next` reports the error.
+                    None => decode(partition, record).map_or(true, |it| keeps(&it)),
+                }
+        };
+        self.subscriber.ready.retain(|it| keeps(it.0, &it.1));
+        self.subscriber.keeps = Box::new(keeps);
+        self
+    }
+
     /// Waits for the next change. Returns `None` once this node has stopped. A partition that cannot be reached is
     /// waited for, while the others continue.
     ///
@@ -125,6 +146,8 @@ where
     Ok(change)
 }
 
+type Filter = Box<dyn Fn(PartitionId, &Record) -> bool + Send + Sync>;
+
 /// The part of a feed that does not know the application's types.
 struct Subscriber {
     engine: Arc<Engine>,
@@ -132,6 +155,7 @@ struct Subscriber {
     all: Arc<()>,
     state: usize,
     cursor: Cursor,
+    keeps: Filter,
     /// The changes that the last round has found, and the positions after all of them.
     ready: VecDeque<(PartitionId, Arc<Record>)>,
     reached: Vec<(PartitionId, Position)>,
@@ -185,8 +209,8 @@ impl Subscriber {
         self.turn = (self.turn + changes.len()) % self.cursor.positions.len();
         for (partition, position, records) in changes {
             self.reached.push((partition, position));
-            self.ready
-                .extend(records.into_iter().map(|it| (partition, it)));
+            let kept = records.into_iter().filter(|it| (self.keeps)(partition, it));
+            self.ready.extend(kept.map(|it| (partition, it)));
         }
         // The sort is stable, and the time of a partition never decreases.
         self.ready
@@ -264,6 +288,7 @@ impl Engine {
             all: Arc::clone(&self.watches.subscribers),
             state,
             cursor,
+            keeps: Box::new(|_, _| true),
             ready: VecDeque::new(),
             reached: Vec::new(),
             expired: None,

@@ -55,20 +55,31 @@ async fn a_cursor_survives_a_failover_and_a_restart_of_all_nodes() {
 
     cluster.kill(killed).await;
     assert!(feed.next().await.unwrap().is_none());
-    let written = write(&cluster, 3).await;
+    let mut written = write(&cluster, 3).await;
     let other = cluster.application(killed % 3 + 1);
     let cursor: Cursor = feed.cursor().to_string().parse().unwrap();
     // They keep the store of the killed node open.
     drop((feed, node));
     let mut feed = other.feed(cursor.clone()).await.unwrap();
     assert_eq!(read(&mut feed, 12).await, written);
+    let all = other.feed(cursor.clone()).await.unwrap();
+    feed = all
+        .filter(|it| it.partition.0 < 2)
+        .filter(|it| it.partition.0 > 0);
+    let only = |log: &Log| Log::from([(PartitionId(1), log[&PartitionId(1)].clone())]);
+    assert_eq!(read(&mut feed, 3).await, only(&written));
+    let later = write(&cluster, 2).await;
+    assert_eq!(read(&mut feed, 2).await, only(&later));
     drop(feed);
 
     cluster.restart(killed).await.unwrap();
     cluster.settled().await;
     restart_all(&mut cluster).await;
     let mut feed = cluster.application(killed).feed(cursor).await.unwrap();
-    assert_eq!(read(&mut feed, 12).await, written);
+    for (partition, entries) in later {
+        written.entry(partition).or_default().extend(entries);
+    }
+    assert_eq!(read(&mut feed, 20).await, written);
     cluster.shutdown().await;
 }
 
