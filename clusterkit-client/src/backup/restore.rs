@@ -202,7 +202,13 @@ impl Restore<'_> {
         }
         if let Some(balancing) = self.backup.manifest.balancing {
             let request = HttpRequest::post("/v1/load/balancing").json_body(&balancing);
-            self.nodes.call(request, |_, _| Ok(())).await?;
+            match self.nodes.call(request, |_, _| Ok(())).await {
+                // A cluster with older nodes has no balancer, and needs its data all the same.
+                Err(BackupError::Request(HttpError::Status {
+                    status: 404 | 409, ..
+                })) => {}
+                set => set?,
+            }
         }
         self.restore_partitions(&mut marker, restored).await?;
         self.restore_custom_data(existing, &mut marker).await

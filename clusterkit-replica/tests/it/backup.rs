@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use clusterkit::client::http::{HttpClient, HttpRequest};
 use clusterkit::client::{BackupClient, BackupError, BackupPhase, BackupProgress, secured_http};
+use clusterkit::load::BalanceMode;
 use clusterkit::testing::ReservedPort;
 use clusterkit::{ClusterKit, ConfigChange, Grant, HashAlgorithm, Permission, Profile, describe};
 use clusterkit_http::Method;
@@ -475,6 +476,26 @@ async fn a_split_that_would_lose_data_is_refused_before_anything_changes() {
         stray.contains("partition 0 of the backup has a key that hashes to another"),
         "{stray}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_without_a_balancer_restores_the_backup_of_one_with_it() {
+    let start = async |level| {
+        let options = options(1, None).directory(Machine::large().disk());
+        let starting = Replica::start(options.feature_level(level), InMemory::<Sum>::default());
+        starting.await.unwrap()
+    };
+    let (new, backup) = (start(8).await, tempfile::tempdir().unwrap());
+    new.write(P, 5).await.unwrap();
+    let admin = new.cluster().admin();
+    admin.set_balancing(BalanceMode::All).await.unwrap();
+    admin.backups().backup(&backup).await.unwrap();
+    new.shutdown().await;
+    let old = start(7).await;
+    let backups = old.cluster().admin().backups();
+    backups.restore(&backup).await.unwrap();
+    assert_eq!(old.write(P, 1).await.unwrap().answer, 6);
+    old.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
