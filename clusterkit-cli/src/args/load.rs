@@ -33,7 +33,7 @@ pub(crate) struct BalanceArgs {
     /// What counts as load: `requests`, `units` or `time`.
     #[arg(long, value_parser = keyword(["requests", "units", "time"]), value_name = "MEASURE")]
     pub(crate) by: Option<String>,
-    /// How far above its share the load of a node may stay.
+    /// How far above its share the load of a node may stay: 3 to 100.
     #[arg(long, value_parser = Lenient(clap::value_parser!(u32)), value_name = "PERCENT")]
     pub(crate) threshold: Option<u32>,
 }
@@ -52,7 +52,7 @@ pub(crate) struct MoveArgs {
     /// Only show the step and its effect.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Wait until the partition has moved.
+    /// Wait until the partition has moved. Fails if the cluster abandons the move.
     #[arg(long, conflicts_with = "dry_run")]
     pub(crate) wait: bool,
 }

@@ -322,7 +322,9 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeDetailDocument>, is_wide:
     table(&heads, rows)
 }
 
-async fn topology(cluster: &Cluster) -> Result<(Document<TopologyDocument>, Topology), Failure> {
+pub(crate) async fn topology(
+    cluster: &Cluster,
+) -> Result<(Document<TopologyDocument>, Topology), Failure> {
     let found: Document<TopologyDocument> = cluster.get("/v1/topology").await?;
     let topology = found.read.to_topology();
     let topology = topology.map_err(|error| Failure::Refused(error.to_string()))?;

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use clusterkit_client::PartitionId;
 use clusterkit_http::Method;
 use clusterkit_http::api::load::{
     BalancingRequest, LoadDocument, LoadPlanDocument, StepDocument, TrafficDocument,
@@ -16,12 +17,12 @@ use tokio::time::sleep;
 
 use crate::args::common::Format;
 use crate::args::load::{BalanceArgs, LoadArgs, MoveArgs};
-use crate::clock::{human, local};
+use crate::clock::local;
 use crate::cluster::{Cluster, Document};
 use crate::commands::change::{NONE, wait_for_plan};
-use crate::commands::inspect::fitted;
+use crate::commands::inspect::{fitted, topology};
 use crate::failure::{Answer, Failure};
-use crate::output::{say, table, warn};
+use crate::output::{say, table, tell, warn};
 
 /// How often `--watch` asks.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -156,12 +157,11 @@ fn nodes(load: &LoadDocument) -> String {
     });
     let (balancing, interval) = (load.balancing, Duration::from_millis(load.interval_ms));
     let mut shown = format!(
-        "{}\n{}\nbalancing: {}, by {}; a sample every {}",
+        "{}\n{}\nbalancing: {}, by {}; a sample every {interval:?}; LOAD is that of a node's present primaries",
         escaped(&load.text),
         table(&heads.concat(), rows),
         balancing.mode,
         balancing.measure,
-        human(interval)
     );
     for step in load.steps.iter().take(STEPS_SHOWN).rev() {
         let at = step.at.as_deref().map(local).unwrap_or_default();
@@ -267,6 +267,29 @@ pub(crate) async fn move_partition(cluster: &Cluster, args: &MoveArgs) -> Result
     });
     if let Some(plan) = done.read.plan.filter(|_| args.wait) {
         wait_for_plan(cluster, plan).await?;
+        check_moved(cluster, args).await?;
     }
     Ok(Answer::Yes)
+}
+
+/// A plan also ends when a failure has replaced it.
+async fn check_moved(cluster: &Cluster, args: &MoveArgs) -> Result<(), Failure> {
+    let (topology, partition) = (topology(cluster).await?.1, PartitionId(args.partition));
+    let members = Vec::from_iter(topology.members(partition).map(|it| it.id.as_str()));
+    let has_moved = match args.from {
+        Some(_) => members.contains(&args.to.as_str()),
+        None => (topology.primary(partition)).is_some_and(|it| it.id == *args.to),
+    };
+    let place = escaped(&format!(
+        "partition {partition} is on {}",
+        members.join(", ")
+    ));
+    if !has_moved {
+        let advice = "`clusterkit events` shows what has happened";
+        return Err(Failure::Refused(format!(
+            "the move was abandoned, {place}: {advice}"
+        )));
+    }
+    tell(place);
+    Ok(())
 }

@@ -389,6 +389,28 @@ fn only_one_of_three_nodes_can_reserve_its_stop() {
     dev.ask(10, &["may-stop", "node-3"]);
 }
 
+#[test]
+fn the_wait_for_a_move_fails_if_its_receiver_is_dead() {
+    let mut dev = Dev::start(8, 4, &[], None);
+    dev.hear("healthy");
+    dev.wait_settled();
+    let to_fourth = |dev: &Dev, partition: u32, option| {
+        let partition = partition.to_string();
+        dev.run(&[
+            "move", &partition, "--from", "node-1", "--to", "node-4", option,
+        ])
+    };
+    let movable = |dev: &Dev| (0..64).find(|it| to_fourth(dev, *it, "--dry-run").status.success());
+    let moved = to_fourth(&dev, movable(&dev).unwrap(), "--wait");
+    assert!(moved.status.success(), "{moved:?}");
+    dev.wait_settled();
+    let second = movable(&dev);
+    dev.tell("k 4");
+    dev.hear("node-4 is killed");
+    let failed = to_fourth(&dev, second.unwrap(), "--wait");
+    assert_eq!(failed.status.code(), Some(1), "{failed:?}");
+}
+
 /// A shell ends before the program that it has started. `dev` still waits for the program.
 #[test]
 fn the_program_of_a_script_ends_with_it() {
