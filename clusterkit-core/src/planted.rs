@@ -184,6 +184,8 @@ bugs! {
         LockTokenRepeats = "lock-token-repeats",
         /// The renewal of a lock is acknowledged, but does not extend it.
         LockIgnoresRenewal = "lock-ignores-renewal",
+        /// A restore into more partitions gives each one the keys of the partition before it.
+        SplitKeepsWrongKeys = "split-keeps-wrong-keys",
         /// The balancer hands a primary to any less busy node, even if that is the busier one afterwards.
         BalancerOvershoots = "balancer-overshoots",
         /// A round of the balancer has any number of handovers.

@@ -346,6 +346,11 @@ const TABLE: &[Row] = &[
         "two grants have the same fencing token",
     ),
     full("lock-ignores-renewal", 20, "two clients hold a lock"),
+    full(
+        "split-keeps-wrong-keys",
+        100,
+        "a restore into more partitions loses keys",
+    ),
     core(
         "balancer-overshoots",
         50,

@@ -24,6 +24,10 @@ const PAGE_CONTINUES: u8 = 0;
 const PAGE_ENDS: u8 = 1;
 const SNAPSHOT_ENDS: u8 = 2;
 
+/// The number of partitions in the backup, of which the cluster has a multiple.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Split(pub(super) u32);
+
 /// Returns the header of the snapshot at `position`. No operation in it is later than `time`.
 pub(super) fn encode_header(position: Position, time: UnixMillis) -> BytesMut {
     let mut encoded = BytesMut::new();

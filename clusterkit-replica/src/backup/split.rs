@@ -1,4 +1,4 @@
-//! [`Split`]: restores a backup into a cluster with a multiple of its partitions. `upload` applies it to each page.
+//! Restores a backup into a cluster with a multiple of its partitions. `upload` applies it to each page.
 //!
 //! Every partition receives the snapshot of its parent, and keeps its own keys. That happens before a page reaches the WAL
 //! or a store, so the rest of a restore does not know of it.
@@ -8,14 +8,12 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use clusterkit::{PartitionId, describe};
+use clusterkit_core::planted;
 use clusterkit_http::api::backup::SPLIT_PREFIX;
 use clusterkit_http::api::{Problem, ProblemCode};
 
+use super::format::Split;
 use crate::engine::Engine;
-
-/// The number of partitions in the backup, of which the cluster has a multiple.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Split(u32);
 
 impl Engine {
     /// Takes the prefix from the first bytes of an upload, if it has one.
@@ -58,6 +56,7 @@ impl Engine {
             let belongs = |key: &[u8]| {
                 let own = topology.partition(key);
                 has_stray.set(has_stray.get() || parent(own) != parent(partition));
+                planted!(SplitKeepsWrongKeys => let own = PartitionId(own.value() + 1));
                 own == partition
             };
             let page = engine.machine.retain_keys(&page, &belongs)?;

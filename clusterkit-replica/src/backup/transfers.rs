@@ -10,8 +10,7 @@ use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::sync::{Notify, oneshot};
 
-use super::format::PageDecoder;
-use super::split::Split;
+use super::format::{PageDecoder, Split};
 use crate::engine::fetched::FetchedSnapshot;
 use crate::net::outgoing::Chunks;
 use crate::position::Position;

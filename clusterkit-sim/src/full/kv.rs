@@ -159,7 +159,13 @@ impl Program for Kv {
 
     async fn client(&self, client: SimClient) {
         match self.operator - client.number() {
-            0 => self.restores.run(client, &self.workload).await,
+            0 => {
+                let (medium, balancing) =
+                    (self.shape.medium, tenants::balancing(self.shape.balance));
+                self.restores
+                    .run(client, &self.workload, medium, balancing)
+                    .await;
+            }
             1 => self.services.run(client).await,
             _ => workload::run(client, Arc::clone(&self.workload)).await,
         }

@@ -2,14 +2,18 @@
 //!
 //! A restore takes the keys back in time. So the clients' history ends with its beginning, and continues with new keys
 //! after its end. At the end of the run, a restore that was interrupted must complete, and the old keys must have the
-//! values of the backup.
+//! values of the backup. In some runs, `merge` gives the backup fewer partitions than the cluster has.
+
+mod merge;
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use clusterkit::describe;
+use clusterkit::load::Balancing;
 use clusterkit_client::{BackupClient, without_threads};
+use clusterkit_examples::kv::Medium;
 use clusterkit_http::client::{ClientLimits, HttpClient};
 use tempfile::TempDir;
 
@@ -22,6 +26,9 @@ use crate::check::{ClientOperation, Ending, History};
 /// When the backup begins, and how long restores are repeated.
 const BACKUP_AT: (Duration, Duration) = (Duration::from_millis(900), Duration::from_millis(2_500));
 const REPEATED_MAX: Duration = Duration::from_secs(8);
+
+/// How many of a thousand operators restore a backup with fewer partitions.
+const SPLIT_PERMILLE: u32 = 400;
 
 /// The longest pause between two commands of the operator.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -55,12 +62,24 @@ impl Restores {
     }
 
     /// Runs the operator, who gives up the current command when the run closes.
-    pub(super) async fn run(&self, mut client: SimClient, workload: &Workload) {
+    pub(super) async fn run(
+        &self,
+        mut client: SimClient,
+        workload: &Workload,
+        medium: Medium,
+        balancing: Balancing,
+    ) {
         let mut rng = client.rng().split("operator");
+        let is_split = rng.split("split").chance(SPLIT_PERMILLE);
         let operating = async {
             tokio::time::sleep(rng.duration(BACKUP_AT.0..=BACKUP_AT.1)).await;
             while !self.back_up(&client).await {
                 tokio::time::sleep(PAUSE_MAX).await;
+            }
+            if is_split && let Some((directory, _)) = &self.progress().backup {
+                let merging = merge::merge(directory.path(), medium, balancing);
+                merging.expect("invariant: a backup has the documented format");
+                client.observer().note(format_args!("backup: merged"));
             }
             let until = client.true_time() + rng.duration(Duration::ZERO..=REPEATED_MAX);
             loop {

@@ -16,9 +16,14 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The tenants change after this many seconds.
 const TENANT_SECONDS: u64 = 3;
 
+pub(super) fn balancing(mode: BalanceMode) -> Balancing {
+    Balancing::from(mode).by(LoadMeasure::Units)
+}
+
 pub(super) fn balanced(options: Options, mode: BalanceMode) -> Options {
-    let options = options.balance(Balancing::from(mode).by(LoadMeasure::Units));
-    options.load_interval(LOAD_INTERVAL)
+    options
+        .balance(balancing(mode))
+        .load_interval(LOAD_INTERVAL)
 }
 
 /// Reports the load of this node's primaries, until the faults have ended. Never returns.

@@ -147,6 +147,7 @@ fn may_touch_files(path: &str) -> bool {
         "clusterkit-raft/src/disk/claim.rs",
         "clusterkit-raft/src/disk/os.rs",
         "clusterkit-client/src/backup/files.rs",
+        "clusterkit-sim/src/full/restores/merge.rs",
     ];
     of_a_program || path.ends_with("/build.rs") || modules.contains(&path)
 }

@@ -1,0 +1,102 @@
+//! Rewrites a backup of `kv` as if a cluster with fewer partitions had written it, so that its restore splits them.
+//! That cluster had the settings of a balancer, which one with older nodes cannot take.
+//!
+//! It follows docs/formats.md, and shares no code with the product's reader.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt::Write as _;
+use std::fs;
+use std::path::Path;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use clusterkit::load::Balancing;
+use clusterkit_examples::kv::Medium;
+use clusterkit_raft::codec;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+/// The number of partitions afterwards. Every run has a multiple of it.
+const PARENTS: u64 = 2;
+
+const HEADER_BYTES: usize = 25;
+const PAGE_ENDS: u8 = 1;
+const SNAPSHOT_ENDS: u8 = 2;
+
+/// The first bytes of a page that is not one of the default state.
+const TAG: &[u8] = b"\xc1clusterkit-page";
+
+pub(super) fn merge(
+    directory: &Path,
+    medium: Medium,
+    balancing: Balancing,
+) -> Result<(), Box<dyn Error>> {
+    let read = |name: &str| fs::read(directory.join(name));
+    let mut manifest: Value = serde_json::from_slice(&read("manifest.json")?)?;
+    manifest["balancing"] = serde_json::to_value(balancing)?;
+    let count = std::mem::replace(&mut manifest["settings"]["partition_count"], PARENTS.into());
+    let count = count.as_u64().ok_or("the manifest has no count")?;
+    let parent_of = |child| match manifest["hash"]["reduce"] == "multiply_shift" {
+        true => child * PARENTS / count,
+        false => child % PARENTS,
+    };
+    let file = |partition| format!("partition-{partition:05}");
+    let mut files = vec![
+        (String::from("manifest.json"), manifest.to_string().into()),
+        (String::from("custom-data"), read("custom-data")?),
+    ];
+    for parent in 0..PARENTS {
+        let children = (0..count).filter(|it| parent_of(*it) == parent);
+        let children: Result<Vec<_>, _> = children.map(|it| read(&file(it))).collect();
+        files.push((file(parent), merged(&children?, medium)?));
+    }
+    let mut checksums = String::new();
+    for (name, content) in files {
+        for byte in Sha256::digest(&content) {
+            write!(checksums, "{byte:02x}")?;
+        }
+        writeln!(checksums, "  {name}")?;
+        fs::write(directory.join(name), content)?;
+    }
+    Ok(fs::write(directory.join("SHA256SUMS"), checksums)?)
+}
+
+/// Returns one snapshot with the records of all `children`, and the locks and request ids of the first one.
+fn merged(children: &[Vec<u8>], medium: Medium) -> Result<Vec<u8>, Box<dyn Error>> {
+    let is_tagged = |page: &Vec<u8>| page.starts_with(TAG);
+    let mut all: Vec<_> = pages(&children[0]).into_iter().filter(is_tagged).collect();
+    let records = children.iter().flat_map(|it| pages(it));
+    let records = records.filter(|it| !is_tagged(it));
+    if medium == Medium::Database {
+        all.extend(records);
+    } else {
+        let mut values = BTreeMap::new();
+        for page in records {
+            values.append(&mut codec::decode::<BTreeMap<String, Bytes>>(
+                "state", &page,
+            )?);
+        }
+        all.push(codec::encode("state", &values)?);
+    }
+    let mut snapshot = children[0][..HEADER_BYTES].to_vec();
+    for page in all {
+        snapshot.put_u8(PAGE_ENDS);
+        snapshot.put_u32(page.len().try_into()?);
+        snapshot.extend(page);
+    }
+    snapshot.put_u8(SNAPSHOT_ENDS);
+    snapshot.put_u32(0);
+    Ok(snapshot)
+}
+
+fn pages(snapshot: &[u8]) -> Vec<Vec<u8>> {
+    let (mut rest, mut page, mut pages) = (&snapshot[HEADER_BYTES..], Vec::new(), Vec::new());
+    while !rest.is_empty() {
+        let (kind, length) = (rest.get_u8(), rest.get_u32());
+        page.extend(rest.copy_to_bytes(length as usize));
+        if kind == PAGE_ENDS {
+            pages.push(std::mem::take(&mut page));
+        }
+    }
+    pages
+}
