@@ -81,13 +81,15 @@ const INNER: &[&str] = &[
 /// Returns the names that the front page `content` re-exports. A module stands for its types.
 pub(super) fn reexported(content: &str) -> BTreeSet<String> {
     let file = syn::parse_file(content).ok();
-    let items = file.into_iter().flat_map(|file| file.items);
+    let mut items = file.map(|file| file.items).unwrap_or_default();
     let mut names = BTreeMap::new();
-    for item in items {
-        if let Item::Use(import) = item
-            && is_public(&import.vis)
-        {
-            inner_names(&import.tree, "", &mut names);
+    while let Some(item) = items.pop() {
+        match item {
+            Item::Use(it) if is_public(&it.vis) => inner_names(&it.tree, "", &mut names),
+            Item::Mod(it) if is_public(&it.vis) => {
+                items.extend(it.content.into_iter().flat_map(|it| it.1));
+            }
+            _ => {}
         }
     }
     let last = |path: String| path.rsplit("::").next().map(str::to_owned);
@@ -489,8 +491,8 @@ mod tests {
 
     #[test]
     fn a_crate_for_users_reexports_the_types_of_its_signatures() {
-        let lib =
-            "pub use clusterkit_core::{id::Epoch, placement}; use clusterkit_core::id::NodeId;";
+        let lib = "pub use clusterkit_core::placement; pub mod a { pub use clusterkit_core::id::Epoch; } \
+            use clusterkit_core::id::NodeId; mod b { pub use clusterkit_core::id::NodeId; }";
         let reexported = reexported(lib);
         let check = |code: &str| check("clusterkit/src/a.rs", code, &reexported).len();
         let imports =
