@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clusterkit::testing::TestCluster;
-use clusterkit::{Options, Subscriber};
+use clusterkit::{Options, PartitionId, Subscriber};
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use tokio::time::{interval, timeout};
 
@@ -24,7 +24,7 @@ const TEXTS: [(&str, &str); 3] = [
 
 /// Returns the names of metrics in `text`.
 fn names(text: &str) -> BTreeSet<&str> {
-    let is_name = |c: char| c.is_ascii_lowercase() || c == '_';
+    let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     let words = text.split(|c| !is_name(c));
     words
         .filter(|word| word.starts_with("clusterkit_"))
@@ -60,12 +60,35 @@ async fn until_total(cluster: &TestCluster, name: &str, sum: f64) -> String {
     text
 }
 
+/// Returns the metrics of node-1 and node-3, as soon as a sample has seen work on the first.
+async fn under_load(cluster: &TestCluster) -> String {
+    let node = cluster.node(1);
+    let mut all = (0..node.topology().partition_count()).map(PartitionId);
+    let own = all.find(|it| node.topology().is_primary(*it)).unwrap();
+    node.load().set_size(own, 1);
+    node.load().set_capacity(1_000);
+    let sampled = async {
+        let mut ticks = interval(Duration::from_millis(20));
+        loop {
+            ticks.tick().await;
+            node.guard(own, async |_| ()).await.ok();
+            let text = [metrics(cluster, 1).await, metrics(cluster, 3).await].concat();
+            if text.contains("load_latency_p50") && text.contains("load_imbalance") {
+                return text;
+            }
+        }
+    };
+    timeout(LIMIT, sampled).await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_metrics_exist_and_a_failover_is_measured() {
-    let mut cluster = steady_cluster(3, |options| options).await;
+    let sampled = |options: Options| options.load_interval(Duration::from_millis(100));
+    let mut cluster = steady_cluster(3, sampled).await;
     cluster.kill(2).await;
     cluster.settled().await;
-    let text = until_total(&cluster, "clusterkit_failover_seconds_count", 1.0).await;
+    until_total(&cluster, "clusterkit_failover_seconds_count", 1.0).await;
+    let text = under_load(&cluster).await;
     let mut served = names(&text);
     // Only secured nodes have this one: see `rotation.rs`.
     served.insert("clusterkit_certificate_ends_timestamp_seconds");

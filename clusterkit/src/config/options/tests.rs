@@ -154,6 +154,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.legacy_addresses,
         it.protection,
         it.reception,
+        it.load,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))
 }
@@ -179,6 +180,8 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",
             (_, "NAME=HOST:PORT,..") => "api=host:1",
             (_, "lan|fast|wan") => "wan",
+            (_, "off|primaries|all") => "all",
+            (_, "requests|units|time") => "units",
             (_, "URL,..") => "http://host:1",
             (_, "http|grpc") => "grpc",
             (_, "NAME") => "md5",
