@@ -2,6 +2,7 @@
 //!
 //! `pair.rs` finds the reasons for one partition on one node, `loads.rs` computes the figures.
 
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -243,7 +244,12 @@ impl fmt::Display for Explanation {
             write!(f, "{separator}{text}")?;
             separator = "\n";
         }
+        let mut pinned = BTreeSet::new();
         for reason in self.placed.iter().flat_map(|placed| &placed.reasons) {
+            // Every member of the row has this reason.
+            if matches!(reason, Reason::PinnedRow { partition } if !pinned.insert(*partition)) {
+                continue;
+            }
             write!(f, "{separator}{reason}")?;
             separator = "\n";
         }

@@ -35,7 +35,7 @@ pub mod rules {
     pub use super::report::{Counts, HotKey, LATENCY_BUCKETS, Latencies, LoadReport};
     pub use super::round::{Outlook, Round};
     pub use super::sketch::Sketch;
-    pub use super::summary::{KeyLoad, NodeLoad, PartitionLoad, Summary};
+    pub use super::summary::{KeyLoad, NodeSummary, PartitionLoad, Summary};
 }
 
 /// Below this number of partitions for each node, load cannot be balanced well.

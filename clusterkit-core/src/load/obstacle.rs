@@ -68,10 +68,7 @@ impl Obstacle {
                 "balance is paused: resume it with `clusterkit resume balance`",
             ),
             Self::FewSamples => ("few_samples", "the leader is still collecting samples"),
-            Self::Plan => (
-                "plan",
-                "the balancer waits until the current moves have ended",
-            ),
+            Self::Plan => ("plan", "the current moves must end first"),
             Self::Protected => ("protected", "too many nodes are down"),
             Self::Idle => ("idle", "the load is too low to be balanced"),
             Self::Recent => ("recent", "the load has not lasted long enough to be moved"),

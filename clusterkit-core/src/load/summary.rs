@@ -29,7 +29,7 @@ pub struct Summary {
     /// The latencies of all nodes.
     pub latencies: Latencies,
     /// Every node.
-    pub nodes: Vec<NodeLoad>,
+    pub nodes: Vec<NodeSummary>,
     /// Every partition, the hottest first.
     pub partitions: Vec<PartitionLoad>,
     /// The hottest keys, the hottest first.
@@ -38,7 +38,7 @@ pub struct Summary {
 
 /// The load of a node.
 #[derive(Clone, Debug)]
-pub struct NodeLoad {
+pub struct NodeSummary {
     /// The node.
     pub node: RaftId,
     /// The load of its present primaries, in permille of its share.
@@ -157,7 +157,7 @@ impl Summary {
             let rates = rates.scaled(1, own.len() as u64);
             total.add(&rates);
             all_latencies.add(&latencies);
-            nodes.push(NodeLoad {
+            nodes.push(NodeSummary {
                 node: holder.id,
                 load: table.load(index),
                 primaries: holder.primaries.len(),

@@ -2,13 +2,11 @@
 //!
 //! [`crate::load`] decides the steps.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-
-use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use super::change::Change;
@@ -25,28 +23,6 @@ const STEPS_KEPT: usize = 1_024;
 
 /// How long a partition stays where an operator has put it: one hour.
 const PIN_MS: u64 = 3_600_000;
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct LoadState {
-    balancing: Balancing,
-    /// Whether an operator has chosen `balancing`, so that the options of nodes no longer apply.
-    is_chosen: bool,
-    /// While balancing is on, the node that each partition gets back after a failover. Otherwise empty.
-    preferred: Vec<Option<RaftId>>,
-    /// In order. May have former members.
-    nearly_full: Vec<RaftId>,
-    /// The row that an operator has given a partition, and until when it stays.
-    pins: BTreeMap<PartitionId, (Vec<RaftId>, UnixMillis)>,
-    /// The newest is last.
-    steps: VecDeque<TakenStep>,
-}
-
-impl LoadState {
-    pub(super) fn is_unused(&self) -> bool {
-        *self == Self::default()
-    }
-}
 
 impl ClusterState {
     /// Returns the settings of the balancer.
@@ -128,6 +104,7 @@ impl ClusterState {
         let is_stable = partition.stage == Stage::Stable && self.handover(step.partition).is_none();
         match row.iter().position(|it| *it == step.from) {
             _ if self.is_paused(Work::Balance) => return refuse(String::from("balance is paused")),
+            _ if !self.is_live(step.to) => return refuse(format!("{to} is down")),
             _ if self.plan.is_some() || self.plan_basis != self.plan_basis() || !is_stable => {
                 return refuse(String::from(
                     "other moves are in progress: retry when they have ended",
@@ -135,10 +112,11 @@ impl ClusterState {
             }
             _ if partition.primary.is_none() => return refuse(String::from("it has no primary")),
             None => return refuse(format!("{from} has no replica")),
-            _ if !self.is_live(step.to) => return refuse(format!("{to} is down")),
             _ if !takes_data => return refuse(format!("{to} takes no data")),
             _ if leads && !self.may_be_primary(step.to) => {
-                return refuse(format!("{to} may not be primary now"));
+                return refuse(format!(
+                    "{to} may not be primary now: it is unhealthy, or hands its primaries over"
+                ));
             }
             _ if step.is_copy && row.contains(&step.to) => {
                 return refuse(format!("{to} has a replica already"));

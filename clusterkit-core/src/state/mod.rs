@@ -55,8 +55,7 @@ use crate::topology::{RowSource, Topology, TopologyParts};
 
 use data::Data;
 use home::Home;
-use load::LoadState;
-use records::Absence;
+use records::{Absence, LoadState};
 use shared::{SharedMap, SharedQueue};
 
 pub use partitions::{Iter, Partitions};

@@ -1,7 +1,7 @@
 //! The records that only [`ClusterState`](super::ClusterState) contains. The files beside this one
 //! write and use them.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{ChangeReason, PlanTrigger};
 use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
+use crate::load::{Balancing, TakenStep};
 use crate::time::UnixMillis;
 
 /// Time after which one outage of a node is forgotten, measured by the timestamps of commands.
@@ -138,5 +139,28 @@ impl Outages {
         let memory = OUTAGE_MEMORY.saturating_mul(self.count.saturating_sub(1));
         let memory = u64::try_from(memory.as_millis()).unwrap_or(u64::MAX);
         UnixMillis(self.at.0.saturating_add(memory))
+    }
+}
+
+/// What the state knows of balancing by load.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LoadState {
+    pub(super) balancing: Balancing,
+    /// Whether an operator has chosen `balancing`, so that the options of nodes no longer apply.
+    pub(super) is_chosen: bool,
+    /// While balancing is on, the node that each partition gets back after a failover. Otherwise empty.
+    pub(super) preferred: Vec<Option<RaftId>>,
+    /// In order. May have former members.
+    pub(super) nearly_full: Vec<RaftId>,
+    /// The row that an operator has given a partition, and until when it stays.
+    pub(super) pins: BTreeMap<PartitionId, (Vec<RaftId>, UnixMillis)>,
+    /// The newest is last.
+    pub(super) steps: VecDeque<TakenStep>,
+}
+
+impl LoadState {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
     }
 }

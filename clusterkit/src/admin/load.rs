@@ -189,7 +189,7 @@ impl Inner {
         let current = view.state.feature_level();
         if current < LOAD {
             let message = format_args!(
-                "load needs feature level {LOAD}, the cluster is at level {current}: upgrade every node first"
+                "measuring load and moving one partition need feature level {LOAD}, the cluster is at level {current}: upgrade every node first"
             );
             return Err(Problem::new(ProblemCode::Rejected, message));
         }

@@ -10,25 +10,6 @@ use super::Options;
 pub(super) const LOAD_INTERVALS: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_secs(3_600));
 
-/// The options about load.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LoadOptions {
-    /// `None`: this node leaves the settings of the cluster as they are.
-    pub(crate) balancing: Option<Balancing>,
-    pub(crate) interval: Duration,
-    pub(crate) hot_key_names: bool,
-}
-
-impl Default for LoadOptions {
-    fn default() -> Self {
-        Self {
-            balancing: None,
-            interval: Duration::from_secs(15),
-            hot_key_names: false,
-        }
-    }
-}
-
 impl Options {
     /// Sets how the cluster balances by load: a [`BalanceMode`](crate::load::BalanceMode), or all settings. Default: off.
     ///

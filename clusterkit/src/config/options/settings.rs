@@ -9,6 +9,7 @@ use std::time::Duration;
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::hash::HashAlgorithm;
 use clusterkit_core::id::NodeId;
+use clusterkit_core::load::Balancing;
 use clusterkit_core::placement::PlacementStrategy;
 use clusterkit_http::net::Network;
 use clusterkit_http::transport::PeerTransport;
@@ -18,7 +19,6 @@ use clusterkit_raft::engine::ControlEngine;
 use clusterkit_raft::storage::Storage;
 use clusterkit_tls::Token;
 
-use super::load::LoadOptions;
 use crate::config::address::HostPort;
 use crate::config::environment::Environment;
 use crate::config::handlers::{Answerers, Program};
@@ -162,5 +162,24 @@ impl Settings {
     /// Returns whether the application has set the token, which is then valid until it is revoked.
     pub(crate) const fn has_token(&self) -> bool {
         matches!(self.protection, Protection::Secured(Some(_)))
+    }
+}
+
+/// The options about load.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoadOptions {
+    /// `None`: this node leaves the settings of the cluster as they are.
+    pub(crate) balancing: Option<Balancing>,
+    pub(crate) interval: Duration,
+    pub(crate) hot_key_names: bool,
+}
+
+impl Default for LoadOptions {
+    fn default() -> Self {
+        Self {
+            balancing: None,
+            interval: Duration::from_secs(15),
+            hot_key_names: false,
+        }
     }
 }
