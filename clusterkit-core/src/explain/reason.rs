@@ -387,7 +387,7 @@ impl fmt::Display for Reason {
                 write!(
                     f,
                     "{node} held partition {partition} already, and keeping a replica costs nothing; \
-                     its load of {load} is within its share of "
+                     holding {load} is within its share of "
                 )?;
                 range(f, *floor, *ceil)?;
                 f.write_str(".")

@@ -73,7 +73,10 @@ impl Obstacle {
             Self::Idle => ("idle", "the load is too low to be balanced"),
             Self::Recent => ("recent", "the load has not lasted long enough to be moved"),
             Self::NextRound => ("next_round", "the next round moves load to other nodes"),
-            Self::Budget => ("budget", "it needs more steps than one round allows"),
+            Self::Budget => (
+                "budget",
+                "the balancer moves its load to other nodes, over several rounds",
+            ),
             Self::Resting => (
                 "resting",
                 "the partitions that would help were moved a short time ago",

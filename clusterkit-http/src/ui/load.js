@@ -58,7 +58,8 @@ function charts({ history, imbalance, bound, interval_ms, nodes }) {
 }
 
 /** Draws the load of `node` as a bar of its primaries, the hottest first. The line is its share. */
-function bar(node, partitions, most, size) {
+function bar(node, partitions, most) {
+  const [dark, light] = node.cause ? [4, 3] : [2, 1];
   const own = partitions.filter(it => it.primary === node.node && it.share > 0);
   const all = own.reduce((sum, it) => sum + it.share, 0);
   const end = 100 * node.load / most;
@@ -66,22 +67,22 @@ function bar(node, partitions, most, size) {
   const segments = own.slice(0, SEGMENTS).map(({ partition, share }) => {
     const width = end * share / all;
     x += width;
-    return svg("rect", { x: `${(x - width).toFixed(2)}%`, width: `${width.toFixed(2)}%`, y: 3, height: 16, "data-heat": heat(share, size), "data-partition": partition },
+    return svg("rect", { x: `${(x - width).toFixed(2)}%`, width: `${width.toFixed(2)}%`, y: 3, height: 16, "data-heat": dark, "data-partition": partition },
       svg("title", {}, `Partition ${partition}: ${percent(share)} of the load`));
   });
   const mark = `${(100 / most).toFixed(2)}%`;
-  return svg("svg", { class: "share", "aria-hidden": "true" }, svg("rect", { width: `${end.toFixed(2)}%`, y: 3, height: 16, "data-heat": 1 }), segments,
+  return svg("svg", { class: "share", "aria-hidden": "true" }, svg("rect", { width: `${end.toFixed(2)}%`, y: 3, height: 16, "data-heat": light }), segments,
     svg("line", { x1: mark, x2: mark, y1: 0, y2: 22 }));
 }
 
-function nodeTable({ nodes, partitions }, size) {
+function nodeTable({ nodes, partitions }) {
   const busiest = [...nodes].sort((a, b) => b.load - a.load).slice(0, NODES);
   const most = Math.max(1.25, busiest[0].load);
   if (nodes.length <= NODES) busiest.sort((a, b) => byName(a.node, b.node));
   const heads = ["Node", "Load by partition; the line is its share", "Load", "Primaries", "Requests/s", "p99"];
   return [h("table", {}, h("tr", {}, heads.map(it => h("th", {}, it))), busiest.map(node => h("tr", { "data-load": node.node, class: node.cause ? "warn" : "" },
     h("td", {}, h("button", { class: "plain", "data-node": node.node }, node.node), node.nearly_full && h("small", { class: "warn" }, " nearly full")),
-    h("td", {}, bar(node, partitions, most, size)), h("td", {}, times(node.load)), h("td", {}, number(node.primaries)),
+    h("td", {}, bar(node, partitions, most)), h("td", {}, times(node.load)), h("td", {}, number(node.primaries)),
     h("td", {}, node.traffic ? rate(node.traffic.requests_per_s) : "–"), h("td", {}, latency(node.traffic?.p99_ms))))),
   nodes.length > NODES && h("small", {}, `The ${NODES} busiest of ${count(nodes.length, "node")}.`)];
 }
@@ -127,6 +128,6 @@ export function paintLoad(load, cluster) {
   if (!hasTraffic) return;
   const version = [load.history.at(-1).at, load.nodes.map(it => [it.load, it.cause]), load.steps[0]];
   show($("charts"), version, () => charts(load));
-  show($("node-loads"), version, () => [nodeTable(load, cluster.size), heatMap(load, cluster.size)]);
+  show($("node-loads"), version, () => [nodeTable(load), heatMap(load, cluster.size)]);
   show($("hottest"), version, () => [hottest(load), steps(load)]);
 }

@@ -59,6 +59,15 @@ impl Test {
             .await?;
         self.shows(browser, "#hottest", "“tenant-", "hot").await?;
         self.cluster.set_balancing("primaries").await?;
+        let is_halved = async |cluster: &Cluster| {
+            let imbalance = skew.imbalance(cluster.up().len());
+            ensure!(imbalance < 3.0, "the imbalance is {imbalance:.2}");
+            Ok(())
+        };
+        let waiting = self
+            .cluster
+            .wait_until("three rounds", RECOVERY_TIMEOUT, is_halved);
+        waiting.await?;
         self.shows(browser, "#hottest ol", &format!("{hot} →"), "balancing")
             .await?;
         skew.balance(&mut self.cluster).await?;
