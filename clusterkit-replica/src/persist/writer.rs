@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
@@ -24,6 +25,9 @@ use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
 use crate::protocol::{Mark, ReplicaState};
 use crate::store::StoreError;
+
+/// How long the answer to a request id waits for other changes, whose fsync it can share.
+const ANSWER_DELAY: Duration = Duration::from_millis(5);
 
 pub(crate) struct Disk {
     file: Arc<File>,
@@ -50,6 +54,8 @@ struct Batch {
     changes: Vec<Change>,
     /// They wait for the next record, and cause none.
     answers: Vec<Change>,
+    /// Whether one of them belongs to a request id, and so causes a record after [`ANSWER_DELAY`].
+    has_id: bool,
     marks: BTreeMap<PartitionId, Mark>,
     /// The number of all changes so far.
     count: u64,
@@ -230,9 +236,8 @@ impl Disk {
         let mut batch = self.batch();
         change.count_in(&mut self.space());
         batch.answers.push(change);
-        drop(batch);
-        if due.id.is_some() {
-            self.flush_answers();
+        if due.id.is_some() && !std::mem::replace(&mut batch.has_id, true) {
+            self.changed.notify_one();
         }
     }
 
@@ -266,6 +271,10 @@ impl Disk {
     async fn take(&self) -> Batch {
         if self.batch().changes.is_empty() {
             self.changed.notified().await;
+        }
+        let has_only_answers = |it: &Batch| it.has_id && it.changes.is_empty();
+        if has_only_answers(&self.batch()) {
+            let _ = tokio::time::timeout(ANSWER_DELAY, self.changed.notified()).await;
         }
         let mut batch = self.batch();
         let count = batch.count;
@@ -357,6 +366,7 @@ impl Engine {
             count,
             copied,
             compacted,
+            ..
         } = disk.take().await;
         let compacted = compacted.transpose()?;
         changes.extend(answers);
