@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use clusterkit_core::id::{PartitionId, RaftId, StoreId};
@@ -27,6 +28,9 @@ pub(super) const DESTROY_DATA: &[FaultKind] = &[
     FaultKind::RestoreDirectory,
     FaultKind::Damage,
 ];
+
+/// Time after which a command has taken effect, if it ever does. Longer than a proposal is retried.
+pub(super) const COMMAND_SETTLES: Duration = Duration::from_secs(6);
 
 /// How long a primary that an operator has removed may still acknowledge writes: longer than its lease.
 const LAST_LEASE: Duration = Duration::from_secs(1);
@@ -49,7 +53,8 @@ pub(super) struct Durability {
     /// The nodes that have lost their data, until the cluster has heard of their next process.
     pub(super) destroyed: BTreeSet<u32>,
     /// The nodes that an operator gives up, for one partition or for all, and until when the command may take effect.
-    given_up: Vec<(u32, Option<PartitionId>, Duration)>,
+    /// That time moves on while the command is repeated.
+    given_up: Vec<(u32, Option<PartitionId>, Duration, Weak<()>)>,
     /// The store that each node has announced last.
     stores: BTreeMap<u32, StoreId>,
 }
@@ -84,9 +89,21 @@ impl Durability {
         self.destroyed.insert(node);
     }
 
-    /// Records that an operator gives up the data of `node`, by a command that takes effect before `until`.
-    pub(super) fn give_up(&mut self, node: u32, partition: Option<PartitionId>, until: Duration) {
-        self.given_up.push((node, partition, until));
+    /// Records that an operator gives up the data of `node`. The command may be repeated until the result is dropped.
+    pub(super) fn give_up(
+        &mut self,
+        node: u32,
+        partition: Option<PartitionId>,
+        now: Duration,
+    ) -> Arc<()> {
+        let repeating = Arc::new(());
+        self.given_up.push((
+            node,
+            partition,
+            now + COMMAND_SETTLES,
+            Arc::downgrade(&repeating),
+        ));
+        repeating
     }
 
     /// Follows the members of the partitions in `state`.
@@ -109,7 +126,12 @@ impl Durability {
         }
         let awaits_newest = state.feature_level() >= ELIGIBLE_REPLICAS;
         let enforces = awaits_newest && (self.is_known || state.enforces_min_in_sync());
-        self.given_up.retain(|&(.., until)| now <= until);
+        self.given_up.retain_mut(|(.., until, repeating)| {
+            if repeating.strong_count() > 0 {
+                *until = now + COMMAND_SETTLES;
+            }
+            now <= *until
+        });
         self.partitions
             .resize(state.partitions().len(), Holders::default());
         for ((id, partition), holders) in state.partitions_by_id().zip(&mut self.partitions) {

@@ -10,6 +10,7 @@ use clusterkit_core::id::PartitionId;
 use clusterkit_core::lease::LeaseTiming;
 use clusterkit_http::api::backup::RESTORE_KEY;
 
+use super::durability::COMMAND_SETTLES;
 use super::etcd;
 use super::fabric::Weather;
 use super::machine::TURN;
@@ -18,8 +19,8 @@ use super::world::{Node, World};
 use crate::standing::{Standing, deadlines};
 use crate::{Fault, Side, Unsynced};
 
-/// Time after which a command has taken effect, if it ever does. Longer than a proposal is retried.
-const COMMAND_SETTLES: Duration = Duration::from_secs(6);
+/// How often the application reports a lost replica before it gives up. Each attempt waits for a quorum.
+const REPORTS_MAX: usize = 10;
 
 /// Time between the announcement of a restart and the restart.
 const ANNOUNCED_BEFORE: Duration = Duration::from_millis(200);
@@ -548,24 +549,23 @@ impl World {
             }
             if matches!(fault, Fault::Remove { force: true, .. }) {
                 self.count_lost_disk(*node);
-                self.durability
-                    .give_up(*node, None, self.now + COMMAND_SETTLES);
+                self.durability.give_up(*node, None, self.now);
             }
             self.nodes[gone].dismissed = true;
         }
         let Some(cluster) = self.nodes[index].probe.cluster() else {
             return;
         };
+        let mut repeating = None;
         if let Fault::LoseCopy { node, partition } = *fault {
             let lost = PartitionId(partition % cluster.topology().partition_count());
-            self.durability
-                .give_up(node, Some(lost), self.now + COMMAND_SETTLES);
+            repeating = Some(self.durability.give_up(node, Some(lost), self.now));
         }
         let fault = fault.clone();
         let under_way = Arc::clone(&self.commands);
         self.nodes[index].machine.also(async move {
             command(cluster, fault).await;
-            drop(under_way);
+            drop((under_way, repeating));
         });
     }
 
@@ -674,7 +674,13 @@ async fn command(cluster: ClusterKit, fault: Fault) {
         Fault::LoseCopy { partition, .. } => {
             let count = cluster.topology().partition_count();
             let lost = PartitionId(partition % count);
-            cluster.report_lost(&[lost]).await
+            // The node does not serve the partition until a report has arrived.
+            for _ in 0..REPORTS_MAX {
+                if cluster.report_lost(&[lost]).await.is_ok() {
+                    break;
+                }
+            }
+            Ok(())
         }
         Fault::Cancel {} => {
             let going_on = cluster.admin().operations();
