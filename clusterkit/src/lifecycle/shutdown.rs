@@ -205,8 +205,15 @@ impl Inner {
                 "aborted requests to this node that did not finish in time"
             );
         }
-        // Closing the files may overrun the deadline: it takes as long as the disk needs.
-        self.raft.control().shutdown().await;
+        let control = self.raft.control();
+        if control.external().is_some() {
+            // A leader resigns over the network. If that takes too long, the next one waits for a timeout.
+            let left = self.left_until(begun + limit).max(limit / CLOSING / 8);
+            let _ = tokio::time::timeout(left, control.shutdown()).await;
+        } else {
+            // Closing the files may overrun the deadline: it takes as long as the disk needs.
+            control.shutdown().await;
+        }
         if phase == Phase::Left
             && let Err(error) = identity::record_departure(&*self.local.storage)
         {
