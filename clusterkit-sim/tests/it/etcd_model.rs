@@ -38,3 +38,16 @@ fn a_failover_survives_requests_that_time_out_and_commit_late() {
     let faults = "2s late node=0 lasts=2s\n2.5s crash node=1 unsynced=lost operation=0 lasts=1s";
     survives(1, faults);
 }
+
+#[test]
+fn a_leader_that_cannot_resign_stops_within_its_limit() {
+    let faults = "4.115452s cut from=n1 to=n0 both=true lasts=0.395465s
+        4.576459s stop-many nodes=1 lasts=0.001991s
+        5.074801s cut from=n1 to=n0 both=true lasts=0.13236s
+        6.389988s loss permille=199 lasts=0.564215s";
+    let options = RunOptions {
+        faults: Some(faults.parse().unwrap()),
+        ..RunOptions::default()
+    };
+    assert_eq!(full::run_on_etcd(1131, &options).outcome.violation, None);
+}
