@@ -75,6 +75,8 @@ enum Step {
     Packages,
     /// Rolling upgrades from older builds, which are compiled first.
     Upgrade,
+    /// Six nodes balance a skewed load, also in the dashboard. Only a release build sustains that load on two cores.
+    Balancing,
     /// The files of `deploy` as containers. Needs Docker.
     Containers,
     /// The example `bucket`, a package with large dependencies.
@@ -149,7 +151,7 @@ impl Step {
                     .into_iter()
                     .try_for_each(|strategy| xtask(&format!("example {strategy}")))
             }
-            Self::Dashboard => scenarios(&["dashboard", "dashboard-load"]),
+            Self::Dashboard => scenarios(&["dashboard"]),
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
                 run_command(&mut command(
@@ -178,6 +180,9 @@ impl Step {
                 "rolling-upgrade-latest",
                 "rolling-upgrade-database",
             ]),
+            Self::Balancing => {
+                xtask("cluster-test --release --scenario balancing --scenario dashboard-load")
+            }
             Self::Containers => scenarios(&["containers"]),
             Self::Bucket => {
                 // In the target directory of the workspace, what both need is compiled once.
