@@ -209,9 +209,7 @@ impl Reduction {
         };
         PartitionId(u32::try_from(reduced).expect("invariant: reduced below a u32 count"))
     }
-}
 
-impl Reduction {
     /// Returns the partition of `before` partitions that has the keys of `child`, one of `after`, a multiple of `before`.
     #[doc(hidden)]
     #[must_use]

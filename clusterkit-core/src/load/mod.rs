@@ -89,6 +89,13 @@ impl Balancing {
         }
     }
 
+    /// Returns the load above which a node is hot, in permille of its share.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn hot_limit(&self) -> u32 {
+        1_000 + self.threshold_percent * 10
+    }
+
     pub(crate) fn is_on(&self) -> bool {
         self.mode != BalanceMode::Off
     }

@@ -163,7 +163,7 @@ impl<'a> Balancer<'a> {
             budget: vec![budget; state.nodes().len()],
             swapped: BTreeSet::new(),
             without_room: BTreeSet::new(),
-            marks: (1_000 + threshold * 10, 1_000 + threshold * 3),
+            marks: (state.balancing().hot_limit().into(), 1_000 + threshold * 3),
         }
     }
 

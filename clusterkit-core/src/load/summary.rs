@@ -125,7 +125,7 @@ impl Summary {
         keys.retain(|it| it.share > 0);
         keys.sort_by_key(|it| Reverse(it.share));
 
-        let limit = 1_000 + state.balancing().threshold_percent * 10;
+        let limit = state.balancing().hot_limit();
         let obstacle = |node: usize| {
             let (holder, round) = (&table.nodes[node], round?);
             if table.load(node) <= limit || table.rate < RATE_MIN {

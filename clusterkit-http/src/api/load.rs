@@ -374,7 +374,7 @@ impl LoadPlanDocument {
     #[must_use]
     pub fn new(state: &ClusterState, book: &LoadBook, round: &Round, now: UnixMillis) -> Self {
         let summary = Summary::new(state, book, Some(round), now);
-        let limit = 1_000 + state.balancing().threshold_percent * 10;
+        let limit = state.balancing().hot_limit();
         let nodes = summary.nodes.iter().filter_map(|node| {
             let outlook = round.nodes.get(&node.node)?;
             Some(OutlookDocument {
