@@ -269,7 +269,9 @@ impl Disk {
 
     /// Waits for changes or for [`Self::wake`], and takes the changes.
     async fn take(&self) -> Batch {
-        if self.batch().changes.is_empty() {
+        // The wake-up for an id may have gone to a wait for space.
+        let is_idle = |it: &Batch| !it.has_id && it.changes.is_empty();
+        if is_idle(&self.batch()) {
             self.changed.notified().await;
         }
         let has_only_answers = |it: &Batch| it.has_id && it.changes.is_empty();
