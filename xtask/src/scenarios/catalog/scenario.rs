@@ -383,7 +383,10 @@ impl Scenario {
 
     /// Returns true if the scenario runs when none is named.
     pub(in crate::scenarios) const fn is_default(self) -> bool {
-        !matches!(self, Self::KillAThird)
+        !matches!(
+            self,
+            Self::KillAThird | Self::Balancing | Self::DashboardLoad
+        )
     }
 
     /// Returns true if the nodes run `kv`. Otherwise the scenario builds its own programs.
