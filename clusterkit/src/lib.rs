@@ -50,6 +50,22 @@ mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub mod delegation {
+    //! Lets another process act as the owner of a partition, as `clusterkit-agent` does for its application.
+    //!
+    //! A job in this process is dropped when its ownership ends. Another process cannot be dropped: it stops when it is
+    //! told to, or at a time that it was given in advance. A [`Delegation`] keeps other nodes waiting for that.
+
+    pub use crate::node::delegation::Delegation;
+}
+
+pub mod input {
+    //! Parses the application's own flags and variables as the node parses its options: white space and quotes around a
+    //! value are ignored. An error describes a valid value.
+
+    pub use clusterkit_http::input::{address, bearer, clean, duration, path};
+}
+
 pub mod load {
     //! The load of a cluster, and balancing by it.
     //!

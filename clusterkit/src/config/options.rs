@@ -90,6 +90,7 @@ pub struct Options {
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     catch_signals: bool,
+    delegates_ownership: bool,
     stop_limit: Duration,
     blocked_limit: Duration,
     load: settings::LoadOptions,
@@ -155,6 +156,7 @@ impl Options {
             leave_on_shutdown: false,
             hook_grace: None,
             catch_signals: false,
+            delegates_ownership: false,
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
             load: settings::LoadOptions::default(),
@@ -492,6 +494,13 @@ impl Options {
     /// start. Use it if the application takes longer, or reports its readiness in another way.
     pub fn catch_signals(mut self) -> Self {
         self.catch_signals = true;
+        self
+    }
+
+    /// Allows [`delegate`](crate::ClusterKit::delegate). The death of this process then does not prove that the work
+    /// under its lease has ended, so every failover after a crash waits for the lease.
+    pub fn delegates_ownership(mut self) -> Self {
+        self.delegates_ownership = true;
         self
     }
 

@@ -62,7 +62,9 @@ impl Inner {
 
     /// Returns the record of this process, or `None` if its death cannot be proven.
     fn process_record(&self) -> Option<ProcessRecord> {
-        let lock = self.ownership.directory_lock()?;
+        // Another process may act under the lease after the death of this one.
+        let lock = self.ownership.directory_lock();
+        let lock = lock.filter(|_| !self.settings.delegates_ownership)?;
         let (cluster, node) = self.local.cluster().zip(self.local.raft_id())?;
         let mut notice = DeathNotice::new(cluster, node, self.local.spec.incarnation);
         if let Some(credentials) = &self.security.credentials {

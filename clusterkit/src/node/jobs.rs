@@ -18,7 +18,7 @@ use crate::ownership::work::Owned;
 use crate::rt::tasks::{TaskSet, panic_message};
 
 /// The backoff before a job is restarted.
-const RESTART_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const RESTART_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The backoff after a panic, which is likely to repeat.
 const PANIC_BACKOFF: Duration = Duration::from_secs(5);
@@ -137,7 +137,7 @@ impl ClusterKit {
         }
     }
 
-    async fn wait_until_primary(&self, partition: PartitionId) {
+    pub(super) async fn wait_until_primary(&self, partition: PartitionId) {
         let mut view = self.log_view();
         while !view.topology.is_primary(partition) {
             view = self.log_changed_for(view.version, None).await;

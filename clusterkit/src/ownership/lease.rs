@@ -69,9 +69,22 @@ impl OwnershipManager {
     /// the storage is closed: whoever acquires its lock next concludes that this process issues none.
     pub(crate) async fn end_lease(&self) {
         self.has_ended.store(true, Ordering::SeqCst);
+        if self.settings.delegates_ownership {
+            self.outlast_delegations().await;
+        }
         if !self.member.tell(Input::EndLease).await {
             self.member.changes.send_replace(());
         }
+    }
+
+    /// Waits until no other process can act under this lease: it is valid for them until it would expire.
+    async fn outlast_delegations(&self) {
+        let member = self.member.published.load_full();
+        let until = member.and_then(|it| it.lease.until());
+        let left = until.unwrap_or_default().saturating_since(self.clock.now());
+        self.member.changes.send_replace(());
+        let ended = self.guards.delegations_ended();
+        let _ = self.runtimes.timeout(left, ended).await;
     }
 
     /// Saves for the next process that this one has ended its lease.

@@ -1,5 +1,5 @@
-//! The work that runs on this node while it owns a partition: writes under `ClusterKit::guard`, and jobs under
-//! `ClusterKit::run_while_owned`.
+//! The work that runs on this node while it owns a partition: writes under `ClusterKit::guard`, jobs under
+//! `ClusterKit::run_while_owned`, and the work of other processes under a `Delegation`.
 //!
 //! Before another node becomes the owner, the work has to end. This table tells when that is.
 
@@ -18,8 +18,20 @@ pub(crate) struct Guards(watch::Sender<Table>);
 struct Table {
     /// How many pieces of work run under each ownership.
     running: BTreeMap<Ownership, usize>,
+    /// The ownership of each delegation.
+    delegated: Vec<Ownership>,
     /// Whether no further work may start, because this node stops.
     closed: bool,
+}
+
+impl Table {
+    fn runs(&self, ownership: &Ownership) -> bool {
+        self.running.contains_key(ownership) || self.delegated.contains(ownership)
+    }
+
+    fn runs_here_on(&self, partition: PartitionId) -> bool {
+        self.running.keys().any(|(id, _)| *id == partition)
+    }
 }
 
 /// Counts a piece of work as running until it is dropped.
@@ -61,33 +73,60 @@ impl Guards {
         running.ok_or(NoToken::LeaseOver)
     }
 
+    /// Counts a delegation of `ownership`, until [`Self::end_delegation`].
+    pub(crate) fn delegate(&self, ownership: Ownership) {
+        self.0.send_if_modified(|table| {
+            table.delegated.push(ownership);
+            false
+        });
+    }
+
+    pub(crate) fn end_delegation(&self, ownership: Ownership) {
+        self.0.send_modify(|table| {
+            if let Some(at) = table.delegated.iter().position(|it| *it == ownership) {
+                table.delegated.swap_remove(at);
+            }
+        });
+    }
+
     /// Returns whether work runs under `ownership`.
     pub(crate) fn runs(&self, ownership: &Ownership) -> bool {
-        self.0.borrow().running.contains_key(ownership)
+        self.0.borrow().runs(ownership)
     }
 
     /// Waits until no work runs on `partition`.
     pub(crate) async fn ended_on(&self, partition: PartitionId) {
-        let is_idle = |table: &Table| !table.running.keys().any(|(id, _)| *id == partition);
-        self.wait(is_idle).await;
+        let is_delegated = |table: &Table| table.delegated.iter().any(|(id, _)| *id == partition);
+        self.wait(|table| !table.runs_here_on(partition) && !is_delegated(table))
+            .await;
+    }
+
+    /// Waits until no work of this process runs on `partition`.
+    pub(crate) async fn ended_here_on(&self, partition: PartitionId) {
+        self.wait(|table| !table.runs_here_on(partition)).await;
     }
 
     /// Waits until no work runs under these ownerships.
     pub(crate) async fn ended(&self, ownerships: &[Ownership]) {
-        let runs = |table: &Table, ownership| table.running.contains_key(ownership);
-        self.wait(|table| !ownerships.iter().any(|ownership| runs(table, ownership)))
+        self.wait(|table| !ownerships.iter().any(|it| table.runs(it)))
             .await;
+    }
+
+    /// Waits until nothing is delegated.
+    pub(crate) async fn delegations_ended(&self) {
+        self.wait(|table| table.delegated.is_empty()).await;
     }
 
     /// Prevents further work, and waits for the running work for at most `limit`.
     pub(crate) async fn finish(&self, limit: Duration) {
         self.0.send_modify(|table| table.closed = true);
-        let running = self.0.borrow().running.values().sum::<usize>();
+        let count = |table: &Table| table.running.values().sum::<usize>() + table.delegated.len();
+        let running = count(&self.0.borrow());
         if running == 0 {
             return;
         }
         tracing::info!(running, "waiting for guarded work");
-        let finished = self.wait(|table| table.running.is_empty());
+        let finished = self.wait(|table| count(table) == 0);
         if tokio::time::timeout(limit, finished).await.is_err() {
             tracing::warn!(
                 running,

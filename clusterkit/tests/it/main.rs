@@ -12,6 +12,7 @@ mod certificates;
 mod cluster;
 mod copying;
 mod data_watch;
+mod delegation;
 mod deltas;
 mod deprecated;
 mod dns;

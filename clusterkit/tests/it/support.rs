@@ -20,7 +20,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 /// The profile of a test that expects no election and no expired lease but those it causes. With the default, a pause
 /// of the machine of 0.3 s starts an election.
-const STEADY: Profile = Profile::Wan;
+pub(crate) const STEADY: Profile = Profile::Wan;
 
 /// Several nodes and their directories.
 pub(crate) struct Nodes {
@@ -51,7 +51,7 @@ impl Nodes {
         Self::form_with(count, |options| steady(options).partitions(partitions)).await
     }
 
-    async fn form_with(count: usize, options: impl Fn(Options) -> Options) -> Self {
+    pub(crate) async fn form_with(count: usize, options: impl Fn(Options) -> Options) -> Self {
         let mut nodes = Self::none();
         for i in 0..count {
             nodes

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use crate::support::{LIMIT, Nodes, wait_until, work_for};
 
 /// Returns a partition that `node` owns.
-async fn owned(node: &ClusterKit) -> PartitionId {
+pub(crate) async fn owned(node: &ClusterKit) -> PartitionId {
     let partitions = node.topology().partitions().collect::<Vec<_>>();
     let find = || partitions.iter().find(|at| node.ownership(**at).is_ok());
     wait_until("the node owns a partition", || find().is_some()).await;

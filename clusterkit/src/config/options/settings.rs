@@ -58,6 +58,7 @@ pub struct Settings {
     pub(crate) leave_on_shutdown: bool,
     pub(crate) hook_grace: Option<Duration>,
     pub(crate) catch_signals: bool,
+    pub(crate) delegates_ownership: bool,
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
     pub(crate) load: LoadOptions,
@@ -128,6 +129,12 @@ impl Settings {
     #[must_use]
     pub const fn partitions(&self) -> u32 {
         self.config.partition_count
+    }
+
+    /// Returns how many hooks may run at once.
+    #[must_use]
+    pub const fn hooks_at_once(&self) -> usize {
+        self.hook_settings.at_once
     }
 
     /// Returns the node's data directory. The application may keep files of its own there.

@@ -146,6 +146,7 @@ impl Options {
             leave_on_shutdown: self.leave_on_shutdown,
             hook_grace: self.hook_grace,
             catch_signals: self.catch_signals,
+            delegates_ownership: self.delegates_ownership,
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
             load: self.load,

@@ -48,8 +48,14 @@ const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_
 #[cfg(feature = "clap")]
 pub(super) const SWITCH: &str = "true|false";
 
-/// The variables of the command `clusterkit`, without the prefix. They may be set in the shell that starts a node.
-const OF_THE_CLI: [&str; 3] = ["CONNECT", "OPERATOR", "CLI_TOKEN_FILE"];
+/// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may be set where a node starts.
+const OF_THE_CLI: [&str; 5] = [
+    "CONNECT",
+    "OPERATOR",
+    "CLI_TOKEN_FILE",
+    "AGENT_API",
+    "AGENT_TOKEN",
+];
 
 /// A value with the name of its variable, for errors.
 struct Value<'a> {

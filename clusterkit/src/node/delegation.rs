@@ -1,0 +1,141 @@
+//! [`Delegation`]: an ownership under which another process works. `rt/guards.rs` counts it like the work in `work.rs`.
+
+use std::fmt;
+
+use clusterkit_core::id::{Epoch, PartitionId};
+use clusterkit_core::lease::OwnershipToken;
+use clusterkit_core::time::Instant;
+
+use crate::node::ClusterKit;
+use crate::node::jobs::RESTART_BACKOFF;
+
+/// The ownership of a partition, on behalf of another process. Returned by [`ClusterKit::delegate`].
+///
+/// No other node becomes the owner before this value is dropped, or before the last time that
+/// [`valid_until`](Self::valid_until) has returned, whichever comes first. That also holds if this node shuts down, is
+/// removed or crashes. So tell the other process each such time, and drop the value when it has stopped its work.
+///
+/// Drop it soon after [`releasing`](Self::releasing) or [`lost`](Self::lost): until then, nobody serves the partition.
+#[must_use = "dropping it ends the delegation"]
+pub struct Delegation {
+    node: ClusterKit,
+    token: OwnershipToken,
+}
+
+impl ClusterKit {
+    /// Waits until this node owns `partition`, and returns the ownership for another process. Returns `None` once the
+    /// node has begun to shut down.
+    ///
+    /// # Panics
+    /// When the node was started without [`Options::delegates_ownership`](crate::Options::delegates_ownership).
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn start_worker(_: clusterkit::Epoch, _: clusterkit::Instant) {}
+    /// # async fn stop_worker() {}
+    /// # async fn run(node: clusterkit::ClusterKit) {
+    /// while let Some(delegation) = node.delegate(node.partition(b"report")).await {
+    ///     if let Some(deadline) = delegation.valid_until() {
+    ///         start_worker(delegation.epoch(), deadline).await; // Renew the deadline while it works.
+    ///         tokio::select! {
+    ///             () = delegation.releasing() => {}
+    ///             () = delegation.lost() => {}
+    ///         }
+    ///         stop_worker().await;
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub async fn delegate(&self, partition: PartitionId) -> Option<Delegation> {
+        assert!(
+            self.inner.settings.delegates_ownership,
+            "`delegate` needs `Options::delegates_ownership`"
+        );
+        let ownership = &self.inner.ownership;
+        let delegating = async {
+            loop {
+                self.wait_until_primary(partition).await;
+                if let Ok((token, _running)) = ownership.begin_work(partition).await
+                    && ownership.continue_work(&token).is_ok()
+                {
+                    ownership.guards.delegate((partition, token.epoch()));
+                    let node = self.clone();
+                    return Delegation { node, token };
+                }
+                tokio::time::sleep(RESTART_BACKOFF).await;
+            }
+        };
+        let stopping = &self.inner.local.stopping;
+        stopping.run_until_cancelled(delegating).await
+    }
+}
+
+impl Delegation {
+    /// Returns the partition.
+    #[must_use]
+    pub const fn partition(&self) -> PartitionId {
+        self.token.partition()
+    }
+
+    /// Returns the epoch of the ownership: the fencing token.
+    #[must_use]
+    pub const fn epoch(&self) -> Epoch {
+        self.token.epoch()
+    }
+
+    /// Returns until when the other process may work, by [`ClusterKit::now`]. Each renewal of the lease makes it later.
+    /// Returns `None` if the ownership is [`lost`](Self::lost); the times that it has returned before stay valid.
+    #[must_use]
+    pub fn valid_until(&self) -> Option<Instant> {
+        let newer = self.node.inner.ownership.continue_work(&self.token);
+        newer.ok().map(|it| it.valid_until())
+    }
+
+    /// Waits until a handover or a shutdown waits only for delegations: all requests, streams and jobs of the
+    /// partition in this process have ended, and no new ones begin.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn releasing(&self) {
+        let (inner, partition) = (&self.node.inner, self.partition());
+        // In a shutdown, the partition is served until its handover begins, or until it is clear that none will.
+        let unrelieved = &inner.local.handed_over;
+        let is_due =
+            || unrelieved.is_cancelled() || inner.view().state.handover(partition).is_some();
+        loop {
+            let version = inner.view().version;
+            if is_due() {
+                inner.ownership.guards.ended_here_on(partition).await;
+                if is_due() {
+                    return;
+                }
+            }
+            let changed = self.node.log_changed_for(version, None);
+            unrelieved.run_until_cancelled(changed).await;
+        }
+    }
+
+    /// Waits until the ownership has ended, or its lease was interrupted.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn lost(&self) {
+        self.node.inner.ownership.lost(&self.token).await;
+    }
+}
+
+impl Drop for Delegation {
+    fn drop(&mut self) {
+        let guards = &self.node.inner.ownership.guards;
+        guards.end_delegation((self.partition(), self.epoch()));
+    }
+}
+
+impl fmt::Debug for Delegation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Delegation").field(&self.token).finish()
+    }
+}

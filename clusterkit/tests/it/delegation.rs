@@ -1,0 +1,73 @@
+//! A `Delegation` keeps other nodes from its partition until it is dropped, or its time has passed.
+
+use std::time::Duration;
+
+use clusterkit::delegation::Delegation;
+use clusterkit::{ClusterKit, Options, PartitionId};
+use futures_util::FutureExt;
+
+use crate::support::{Nodes, STEADY, wait_until};
+use crate::work::owned;
+
+async fn delegated(change: impl Fn(Options) -> Options) -> (Nodes, ClusterKit, Delegation) {
+    let options = |it: Options| change(it.profile(STEADY).partitions(8).delegates_ownership());
+    let mut cluster = Nodes::form_with(3, options).await;
+    let node = cluster.nodes.remove(2);
+    let delegation = node.delegate(owned(&node).await).await.unwrap();
+    (cluster, node, delegation)
+}
+
+fn is_taken(others: &Nodes, partition: PartitionId) -> bool {
+    let mut nodes = others.nodes.iter();
+    nodes.any(|it| it.ownership(partition).is_ok())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_waits_for_requests_and_then_for_the_delegation() {
+    let (others, node, delegation) = delegated(|it| it).await;
+    let partition = delegation.partition();
+    let (begun, has_begun) = tokio::sync::oneshot::channel();
+    let request = async {
+        let serving = node.run_while_owned(partition, async |owned| {
+            begun.send(()).unwrap();
+            owned.releasing().await;
+            delegation.releasing().now_or_never()
+        });
+        assert_eq!(serving.await, Ok(None), "released during a request");
+        delegation.releasing().await;
+        node.read_barrier().await.unwrap();
+        assert!(delegation.valid_until().is_some());
+        drop(delegation);
+    };
+    let handover = async {
+        has_begun.await.unwrap();
+        node.admin().handover(node.node_id(), true).await.unwrap();
+    };
+    tokio::join!(request, handover);
+    wait_until("another node owns it", || is_taken(&others, partition)).await;
+    others.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
+    let (others, node, delegation) = delegated(|it| it).await;
+    let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
+    node.report_lost(&[partition]).await.unwrap();
+    delegation.lost().await;
+    assert_eq!(delegation.valid_until(), None);
+    wait_until("another node owns it", || is_taken(&others, partition)).await;
+    assert!(node.now() >= promised);
+    others.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shutdown_that_runs_out_of_time_still_outlasts_a_delegation() {
+    let hurried = |it: Options| it.stop_limit(Duration::from_millis(200));
+    let (others, node, delegation) = delegated(hurried).await;
+    let (partition, promised) = (delegation.partition(), delegation.valid_until().unwrap());
+    node.shutdown().await;
+    assert!(node.now() >= promised);
+    assert!(node.delegate(partition).await.is_none());
+    wait_until("another node owns it", || is_taken(&others, partition)).await;
+    others.stop().await;
+}
