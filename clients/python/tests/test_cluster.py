@@ -1,5 +1,6 @@
 """Tests against real `kv` processes in a secured cluster. `CLUSTERKIT_KV` is the path of the binary."""
 
+import asyncio
 import itertools
 import json
 import os
@@ -20,6 +21,7 @@ from fakes import LIMIT, connect
 import clusterkit
 from clusterkit._http import HttpPool
 from clusterkit._settings import load_ca
+from clusterkit.aio import AsyncClient
 from clusterkit.v1 import clusterkit_pb2 as pb
 
 WRITERS = 4
@@ -218,6 +220,50 @@ def test_a_lock_is_renewed_until_it_is_released_or_lost(cluster):
         assert second.token > first.token
         client.request("report", "POST", f"/locks/release?name=report&token={second.token}", idempotent=True)
         assert second.wait_lost(LIMIT)
+
+
+def test_both_clients_share_custom_data(cluster):
+    async def run(client):
+        async with await AsyncClient.connect(cluster.first.address, deadline=LIMIT, **cluster.credentials) as other:
+            for key in ("mode/a b?ä", ".."):
+                assert (client.get_data(key), await other.get_data(key)) == (None, None)
+                first = client.compare_and_set(key, None, b"1")
+                assert await other.compare_and_set(key, None, b"2") is None
+                assert await other.get_data(key) == clusterkit.DataValue(b"1", first)
+                second = await other.compare_and_set(key, first, b"")
+                assert client.compare_and_set(key, first, b"3") is None
+                assert client.get_data(key) == clusterkit.DataValue(b"", second)
+            third = await other.set_data("mode/b", b"4")
+            eventually(lambda: client.list_data("mode/").get("mode/b") == third)
+            await other.delete_data("mode/b")
+            client.delete_data("mode/b")
+            assert client.get_data("mode/b") is None
+
+    with connect(cluster.first.address, **cluster.credentials) as client:
+        asyncio.run(run(client))
+
+
+def test_the_asyncio_client_counts_concurrent_calls_once_and_cancels_a_slow_attempt(cluster):
+    async def run():
+        async with await AsyncClient.connect(cluster.first.address, deadline=LIMIT, **cluster.credentials) as client:
+            calls = (client.request("n", "POST", "/kv/incr", params={"key": "n"}, deduplicated=True) for _ in range(50))
+            assert sorted(json.loads(it.body)["value"] for it in await asyncio.gather(*calls)) == list(range(1, 51))
+            with pytest.raises(clusterkit.RefusedError) as refused:
+                await client.request("none", "GET", "/kv/get?key=none", idempotent=True)
+            assert refused.value.status == 404
+
+            failures = [clusterkit.AttemptError("", clusterkit.Outcome.UNAVAILABLE), None]
+
+            async def attempt(target, _):
+                if not failures:
+                    return target
+                raise failures.pop(0) or await asyncio.Future()
+
+            assert await client.call("n", attempt, idempotent=True) == client.locate("n")
+            with pytest.raises(clusterkit.UnknownOutcomeError, match="no response within"):
+                await client.call("n", lambda *_: asyncio.Future(), deadline=0.05)
+
+    asyncio.run(run())
 
 
 def test_no_acknowledged_write_is_lost_when_a_primary_is_killed(cluster, caplog):

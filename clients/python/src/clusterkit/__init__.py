@@ -1,6 +1,7 @@
 """Topology-aware client of a ClusterKit cluster: finds the node that serves a key, also after a failover."""
 
 from ._client import Client
+from ._data import DataValue
 from ._errors import (
     CallError,
     ClosedError,
@@ -26,6 +27,7 @@ __all__ = [
     "ClosedError",
     "ClusterKitError",
     "ConnectError",
+    "DataValue",
     "ForkedError",
     "LockGuard",
     "LockHeldError",

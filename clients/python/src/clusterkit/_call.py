@@ -1,7 +1,10 @@
 """One call: routes it, sends attempts, and retries until the deadline, by the rules of the Rust client."""
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Executor
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic
 from typing import TypeVar
 
@@ -17,6 +20,15 @@ ATTEMPTS_MAX = 64
 
 # An attempt that fails faster than this does not mark its node as unreachable.
 UNREACHABLE_MIN = 0.1
+
+
+@dataclass
+class Attempt:
+    """A step of a call. Whoever runs it records its error."""
+
+    target: Target
+    timeout: float
+    error: Exception | None = None
 
 
 @dataclass
@@ -43,6 +55,32 @@ class Call:
         self._choose()
 
     def send(self, attempt: Callable[[Target, float], T]) -> T:
+        for step in self._steps():
+            if not isinstance(step, Attempt):
+                step()
+                continue
+            try:
+                result = attempt(step.target, step.timeout)
+            except Exception as error:
+                step.error = error
+        return result
+
+    async def send_async(self, attempt: Callable[[Target, float], Awaitable[T]], threads: Executor) -> T:
+        """Only a call that waits for a new route takes one of the `threads`."""
+        for step in self._steps():
+            if not isinstance(step, Attempt):
+                await asyncio.get_running_loop().run_in_executor(threads, step)
+                continue
+            try:
+                result = await asyncio.wait_for(attempt(step.target, step.timeout), step.timeout)
+            except asyncio.TimeoutError:
+                step.error = TimeoutError(f"no response within {step.timeout:.3f} s")
+            except Exception as error:
+                step.error = error
+        return result
+
+    def _steps(self) -> Iterator[Attempt | Callable[[], None]]:
+        """Yields attempts, and functions that block. Ends after an attempt that has succeeded, or raises."""
         attempts, moved_in_a_row, maybe_applied = 0, 0, False
         cause: Exception | None = None
         failure: AttemptError | None = None
@@ -50,22 +88,20 @@ class Call:
         while attempts < ATTEMPTS_MAX and (remaining := self._remaining()) > 0:
             target = self._next_target()
             if target is None:
-                self._back_off(avoid=None)
+                yield partial(self._back_off, avoid=None)
                 continue
             node, sent = target.node, monotonic()
             is_charged = node.raft_id in self.tried
             self.tried.add(node.raft_id)
-            try:
-                result = attempt(target, min(remaining, self.attempt_timeout) if self.idempotent else remaining)
-            except Exception as error:
-                cause, failure = error, classify(error)
-                if failure is None:
-                    raise
-            else:
+            yield (step := Attempt(target, min(remaining, self.attempt_timeout) if self.idempotent else remaining))
+            if step.error is None:
                 self.breaker.record_response(node.raft_id)
                 if is_charged:
                     self.budget.refund()
-                return result
+                return
+            cause, failure = step.error, classify(step.error)
+            if failure is None:
+                raise cause
 
             if failure.unreachable and monotonic() - sent >= UNREACHABLE_MIN:
                 self.breaker.record_no_response(node.raft_id, sent)
@@ -80,11 +116,11 @@ class Call:
             if moved_in_a_row:
                 self.tried.clear()
             if moved_in_a_row == 1:
-                self._refresh(epoch=failure.epoch, prefer=node.address if failure.epoch else None)
+                yield partial(self._refresh, epoch=failure.epoch, prefer=node.address if failure.epoch else None)
                 self._choose()
             # A second "moved" right after a refresh means that the nodes disagree at the moment.
             elif moved_in_a_row or not self.candidates:
-                self._back_off(avoid=None if moved_in_a_row else node.address)
+                yield partial(self._back_off, avoid=None if moved_in_a_row else node.address)
 
         end: CallError
         if failure and failure.outcome is Outcome.FATAL:
@@ -121,7 +157,7 @@ class Call:
 
     def _back_off(self, avoid: str | None) -> None:
         """Waits, refreshes and routes again. A new route ends the wait early."""
-        known, delay = route(self.topology, self.partition), min(next(self.delays), self._remaining())
+        known, delay = route(self.topology, self.partition), min(next(self.delays), max(self._remaining(), 0))
         if not self.follower.wait_until(lambda topology: route(topology, self.partition) != known, delay):
             self._refresh(avoid=avoid)
         self._choose()

@@ -8,14 +8,14 @@ import secrets
 from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 from typing import TypeVar
-from urllib.parse import quote, urlencode
 
 import grpc
 
 from ._call import Call
-from ._errors import CallError, ClosedError, ForkedError, NoTargetError, UnservedError
+from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
+from ._errors import CallError, ClosedError, ForkedError, NoTargetError, RefusedError, UnservedError
 from ._follower import Follower
-from ._http import HttpPool, Response
+from ._http import HttpPool, Response, with_query
 from ._limits import CircuitBreaker, RetryBudget
 from ._lock import LockGuard, acquire
 from ._outcome import EPOCH_HEADER, AttemptError, Outcome
@@ -84,6 +84,7 @@ class Client:
             token = parse_token(token)
             credentials = grpc.composite_channel_credentials(credentials, grpc.access_token_call_credentials(token))
             self._authorization["authorization"] = f"Bearer {token}"
+        self._tls = tls
         self._http, self._budget, self._breaker = HttpPool(tls), RetryBudget(), CircuitBreaker()
         self._has_request_ids = False
         self._turns = itertools.count(random.getrandbits(32))
@@ -198,9 +199,8 @@ class Client:
         """
         given = {name.lower(): value for name, value in (headers or {}).items()}
         call = self._start(key, idempotent, read_from, deadline, self._attempt_timeout)
-        if deduplicated and self._check_request_ids(key, call.until - monotonic()):
-            given.setdefault("idempotency-key", secrets.token_hex(16))
-            call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
+        if deduplicated:
+            self._deduplicate(key, call, given)
         return call.send(self._http_attempt(method, path, params, body, given, service))
 
     def lock(self, name: str, *, ttl: float = 10, wait: float | None = None, service: str | None = None) -> LockGuard:
@@ -225,6 +225,42 @@ class Client:
 
         return acquire(send, ttl, wait)
 
+    def get_data(self, key: str) -> DataValue | None:
+        """Returns the custom data under `key`, with every write that was committed before the call."""
+        return self._data(get(key, consistent=True))
+
+    def set_data(self, key: str, value: bytes) -> int:
+        """Writes custom data, and returns its version."""
+        return self._data(put(key, value))
+
+    def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
+        """Writes if the value has the version `expected`, or with `None` does not exist. Otherwise returns `None`."""
+        return self._data(put_if(key, expected, value))
+
+    def delete_data(self, key: str) -> None:
+        """Deletes custom data, if there is any under `key`."""
+        self._data(delete(key))
+
+    def list_data(self, prefix: str = "") -> dict[str, int]:
+        """Returns the keys of custom data that begin with `prefix`, with their versions, as one node knows them."""
+        return self._data(list_keys(prefix))
+
+    def _data(self, request: DataRequest[T]) -> T:
+        attempt = self._http_attempt(request.method, request.path, None, request.body, request.headers, None)
+        try:
+            return request.read(self._start_data(request).send(attempt))
+        except RefusedError as error:
+            return request.recover(error)
+
+    def _start_data(self, request: DataRequest[T]) -> Call:
+        # Every node serves custom data.
+        return self._start(request.path, request.method == "GET", ReadFrom.ANY_IN_SYNC, None, self._attempt_timeout)
+
+    def _deduplicate(self, key: str | bytes, call: Call, headers: dict[str, str]) -> None:
+        if self._check_request_ids(key, call.until - monotonic()):
+            headers.setdefault("idempotency-key", secrets.token_hex(16))
+            call.idempotent, call.until = True, min(call.until, monotonic() + DEDUPLICATED_MAX)
+
     def _check_request_ids(self, key: str | bytes, deadline: float) -> bool:
         """An older build would ignore the id, and apply every attempt. The level of a cluster never decreases."""
         if not self._has_request_ids:
@@ -245,19 +281,17 @@ class Client:
         given: Mapping[str, str],
         service: str | None,
     ) -> Callable[[Target, float], Response]:
-        if params:
-            path += ("&" if "?" in path else "?") + urlencode(params, quote_via=quote)
+        path = with_query(path, params)
 
         def attempt(target: Target, timeout: float) -> Response:
-            address = target.node.address if service is None else target.node.services.get(service)
-            if address is None:
-                raise AttemptError(
-                    f"service is {service!r}, must be one of {list(target.node.services)}", Outcome.FATAL
-                )
-            all_headers = {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}
-            return self._http.send(address, method, path, body, all_headers, timeout)
+            return self._http.send(
+                address_of(target, service), method, path, body, self._headers(target, given), timeout
+            )
 
         return attempt
+
+    def _headers(self, target: Target, given: Mapping[str, str]) -> dict[str, str]:
+        return {**self._authorization, EPOCH_HEADER: str(target.epoch), **given}
 
     def _check_process(self) -> None:
         # Not `os.register_at_fork`: servers that fork in C, such as uWSGI, may not run its hooks.
@@ -265,3 +299,10 @@ class Client:
             raise ForkedError(
                 f"the client belongs to process {self._pid}, and this is {os.getpid()}: create it after the fork"
             )
+
+
+def address_of(target: Target, service: str | None) -> str:
+    address = target.node.address if service is None else target.node.services.get(service)
+    if address is None:
+        raise AttemptError(f"service is {service!r}, must be one of {list(target.node.services)}", Outcome.FATAL)
+    return address

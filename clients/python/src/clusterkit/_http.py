@@ -7,6 +7,7 @@ import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
 from time import monotonic
+from urllib.parse import quote, urlencode
 
 from ._outcome import AttemptError, Outcome
 
@@ -26,6 +27,10 @@ class Response:
     status: int
     headers: Mapping[str, str]
     body: bytes
+
+
+def with_query(path: str, params: Mapping[str, str | bytes] | None) -> str:
+    return path + ("&" if "?" in path else "?") + urlencode(params, quote_via=quote) if params else path
 
 
 class HttpPool:

@@ -1,0 +1,142 @@
+"""`LocalApi`: the requests of an application to its agent."""
+
+import json
+import os
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from time import monotonic
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+from .._async_http import AsyncHttpPool
+from .._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
+from .._errors import ClusterKitError, RefusedError, UnknownOutcomeError, UnservedError
+from .._http import Response, with_query
+from .._outcome import AttemptError, Outcome
+
+T = TypeVar("T")
+
+# A little more than the agent waits for another node.
+TIMEOUT = 35.0
+
+# The agent sends a line four times a second.
+STREAM_TIMEOUT = 5.0
+
+ERRORS = {Outcome.FATAL: RefusedError, Outcome.UNKNOWN: UnknownOutcomeError}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """The ids of the nodes of a partition, and in `node` that of this node. Writes must reach the `write_set`."""
+
+    partition: int
+    node: str
+    primary: str | None
+    replicas: list[str]
+    write_set: list[str]
+
+
+class LocalApi:
+    """No request is retried. A failure raises `RefusedError`, `UnservedError` or `UnknownOutcomeError`."""
+
+    def __init__(self) -> None:
+        self._http = AsyncHttpPool(None)
+
+    async def locate(self, key: str | bytes) -> Placement:
+        """Returns where `key` is."""
+        return _placement(await self._send("GET", with_query("/v1/locate", {"key": key})))
+
+    async def placement(self, partition: int) -> Placement:
+        """Returns where `partition` is. To replicate a write, call it after storing the write."""
+        return _placement(await self._send("GET", f"/v1/partitions/{partition}"))
+
+    async def report_load(self, partition: int, *, units: int = 0, size: int | None = None) -> None:
+        """Adds `units` to the load of `partition`, and sets its `size` in bytes."""
+        body = json.dumps({"units": units, "bytes": size}).encode()
+        await self._send("POST", f"/v1/partitions/{partition}/load", body)
+
+    async def to_node(self, node: str, path: str, document: Any = None, *, timeout: float = TIMEOUT) -> Any:
+        """Posts JSON to `peer/{path}` below the hooks of the application on `node`, and returns its JSON."""
+        return await self._post(f"/v1/nodes/{quote(node, safe='')}/{path}", document, timeout)
+
+    async def to_primary(self, partition: int, path: str, document: Any = None, *, timeout: float = TIMEOUT) -> Any:
+        """Does the same with the application that owns `partition`. It succeeds only if that owned it throughout."""
+        return await self._post(f"/v1/partitions/{partition}/primary/{path}", document, timeout)
+
+    async def get_data(self, key: str, *, consistent: bool = True) -> DataValue | None:
+        """Returns custom data. Without `consistent`, it asks no other node, and can miss the latest writes."""
+        return await self._data(get(key, consistent))
+
+    async def set_data(self, key: str, value: bytes) -> int:
+        """Writes custom data, and returns its version."""
+        return await self._data(put(key, value))
+
+    async def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
+        """Writes if the value has the version `expected`, or with `None` does not exist. Otherwise returns `None`."""
+        return await self._data(put_if(key, expected, value))
+
+    async def delete_data(self, key: str) -> None:
+        """Deletes custom data, if there is any under `key`."""
+        await self._data(delete(key))
+
+    async def list_data(self, prefix: str = "") -> dict[str, int]:
+        """Returns the keys of custom data that begin with `prefix`, with their versions."""
+        return await self._data(list_keys(prefix))
+
+    async def _leases(self) -> AsyncIterator[tuple[float, Mapping[str, int]]]:
+        """Yields a time on the monotonic clock, and the tokens of the partitions that this process owns until then."""
+        address, headers = self._agent
+        asked_at = monotonic()
+        response = await self._http.open(address, "GET", "/v1/owned", None, headers, STREAM_TIMEOUT)
+        try:
+            if response.status_code != 200:
+                raise AttemptError.from_http(response.status_code, await response.aread())
+            async for line in response.aiter_lines():
+                lease = json.loads(line)
+                yield asked_at + lease["until_ms"] / 1000, lease["partitions"]
+        finally:
+            await response.aclose()
+
+    @cached_property
+    def _agent(self) -> tuple[str, dict[str, str]]:
+        address, token = (os.environ.get(f"CLUSTERKIT_AGENT_{it}", "").strip() for it in ("API", "TOKEN"))
+        if not address or not token:
+            raise ClusterKitError("CLUSTERKIT_AGENT_API and CLUSTERKIT_AGENT_TOKEN must be set: run under the agent")
+        address = address.removeprefix("http://").rstrip("/")
+        return f"127.0.0.1:{address}" if address.isdecimal() else address, {"authorization": f"Bearer {token}"}
+
+    async def _post(self, path: str, document: Any, timeout: float) -> Any:
+        headers = {"content-type": "application/json"}
+        response = await self._send("POST", path, json.dumps(document).encode(), headers, timeout)
+        return json.loads(response.body or "null")
+
+    async def _data(self, request: DataRequest[T]) -> T:
+        try:
+            return request.read(await self._send(request.method, request.path, request.body, request.headers))
+        except RefusedError as error:
+            return request.recover(error)
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float = TIMEOUT,
+    ) -> Response:
+        address, authorization = self._agent
+        try:
+            return await self._http.send(address, method, path, body, {**authorization, **(headers or {})}, timeout)
+        except AttemptError as failure:
+            error = ERRORS.get(failure.outcome, UnservedError)(f"{method} {path}: {failure}")
+            error.status = failure.status
+            raise error from failure
+
+
+def _placement(response: Response) -> Placement:
+    found = json.loads(response.body)
+    replicas, write_set = ([node["id"] for node in found[name]] for name in ("replicas", "write_set"))
+    return Placement(
+        found["partition"], found["node"], found["primary"] and found["primary"]["id"], replicas, write_set
+    )

@@ -1,0 +1,130 @@
+"""`AsyncClient`: the client for asyncio. It needs the extra `asyncio`, and shares all rules with `Client`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from ._async_http import AsyncHttpPool
+from ._client import Client, address_of
+from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
+from ._errors import RefusedError
+from ._http import Response, with_query
+from ._topology import ReadFrom, Target, Topology
+
+__all__ = ["AsyncClient"]
+
+T = TypeVar("T")
+
+# The calls that wait for a new route at once. Further ones wait for these, which all end when it arrives.
+WAITING_MAX = 64
+
+
+class AsyncClient:
+    """A client of one cluster, for one event loop. Its methods are those of `Client`, which documents them."""
+
+    def __init__(self, client: Client) -> None:
+        """Takes over `client`, which `close` closes."""
+        self._client, self._http = client, AsyncHttpPool(client._tls)
+        self._threads = ThreadPoolExecutor(WAITING_MAX, "clusterkit-call")
+
+    @classmethod
+    async def connect(cls, seeds: str | Iterable[str], **options: Any) -> "AsyncClient":
+        """Fetches the topology, and starts to watch for changes. The `options` are those of `Client`."""
+        connecting = asyncio.ensure_future(asyncio.to_thread(Client, seeds, **options))
+        try:
+            return cls(await asyncio.shield(connecting))
+        except asyncio.CancelledError:
+            # Nothing interrupts the thread.
+            connecting.add_done_callback(_close_unwanted)
+            raise
+
+    async def __aenter__(self) -> "AsyncClient":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        await asyncio.to_thread(self._client.close)
+        await self._http.close()
+
+    @property
+    def topology(self) -> Topology:
+        return self._client.topology
+
+    def locate(self, key: str | bytes) -> Target:
+        return self._client.locate(key)
+
+    async def call(
+        self,
+        key: str | bytes,
+        attempt: Callable[[Target, float], Awaitable[T]],
+        *,
+        idempotent: bool = False,
+        read_from: ReadFrom = ReadFrom.PRIMARY,
+        deadline: float | None = None,
+    ) -> T:
+        """Awaits `attempt(target, timeout)`, and cancels it after `timeout`. A cancelled call may have taken effect."""
+        call = self._client._start(key, idempotent, read_from, deadline, self._client._attempt_timeout)
+        return await call.send_async(attempt, self._threads)
+
+    async def request(
+        self,
+        key: str | bytes,
+        method: str,
+        path: str,
+        *,
+        params: Mapping[str, str | bytes] | None = None,
+        body: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        service: str | None = None,
+        idempotent: bool = False,
+        deduplicated: bool = False,
+        read_from: ReadFrom = ReadFrom.PRIMARY,
+        deadline: float | None = None,
+    ) -> Response:
+        client, given = self._client, {name.lower(): value for name, value in (headers or {}).items()}
+        call = client._start(key, idempotent, read_from, deadline, client._attempt_timeout)
+        if deduplicated and client._has_request_ids:
+            client._deduplicate(key, call, given)
+        elif deduplicated:
+            await asyncio.get_running_loop().run_in_executor(self._threads, client._deduplicate, key, call, given)
+        attempt = self._http_attempt(method, with_query(path, params), body, given, service)
+        return await call.send_async(attempt, self._threads)
+
+    async def get_data(self, key: str) -> DataValue | None:
+        return await self._data(get(key, consistent=True))
+
+    async def set_data(self, key: str, value: bytes) -> int:
+        return await self._data(put(key, value))
+
+    async def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
+        return await self._data(put_if(key, expected, value))
+
+    async def delete_data(self, key: str) -> None:
+        await self._data(delete(key))
+
+    async def list_data(self, prefix: str = "") -> dict[str, int]:
+        return await self._data(list_keys(prefix))
+
+    async def _data(self, request: DataRequest[T]) -> T:
+        attempt = self._http_attempt(request.method, request.path, request.body, request.headers, None)
+        try:
+            return request.read(await self._client._start_data(request).send_async(attempt, self._threads))
+        except RefusedError as error:
+            return request.recover(error)
+
+    def _http_attempt(
+        self, method: str, path: str, body: bytes | None, given: Mapping[str, str], service: str | None
+    ) -> Callable[[Target, float], Awaitable[Response]]:
+        async def attempt(target: Target, timeout: float) -> Response:
+            headers = self._client._headers(target, given)
+            return await self._http.send(address_of(target, service), method, path, body, headers, timeout)
+
+        return attempt
+
+
+def _close_unwanted(connecting: "asyncio.Future[Client]") -> None:
+    if not connecting.cancelled() and not connecting.exception():
+        connecting.result().close()
