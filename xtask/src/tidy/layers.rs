@@ -82,6 +82,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clusterkit-replica",
         ],
     ),
+    // The proof that an application needs no other.
+    ("clusterkit-agent", &["clusterkit"]),
     (
         "xtask",
         &[
@@ -100,7 +102,10 @@ const WALLS: &[(&str, &[&str])] = &[
     ("bincode", &["clusterkit-raft"]),
     ("rmp-serde", &["clusterkit-raft"]), // and tests of the core, which check that its types suit it
     ("redb", &["clusterkit-raft", "clusterkit-replica"]),
-    ("anyhow", &["clusterkit-examples", "xtask"]),
+    (
+        "anyhow",
+        &["clusterkit-agent", "clusterkit-examples", "xtask"],
+    ),
     ("prometheus-client", &["clusterkit-http"]),
     (
         "prost",

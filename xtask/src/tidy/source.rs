@@ -135,6 +135,7 @@ fn is_codec(path: &str) -> bool {
 fn may_touch_files(path: &str) -> bool {
     let of_a_program = [
         "xtask/",
+        "clusterkit-agent/",
         "clusterkit-cli/",
         "/bin/",
         "/examples/",

@@ -1,0 +1,146 @@
+//! [`Application`]: the process at `--upstream`, as a sequence of [`Run`]s. `health` moves from one to the next.
+
+mod listener;
+mod run;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::bail;
+use axum::body::{Body, to_bytes};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::uri::Authority;
+use axum::http::{Request, StatusCode};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::problem::Problem;
+pub(crate) use run::{FENCING_TOKEN, HOOK, PARTITION, Run};
+
+/// The path of the check if none is given. A 404 shows that the application is alive, too.
+const PROBE_PATH: &str = "/clusterkit-health";
+
+/// The delay between attempts to reach an application that is starting.
+const START_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long an application may take to start before the log says so.
+const START_NOTICE: Duration = Duration::from_secs(2);
+
+pub(crate) struct HealthCheck {
+    /// A path that must respond with 2xx.
+    pub(crate) path: Option<String>,
+    pub(crate) timeout: Duration,
+}
+
+pub(crate) struct Application {
+    address: Authority,
+    pub(crate) check: HealthCheck,
+    /// The latest run that the cluster may rely on.
+    run: watch::Sender<Option<Arc<Run>>>,
+    exited: CancellationToken,
+    /// Whether the application speaks no HTTP/1.1, so that the check must be a gRPC call.
+    is_grpc_only: AtomicBool,
+}
+
+impl Application {
+    pub(crate) fn new(address: Authority, check: HealthCheck) -> Self {
+        Self {
+            address,
+            check,
+            run: watch::Sender::new(None),
+            exited: CancellationToken::new(),
+            is_grpc_only: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        self.address.as_str()
+    }
+
+    /// Returns the current run.
+    pub(crate) fn current(&self) -> Result<Arc<Run>, Problem> {
+        let run = self.run.borrow().clone().filter(|it| !it.has_ended());
+        run.ok_or_else(|| {
+            Problem::unavailable(format!("the application at {} is down", self.address))
+        })
+    }
+
+    /// Waits until there is a current run.
+    pub(crate) async fn running(&self) -> Arc<Run> {
+        let mut runs = self.run.subscribe();
+        loop {
+            if let Ok(run) = self.current() {
+                return run;
+            }
+            let _ = runs.changed().await;
+        }
+    }
+
+    /// Makes `run` the current one.
+    pub(crate) fn adopt(&self, run: Arc<Run>) {
+        self.run.send_replace(Some(run));
+    }
+
+    /// Records that all processes of the application are dead, and that none will follow.
+    pub(crate) fn set_exited(&self) {
+        self.exited.cancel();
+    }
+
+    pub(crate) async fn exited(&self) {
+        self.exited.cancelled().await;
+    }
+
+    /// Waits until a process responds at the address, and returns its run.
+    pub(crate) async fn wait_for_start(&self, limit: Duration) -> anyhow::Result<Arc<Run>> {
+        let (address, mut cause) = (&self.address, String::from("it does not respond"));
+        let starting = async {
+            loop {
+                let run = Run::new(address.clone(), self.exited.child_token());
+                for is_grpc in [false, true] {
+                    self.is_grpc_only.store(is_grpc, Ordering::Relaxed);
+                    match self.probe(&run).await {
+                        Ok(_) => return run,
+                        Err(problem) if !is_grpc => cause = problem.message,
+                        Err(_) => {}
+                    }
+                }
+                sleep(START_INTERVAL).await;
+            }
+        };
+        let notice = async {
+            sleep(START_NOTICE).await;
+            tracing::warn!("waiting for the application at --upstream {address}");
+            std::future::pending().await
+        };
+        tokio::select! {
+            run = starting => return Ok(Arc::new(run)),
+            run = notice => return Ok(run),
+            () = sleep(limit) => {}
+        }
+        bail!("no application at --upstream {address} within --start-timeout {limit:?}: {cause}")
+    }
+
+    /// Requests the path of the health check.
+    pub(crate) async fn probe(&self, run: &Run) -> Result<StatusCode, Problem> {
+        let path = self.check.path.as_deref().unwrap_or(PROBE_PATH);
+        let request = match self.is_grpc_only.load(Ordering::Relaxed) {
+            true => Request::post(path).header(CONTENT_TYPE, "application/grpc"),
+            false => Request::get(path),
+        };
+        let request = request.body(Body::empty());
+        let probing = async {
+            let (head, body) = run
+                .send(request.map_err(Problem::invalid)?)
+                .await?
+                .into_parts();
+            // The connection is reused only after the body.
+            let _ = to_bytes(Body::new(body), 1 << 20).await;
+            Ok(head.status)
+        };
+        let limit = self.check.timeout;
+        let silent = |_| Problem::unknown(format!("no response to GET {path} within {limit:?}"));
+        timeout(limit, probing).await.map_err(silent)?
+    }
+}

@@ -1,0 +1,176 @@
+//! The command line. `docs/agent.md` lists it.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use axum::http::uri::{Authority, PathAndQuery};
+use clap::Parser;
+use clusterkit::{NodeArgs, input};
+use tokio::net::{TcpListener, lookup_host};
+
+use crate::application::HealthCheck;
+use crate::key::{KeySource, Routes};
+
+pub(crate) const API_VARIABLE: &str = "CLUSTERKIT_AGENT_API";
+pub(crate) const TOKEN_VARIABLE: &str = "CLUSTERKIT_AGENT_TOKEN";
+
+const TOKEN_MIN_BYTES: usize = 16;
+
+/// Shards an HTTP application: passes each request to the instance that owns its key.
+#[derive(Debug, Parser)]
+#[command(version)]
+pub(crate) struct Args {
+    /// Address for clients; `:port` for every interface, a port alone for 127.0.0.1
+    #[arg(long, env = "PORT", value_name = "HOST:PORT", value_parser = address)]
+    pub(crate) listen: String,
+    /// Address of the application. Default, with a command: a free port, which it finds in PORT
+    #[arg(long, value_name = "HOST:PORT", value_parser = address, required_unless_present = "command")]
+    upstream: Option<String>,
+    /// Where a request has its key: segment:N (from 0), query:NAME, header:NAME or cookie:NAME. Of several, the first that
+    /// it has counts
+    #[arg(long, required = true, value_name = "SOURCE")]
+    key: Vec<KeySource>,
+    /// Path that every node serves itself, without a key. A final `*` matches any rest (repeatable)
+    #[arg(long, value_name = "PATH", value_parser = path)]
+    local: Vec<String>,
+    /// Path under which the application has its hooks, such as /clusterkit. Clients cannot reach it
+    #[arg(long, value_name = "PATH", value_parser = prefix)]
+    pub(crate) hooks: Option<String>,
+    /// Path that responds with 2xx while the application is healthy. Default: any response counts
+    #[arg(long, value_name = "PATH", value_parser = path)]
+    health: Option<String>,
+    /// How long the application may be silent before it loses its primaries
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = timeout)]
+    health_timeout: Duration,
+    /// How long the application may take to respond for the first time
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = timeout)]
+    pub(crate) start_timeout: Duration,
+    /// Directory with the application's data, if a restart keeps it. Default: the data is in memory
+    #[arg(long, value_name = "DIR", value_parser = input::path)]
+    pub(crate) store: Option<PathBuf>,
+    /// Loopback address of the local API. Its token is in CLUSTERKIT_AGENT_TOKEN. Default, with a command: a free port and a
+    /// random token
+    #[arg(long, env = API_VARIABLE, value_name = "HOST:PORT", value_parser = address)]
+    api: Option<String>,
+    #[command(flatten)]
+    pub(crate) node: NodeArgs,
+    /// The application and its arguments. Without them, the agent is a sidecar
+    #[arg(last = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+impl Args {
+    /// Returns the address of the application, for an agent that listens at `listen`.
+    pub(crate) async fn upstream(&self, listen: SocketAddr) -> anyhow::Result<Authority> {
+        let Some(upstream) = &self.upstream else {
+            let free = TcpListener::bind("127.0.0.1:0").await?.local_addr()?;
+            return Ok(free.to_string().parse()?);
+        };
+        // The name of a container may not resolve yet.
+        for address in lookup_host(upstream).await.into_iter().flatten() {
+            let is_here = listen.ip().is_unspecified() && address.ip().is_loopback();
+            ensure!(
+                address.port() != listen.port() || !(is_here || address.ip() == listen.ip()),
+                "--upstream is `{upstream}`, must differ from --listen"
+            );
+        }
+        Ok(upstream.parse()?)
+    }
+
+    /// Returns the address and the token of the local API, unless it is off.
+    pub(crate) fn local_api(&self) -> anyhow::Result<Option<(&str, String)>> {
+        let has_command = !self.command.is_empty();
+        let Some(address) = (self.api.as_deref()).or_else(|| has_command.then_some("127.0.0.1:0"))
+        else {
+            return Ok(None);
+        };
+        let given = std::env::var(TOKEN_VARIABLE).unwrap_or_default();
+        let token = match input::clean(&given) {
+            "" if has_command => uuid::Uuid::new_v4().simple().to_string(),
+            given => given.to_owned(),
+        };
+        let length = token.len();
+        ensure!(
+            length >= TOKEN_MIN_BYTES,
+            "{TOKEN_VARIABLE} has {length} bytes, --api needs at least {TOKEN_MIN_BYTES}"
+        );
+        Ok(Some((address, token)))
+    }
+
+    pub(crate) fn health_check(&self) -> HealthCheck {
+        HealthCheck {
+            path: self.health.clone(),
+            timeout: self.health_timeout,
+        }
+    }
+
+    pub(crate) fn routes(&self) -> Routes {
+        Routes {
+            keys: self.key.clone(),
+            local: self.local.clone(),
+            hooks: self.hooks.clone(),
+        }
+    }
+}
+
+fn address(text: &str) -> anyhow::Result<String> {
+    const FORM: &str = "must be HOST:PORT, :PORT or PORT, with a port up to 65535";
+    let is_tls = text.to_ascii_lowercase().contains("https://");
+    ensure!(!is_tls, "must be plain HTTP: the agent has no TLS here");
+    let address = input::address(text);
+    let address = match address.rsplit_once(':') {
+        None => format!("127.0.0.1:{address}"),
+        Some(("", port)) => format!("0.0.0.0:{port}"),
+        Some(_) => address,
+    };
+    let parsed = address.parse::<Authority>().ok();
+    parsed.and_then(|it| it.port_u16()).context(FORM)?;
+    Ok(address)
+}
+
+fn path(text: &str) -> Result<String, &'static str> {
+    let path = input::clean(text);
+    match path.starts_with('/') && path.parse::<PathAndQuery>().is_ok() {
+        true => Ok(path.to_owned()),
+        false => Err("must be a path that begins with `/`"),
+    }
+}
+
+fn prefix(text: &str) -> Result<String, &'static str> {
+    let path = path(text)?;
+    let prefix = path.trim_end_matches('/');
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/-_.".contains(it);
+    match !prefix.is_empty() && prefix.chars().all(is_plain) {
+        true => Ok(prefix.to_owned()),
+        false => Err("must be a path of letters, digits and `-_./`, other than `/`"),
+    }
+}
+
+fn timeout(text: &str) -> Result<Duration, &'static str> {
+    let limits = Duration::from_millis(100)..=Duration::from_secs(86_400);
+    let duration = input::duration(text).ok().filter(|it| limits.contains(it));
+    duration.ok_or("must be a duration from 100ms to 1d")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_the_usual_forms() {
+        for (given, expected) in [
+            ("3000", "127.0.0.1:3000"),
+            (":3000", "0.0.0.0:3000"),
+            (" \"http://LOCALHOST:3000/\" ", "localhost:3000"),
+            ("[::1]:3000", "[::1]:3000"),
+        ] {
+            assert_eq!(address(given).unwrap(), expected);
+        }
+        for wrong in ["", "app", "app:70000", "https://app:443", "a b:1"] {
+            assert!(address(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Checks the application, and tells the cluster when it hangs, has died or has lost its memory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{ClusterKit, Health};
+use tokio::time::sleep;
+
+use crate::application::{Application, Run};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The delay before a failed report is repeated.
+const REPORT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Follows the application from run to run. Never returns.
+pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, is_volatile: bool) {
+    let partitions = Vec::from_iter(node.topology().partitions());
+    loop {
+        if let Ok(run) = application.current() {
+            tokio::select! {
+                () = run.ended() => {}
+                () = check(&node, &application, &run) => {}
+            }
+        }
+        report(
+            &node,
+            Health::Down,
+            "the application has stopped or restarted",
+        );
+        while is_volatile && let Err(error) = node.report_lost(&partitions).await {
+            tracing::debug!(%error, "could not report the loss of the application's data; retrying");
+            sleep(REPORT_BACKOFF).await;
+        }
+        // Only now may the next run get requests: the cluster knows that it has no data.
+        if let Ok(run) = application.wait_for_start(Duration::MAX).await {
+            application.adopt(run);
+        }
+    }
+}
+
+/// Reports the health of `run` again and again.
+async fn check(node: &ClusterKit, application: &Application, run: &Run) {
+    let check = &application.check;
+    loop {
+        // A response to any request shows that the application is alive, if only slow.
+        let is_known = run.take_responded() && check.path.is_none();
+        let probed = match is_known {
+            true => None,
+            false => Some(application.probe(run).await),
+        };
+        match probed {
+            Some(Ok(status)) if check.path.is_some() && !status.is_success() => {
+                let reason = format!(
+                    "the application's health check has status {}",
+                    status.as_u16()
+                );
+                report(node, Health::Unhealthy, &reason);
+            }
+            Some(Err(_)) if run.has_ended() => return,
+            Some(Err(problem)) if !run.take_responded() => {
+                tracing::debug!("{}", problem.message);
+                report(node, Health::Down, "the application does not respond");
+            }
+            Some(Err(_)) if check.path.is_some() => {}
+            _ => report(node, Health::Healthy, ""),
+        }
+        run.take_responded();
+        sleep(CHECK_INTERVAL.min(check.timeout / 2)).await;
+    }
+}
+
+fn report(node: &ClusterKit, health: Health, reason: &str) {
+    let known = node.own_health();
+    if known.health != health || *known.reason != *reason {
+        match health {
+            Health::Healthy => tracing::info!("the application is healthy"),
+            _ => tracing::warn!("{reason}: this node gives up its primaries"),
+        }
+        let reported = node.set_health(health, reason);
+        reported.expect("invariant: the reasons are short");
+    }
+}

@@ -1,0 +1,130 @@
+//! [`HttpHooks`]: the hooks of the application, as HTTP calls. `partitions` decides when, and in which order.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::bail;
+use axum::body::{Body, to_bytes};
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{Request, StatusCode};
+use clusterkit::Node;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use crate::application::{HOOK, Run};
+
+/// The first and the longest delay before a retry, as for the hooks of a node.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// How much of the body of an error is logged, in characters.
+const LOGGED_MAX: usize = 300;
+
+pub(crate) struct HttpHooks {
+    /// The path above all hooks, if the application has any.
+    pub(crate) prefix: Option<String>,
+    running: Semaphore,
+    /// The hooks of which the log has said that they are missing.
+    missing: Mutex<BTreeSet<&'static str>>,
+}
+
+/// How the application has responded to a hook.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// It does not have this hook.
+    Missing,
+}
+
+/// An error of the hook itself, as opposed to one of the connection.
+#[derive(Debug)]
+pub(crate) struct Refused;
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the hook has failed")
+    }
+}
+
+impl HttpHooks {
+    pub(crate) fn new(prefix: Option<String>, at_once: usize) -> Self {
+        Self {
+            prefix,
+            running: Semaphore::new(at_once),
+            missing: Mutex::default(),
+        }
+    }
+
+    /// Calls the hook `name` once.
+    pub(crate) async fn call(
+        &self,
+        run: &Run,
+        name: &'static str,
+        body: &Value,
+    ) -> anyhow::Result<Outcome> {
+        let Some(prefix) = &self.prefix else {
+            return Ok(Outcome::Missing);
+        };
+        let request = Request::post(format!("{prefix}/{name}"))
+            .header(HOOK, name)
+            .header(CONTENT_TYPE, "application/json")
+            .body(Body::from(body.to_string()))?;
+        let (head, text) = match run.send(request).await {
+            Ok(response) => response.into_parts(),
+            Err(problem) => bail!(problem.message),
+        };
+        let text = to_bytes(Body::new(text), 1 << 20).await;
+        match head.status {
+            status if status.is_success() => Ok(text.map(|_| Outcome::Done)?),
+            StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => {
+                let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+                if missing.insert(name) {
+                    tracing::info!(
+                        "the application has no hook POST {prefix}/{name} ({})",
+                        head.status
+                    );
+                }
+                Ok(Outcome::Missing)
+            }
+            status => {
+                let text = text.unwrap_or_default();
+                let text =
+                    String::from_iter(String::from_utf8_lossy(&text).chars().take(LOGGED_MAX));
+                Err(anyhow::anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(Refused))
+            }
+        }
+    }
+
+    /// Calls the hook `name` until it succeeds, or fails with an error that `is_final`.
+    pub(crate) async fn retry(
+        &self,
+        run: &Run,
+        name: &'static str,
+        body: &Value,
+        is_final: fn(&anyhow::Error) -> bool,
+    ) -> Option<Outcome> {
+        let mut backoff = BACKOFF.0;
+        loop {
+            let permit = self.running.acquire().await;
+            let error = match self.call(run, name, body).await {
+                Ok(outcome) => return Some(outcome),
+                Err(error) => error,
+            };
+            drop(permit);
+            if !run.has_ended() {
+                tracing::warn!(hook = name, partition = %body["partition"], "{error:#}");
+            }
+            if is_final(&error) {
+                return None;
+            }
+            sleep(backoff.mul_f64(1.0 + fastrand::f64() / 2.0)).await;
+            backoff = (backoff * 2).min(BACKOFF.1);
+        }
+    }
+}
+
+/// Returns what the application is told about a node.
+pub(crate) fn describe(node: &Node) -> Value {
+    json!({ "id": node.id, "zone": *node.zone, "services": *node.services })
+}

@@ -1,0 +1,218 @@
+//! Finds the key of a request, or says why `proxy` must refuse it.
+
+use std::fmt;
+use std::str::FromStr;
+
+use axum::http::header::COOKIE;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, StatusCode};
+use clusterkit::input;
+use percent_encoding::percent_decode_str;
+
+use crate::problem::Problem;
+
+/// Which paths have a key, and where.
+#[derive(Debug)]
+pub(crate) struct Routes {
+    pub(crate) keys: Vec<KeySource>,
+    pub(crate) local: Vec<String>,
+    pub(crate) hooks: Option<String>,
+}
+
+impl Routes {
+    /// Returns the key of a request, or `None` if its path is local.
+    pub(crate) fn key(&self, head: &Parts) -> Result<Option<Vec<u8>>, Problem> {
+        let path = head.uri.path();
+        self.check_path(path)?;
+        let matches = |pattern: &String| match pattern.strip_suffix('*') {
+            Some(prefix) => path.starts_with(prefix),
+            None => path == pattern,
+        };
+        if self.local.iter().any(matches) {
+            return Ok(None);
+        }
+        for source in &self.keys {
+            let mut values = source.values(head);
+            // Frameworks differ in which one they use, so the application could serve a key that it does not own.
+            if values.iter().any(|it| *it != values[0]) {
+                let message =
+                    format!("the request has different values in {source}, must have one");
+                return Err(Problem::invalid(message));
+            }
+            if let Some(key) = values.pop().filter(|it| !it.is_empty()) {
+                return Ok(Some(key));
+            }
+        }
+        let sources = Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ");
+        Err(Problem::invalid(format!(
+            "the request has no key in {sources}, and `{path}` is not listed with --local"
+        )))
+    }
+
+    /// Refuses a path that a server could take for that of a hook, or of another key.
+    fn check_path(&self, path: &str) -> Result<(), Problem> {
+        let decoded = percent_decode_str(path).decode_utf8_lossy();
+        // Servlet containers ignore what follows a semicolon.
+        let segments = decoded.split(['/', '\\']);
+        let segments = segments.filter_map(|it| it.split(';').next().filter(|it| !it.is_empty()));
+        if !path.starts_with('/') || segments.clone().any(|it| matches!(it, "." | "..")) {
+            let message =
+                format!("the path is `{path}`, must begin with `/` and have no `.` or `..`");
+            return Err(Problem::invalid(message));
+        }
+        let is_hook = self.hooks.as_ref().is_some_and(|hooks| {
+            let mut segments = segments;
+            let mut names = hooks.split('/').filter(|it| !it.is_empty());
+            names.all(|name| {
+                segments
+                    .next()
+                    .is_some_and(|it| it.eq_ignore_ascii_case(name))
+            })
+        });
+        match is_hook {
+            true => Err(Problem::new(
+                StatusCode::FORBIDDEN,
+                "forbidden",
+                "only the agent calls hooks",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The part of a request that is its key.
+#[derive(Clone, Debug)]
+pub(crate) enum KeySource {
+    Segment(usize),
+    Query(String),
+    Header(HeaderName),
+    Cookie(String),
+}
+
+impl KeySource {
+    /// Returns every value that the request has here, decoded.
+    pub(crate) fn values(&self, head: &Parts) -> Vec<Vec<u8>> {
+        match self {
+            Self::Segment(index) => {
+                let segment = head.uri.path().split('/').skip(1).nth(*index);
+                Vec::from_iter(segment.map(|it| percent_decode_str(it).collect()))
+            }
+            Self::Query(name) => {
+                let decode = |it: &str| Vec::from_iter(percent_decode_str(&it.replace('+', " ")));
+                let pairs = head.uri.query().unwrap_or_default().split('&');
+                let pairs = pairs.map(|it| it.split_once('=').unwrap_or((it, "")));
+                let named = pairs.filter(|(given, _)| decode(given) == name.as_bytes());
+                named.map(|(_, value)| decode(value)).collect()
+            }
+            Self::Header(name) => {
+                let values = head.headers.get_all(name).iter();
+                values.map(|it| it.as_bytes().to_vec()).collect()
+            }
+            Self::Cookie(name) => {
+                let lines = head.headers.get_all(COOKIE).iter();
+                let cookies = lines.flat_map(|it| it.as_bytes().split(|byte| *byte == b';'));
+                let value = |cookie: &[u8]| {
+                    let rest = cookie.trim_ascii().strip_prefix(name.as_bytes())?;
+                    let value = rest.trim_ascii().strip_prefix(b"=")?.trim_ascii();
+                    let unquoted = value
+                        .strip_prefix(b"\"")
+                        .and_then(|it| it.strip_suffix(b"\""));
+                    Some(unquoted.unwrap_or(value).to_vec())
+                };
+                cookies.filter_map(value).collect()
+            }
+        }
+    }
+}
+
+impl FromStr for KeySource {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (kind, name) = input::clean(text).split_once(':').unwrap_or_default();
+        let source = match (kind.trim().to_ascii_lowercase().as_str(), name.trim()) {
+            (_, "") => None,
+            ("segment", index) => index.parse().ok().map(Self::Segment),
+            ("query", name) => Some(Self::Query(name.to_owned())),
+            ("header", name) => name.parse().ok().map(Self::Header),
+            ("cookie", name) => Some(Self::Cookie(name.to_owned())),
+            _ => None,
+        };
+        source.ok_or("must be segment:N, query:NAME, header:NAME or cookie:NAME")
+    }
+}
+
+impl fmt::Display for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Segment(index) => write!(f, "segment {index} of the path"),
+            Self::Query(name) => write!(f, "the query parameter `{name}`"),
+            Self::Header(name) => write!(f, "the header `{name}`"),
+            Self::Cookie(name) => write!(f, "the cookie `{name}`"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+    use axum::response::IntoResponse;
+
+    use super::*;
+
+    /// Returns the key, `local`, or the status of the refusal.
+    fn route(sources: &[&str], target: &str, headers: &[(&str, &str)]) -> String {
+        let routes = Routes {
+            keys: sources.iter().map(|it| it.parse().unwrap()).collect(),
+            local: vec![String::from("/"), String::from("/static/*")],
+            hooks: Some(String::from("/my/hooks")),
+        };
+        let mut request = Request::get(target);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        match routes.key(&request.body(()).unwrap().into_parts().0) {
+            Ok(Some(key)) => String::from_utf8(key).unwrap(),
+            Ok(None) => String::from("local"),
+            Err(problem) => problem.into_response().status().as_str().to_owned(),
+        }
+    }
+
+    #[test]
+    fn a_key_is_decoded_from_each_source() {
+        assert_eq!(route(&["segment:1"], "/carts/a%20b+c/7?x", &[]), "a b+c");
+        assert_eq!(route(&["query:id"], "/c?xid=1&%69d=a+%C3%A4", &[]), "a ä");
+        let tenant = [("x-tenant", "t%1")];
+        assert_eq!(route(&[" Header: X-Tenant "], "/c", &tenant), "t%1");
+        let cookies = [("cookie", "sid2=a"), ("cookie", "b=ä; sid=\"x=\"")];
+        assert_eq!(route(&["cookie:sid"], "/c", &cookies), "x=");
+        assert_eq!(route(&["query:id", "segment:0"], "/c?id=", &[]), "c");
+    }
+
+    #[test]
+    fn a_request_without_one_key_is_refused_unless_its_path_is_local() {
+        for (target, expected) in [
+            ("/", "local"),
+            ("/static/app.css?id=1", "local"),
+            ("/statics", "400"),
+            ("/c?id=1&id=2", "400"),
+            ("/c?id=1&id=1", "1"),
+        ] {
+            assert_eq!(route(&["query:id"], target, &[]), expected, "{target}");
+        }
+    }
+
+    #[test]
+    fn no_spelling_reaches_a_hook_or_leaves_its_key() {
+        for (target, expected) in [
+            ("/my/hooks/copy", "403"),
+            ("//MY//%68ooks;x/copy", "403"),
+            ("/my%2Fhooks/copy", "403"),
+            ("/static/../my/hooks/copy", "400"),
+            ("/carts/ann/%2e%2e/bob", "400"),
+            ("/my/hooksmith", "hooksmith"),
+        ] {
+            assert_eq!(route(&["segment:1"], target, &[]), expected, "{target}");
+        }
+    }
+}

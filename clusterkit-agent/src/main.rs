@@ -1,0 +1,201 @@
+//! `clusterkit-agent`: a node for an application that is another process, in any language. `docs/agent.md` is its manual.
+//!
+//! It uses only the documented API of `clusterkit`. This file starts and stops the parts:
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `proxy`, `key` | takes requests, and passes each to the application on the owner of its key |
+//! | `partitions`, `hooks` | tells the application what it owns, and what to copy and delete |
+//! | `api`, `peers` | the application's requests to its agent, and through it to other instances |
+//! | `application`, `health`, `child` | calls the application, and notices when it dies, hangs or restarts |
+
+mod api;
+mod application;
+mod args;
+mod child;
+mod health;
+mod hooks;
+mod key;
+mod partitions;
+mod peers;
+mod problem;
+mod proxy;
+mod server;
+mod store;
+
+use std::io::{IsTerminal, stderr};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::Context;
+use clap::Parser;
+use clusterkit::{ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
+use tracing_subscriber::EnvFilter;
+
+use application::Application;
+use args::Args;
+use child::Child;
+use hooks::HttpHooks;
+use partitions::Partitions;
+use server::Server;
+
+fn main() -> ExitCode {
+    child::guard_if_asked();
+    let args = Args::parse();
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
+    let log = tracing_subscriber::fmt().with_env_filter(filter);
+    log.with_ansi(stderr().is_terminal())
+        .with_writer(stderr)
+        .init();
+    run(args).unwrap_or_else(|error| {
+        tracing::error!("{error:#}");
+        child::exit_code_of(&error)
+    })
+}
+
+#[tokio::main]
+async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let options = args.node.options()?;
+    let settings = options.validate()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut agent = Agent::bind(args, settings).await?;
+    let mut child = agent.spawn_application().await?;
+    let node = tokio::select! {
+        node = agent.start(options) => Some(node?),
+        status = child::exit(&mut child) => {
+            let (status, upstream) = (status?, agent.application.address());
+            tracing::error!("the application has ended before it served at {upstream} ({status})");
+            None
+        }
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
+    };
+    let mut stopped = Ok(StopCause::Signal);
+    if let Some(node) = node {
+        stopped = tokio::select! {
+            stopped = node.run_until_signal() => stopped,
+            status = child::exit(&mut child) => {
+                tracing::warn!("the application has ended ({}): stopping", status?);
+                agent.application.set_exited();
+                node.shutdown().await;
+                Ok(StopCause::Signal)
+            }
+        };
+    }
+    let is_urgent = matches!(stopped, Ok(StopCause::SecondSignal));
+    if !is_urgent {
+        agent.proxy.drain().await;
+    }
+    agent.tasks.shutdown().await;
+    let code = match child {
+        Some(child) => child.stop(is_urgent).await?,
+        None => ExitCode::SUCCESS,
+    };
+    stopped.context("the node has failed")?;
+    Ok(code)
+}
+
+/// The parts that exist before the node does.
+struct Agent {
+    args: Args,
+    settings: Settings,
+    application: Arc<Application>,
+    proxy: Server<proxy::Service>,
+    /// The local API, and its token.
+    api: Option<(Server<axum::Router>, String)>,
+    tasks: JoinSet<()>,
+}
+
+impl Agent {
+    /// Opens the ports. They respond with 503 until the node has started.
+    async fn bind(args: Args, settings: Settings) -> anyhow::Result<Self> {
+        // A request takes two files, and the node needs some, too.
+        let files = settings.network().open_file_limit();
+        let connections = files.map_or(1 << 14, |it| it / 4);
+        let proxy = Server::bind("--listen", &args.listen, connections).await?;
+        let api = match args.local_api()? {
+            Some((address, token)) => {
+                let server = Server::bind("--api", address, connections).await?;
+                let address = server.address();
+                let is_local = address.ip().is_loopback();
+                anyhow::ensure!(is_local, "--api is `{address}`, must be a loopback address");
+                Some((server, token))
+            }
+            None => None,
+        };
+        let upstream = args.upstream(proxy.address()).await?;
+        Ok(Self {
+            application: Arc::new(Application::new(upstream, args.health_check())),
+            args,
+            settings,
+            proxy,
+            api,
+            tasks: JoinSet::new(),
+        })
+    }
+
+    async fn spawn_application(&self) -> anyhow::Result<Option<Child>> {
+        let Some(((program, arguments), (api, token))) =
+            self.args.command.split_first().zip(self.api.as_ref())
+        else {
+            return Ok(None);
+        };
+        let upstream = self.application.address();
+        let mut command = tokio::process::Command::new(program);
+        command
+            .args(arguments)
+            .env("PORT", upstream.rsplit(':').next().unwrap_or_default())
+            .env(args::API_VARIABLE, api.address().to_string())
+            .env(args::TOKEN_VARIABLE, token);
+        let directory = self.settings.directory();
+        Ok(Some(Child::spawn(command, &*directory, upstream).await?))
+    }
+
+    /// Waits for the application, starts the node, and connects the two.
+    async fn start(&mut self, options: Options) -> anyhow::Result<ClusterKit> {
+        let (args, application) = (&self.args, &self.application);
+        let run = application.wait_for_start(args.start_timeout).await?;
+        application.adopt(run);
+
+        // Hooks and messages can arrive before the start returns.
+        let started = Arc::new(SetOnce::<Arc<Partitions>>::new());
+        let mut options = options
+            .catch_signals()
+            .delegates_ownership()
+            .service("app", self.proxy.address().to_string())
+            .answer(peers::PROTOCOL, peers::Receiver(Arc::clone(&started)));
+        options = match &args.store {
+            Some(directory) => options.store(store::Label::new(directory)?),
+            None => options.store(Volatile),
+        };
+        if args.hooks.is_some() {
+            let started = Arc::clone(&started);
+            options = options.hooks(Hooks::new().on_partition_change(move |change| {
+                let started = Arc::clone(&started);
+                async move { started.wait().await.on_change(change).await }
+            }));
+        }
+        let node = ClusterKit::start(options).await?;
+
+        let hooks = HttpHooks::new(args.hooks.clone(), self.settings.hooks_at_once());
+        let partitions = Arc::new(Partitions::new(&node, application, hooks));
+        let _ = started.set(Arc::clone(&partitions));
+        let is_sidecar = args.command.is_empty();
+        self.tasks.spawn(Arc::clone(&partitions).run(is_sidecar));
+        let is_volatile = args.store.is_none();
+        let watching = health::watch(node.clone(), Arc::clone(application), is_volatile);
+        self.tasks.spawn(watching);
+        self.proxy.serve(proxy::start(&partitions, args.routes()));
+        if let Some((api, token)) = &self.api {
+            api.serve(api::router(partitions, token));
+        }
+        let (listen, upstream) = (self.proxy.address(), application.address());
+        tracing::info!(%listen, %upstream, "the agent serves");
+        Ok(node)
+    }
+}

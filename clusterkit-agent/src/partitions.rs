@@ -1,0 +1,214 @@
+//! [`Partitions`]: hands each partition that this node owns to the application, and takes it back.
+//!
+//! One task for each partition holds a [`Delegation`] from before the hook `acquired` until the application has stopped
+//! its work: it has responded to `release`, has exited, or the last time that it was promised has passed.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use clusterkit::delegation::Delegation;
+use clusterkit::{
+    ChangeStage, ClusterKit, Epoch, HookResult, Instant, PartitionChange, PartitionId,
+};
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use serde_json::json;
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::application::{Application, Run};
+use crate::hooks::{HttpHooks, Outcome, Refused, describe};
+
+pub(crate) struct Partitions {
+    pub(crate) node: ClusterKit,
+    pub(crate) application: Arc<Application>,
+    pub(crate) hooks: HttpHooks,
+    slots: Vec<Slot>,
+    /// Notified when the application has acquired a partition, or must release one.
+    pub(crate) changes: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// Held during a hook, and from `acquired` to the end of `release`.
+    turn: Mutex<()>,
+    /// Set from the success of `acquired` to the start of `release`.
+    acquired: watch::Sender<Option<(Arc<Delegation>, Arc<Run>)>>,
+    /// The latest time until which the application was told that it may work, in nanoseconds.
+    promised: AtomicU64,
+}
+
+impl Partitions {
+    pub(crate) fn new(node: &ClusterKit, application: &Arc<Application>, hooks: HttpHooks) -> Self {
+        Self {
+            node: node.clone(),
+            application: Arc::clone(application),
+            hooks,
+            slots: Vec::from_iter(node.topology().partitions().map(|_| Slot::default())),
+            changes: watch::Sender::new(()),
+        }
+    }
+
+    /// Follows all partitions until the node stops. With `had_other_agent`, the application may believe that it owns some.
+    pub(crate) async fn run(self: Arc<Self>, had_other_agent: bool) {
+        let partitions = Vec::from_iter(self.node.topology().partitions());
+        if had_other_agent && let Ok(run) = self.application.current() {
+            let release = async |partition: &PartitionId| {
+                let _turn = self.slots[partition.index()].turn.lock().await;
+                self.release_lost(&run, *partition, None).await
+            };
+            join_all(partitions.iter().map(release)).await;
+        }
+        let mut tasks = JoinSet::new();
+        for partition in partitions {
+            tasks.spawn(Arc::clone(&self).follow(partition));
+        }
+        tasks.join_all().await;
+    }
+
+    async fn follow(self: Arc<Self>, partition: PartitionId) {
+        while let Some(delegation) = self.node.delegate(partition).await {
+            match self.application.current() {
+                Ok(run) => self.lend(Arc::new(delegation), run).await,
+                Err(_) => {
+                    drop(delegation);
+                    self.application.running().await;
+                }
+            }
+        }
+    }
+
+    /// Lets `run` own a partition, until the ownership or the run ends.
+    async fn lend(&self, delegation: Arc<Delegation>, run: Arc<Run>) {
+        let (partition, token) = (delegation.partition(), delegation.epoch());
+        let (slot, mut turn) = (&self.slots[partition.index()], None);
+        let serving = async {
+            turn = Some(slot.turn.lock().await);
+            let body = json!({ "partition": partition, "token": token });
+            self.hooks.retry(&run, "acquired", &body, |_| false).await;
+            slot.acquired
+                .send_replace(Some((Arc::clone(&delegation), Arc::clone(&run))));
+            self.changes.send_replace(());
+            pending().await
+        };
+        let is_planned = tokio::select! {
+            biased;
+            () = run.ended() => false,
+            () = delegation.lost() => false,
+            () = delegation.releasing() => true,
+            never = serving => never,
+        };
+        slot.acquired.send_replace(None);
+        self.changes.send_replace(());
+        if turn.is_none() {
+            return;
+        }
+
+        let body = json!({ "partition": partition, "token": token, "lost": false });
+        let released = tokio::select! {
+            biased;
+            () = std::future::ready(()), if !is_planned => None,
+            () = run.ended() => None,
+            () = delegation.lost() => None,
+            outcome = self.hooks.retry(&run, "release", &body, |_| false) => outcome,
+        };
+        let released = async {
+            match released {
+                Some(outcome) => outcome == Outcome::Done,
+                None => self.release_lost(&run, partition, Some(token)).await,
+            }
+        };
+        let released = released.shared();
+        let promised = Instant::from_nanos(slot.promised.load(Ordering::SeqCst));
+        let left = promised.saturating_since(self.node.now());
+        if !left.is_zero() {
+            tokio::select! {
+                true = released.clone() => {}
+                () = self.application.exited() => {}
+                () = sleep(left) => {}
+            }
+        }
+        drop(delegation);
+        // The next hook of this partition waits for an application that hangs. Other nodes do not.
+        released.await;
+    }
+
+    /// Tells `run` that another node may own `partition` already. Returns whether it has confirmed the end of its work.
+    async fn release_lost(&self, run: &Run, partition: PartitionId, token: Option<Epoch>) -> bool {
+        let body = json!({ "partition": partition, "token": token, "lost": true });
+        tokio::select! {
+            biased;
+            () = run.ended() => false,
+            outcome = self.hooks.retry(run, "release", &body, anyhow::Error::is::<Refused>) => {
+                outcome == Some(Outcome::Done)
+            }
+        }
+    }
+
+    /// Waits until the application has acquired `partition` with `token`, and returns the run that has.
+    pub(crate) async fn acquired(&self, partition: PartitionId, token: Epoch) -> Arc<Run> {
+        let acquired = &self.slots[partition.index()].acquired;
+        let mut changes = acquired.subscribe();
+        loop {
+            if let Some((delegation, run)) = &*changes.borrow_and_update()
+                && delegation.epoch() == token
+            {
+                return Arc::clone(run);
+            }
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Returns the fencing token of each acquired partition, and a time before which no other node will own any of them.
+    pub(crate) fn promise(&self) -> (BTreeMap<usize, Epoch>, Option<Instant>) {
+        let (mut tokens, mut earliest) = (BTreeMap::new(), None);
+        for (partition, slot) in self.slots.iter().enumerate() {
+            // Under the lock of the channel, so that `lend` sees the promise.
+            if let Some((delegation, _)) = &*slot.acquired.borrow()
+                && let Some(until) = delegation.valid_until()
+            {
+                slot.promised.fetch_max(until.as_nanos(), Ordering::SeqCst);
+                tokens.insert(partition, delegation.epoch());
+                earliest = Some(until.min(earliest.unwrap_or(until)));
+            }
+        }
+        (tokens, earliest)
+    }
+
+    /// The hook of the node: has the application copy or delete a partition. The node retries it.
+    pub(crate) async fn on_change(&self, change: PartitionChange) -> HookResult {
+        let partition = change.partition;
+        let (name, body) = match change.stage {
+            _ if !change.local => return Ok(()),
+            ChangeStage::Syncing => {
+                let sources = Vec::from_iter(change.sources.iter().map(|it| describe(it)));
+                let body = json!({ "partition": partition, "sources": sources, "behind_since": change.behind_since });
+                ("copy", body)
+            }
+            ChangeStage::Cleanup | ChangeStage::Reverted => {
+                ("delete", json!({ "partition": partition }))
+            }
+            ChangeStage::Releasing | ChangeStage::Switched => return Ok(()),
+        };
+        let _turn = tokio::select! {
+            biased;
+            // After the loss of all other replicas, the call can be outdated: the data is in use again.
+            () = self.until_primary(partition), if name == "delete" => return Ok(()),
+            turn = self.slots[partition.index()].turn.lock() => turn,
+        };
+        let run = self.application.current().map_err(|it| it.message)?;
+        let called = self.hooks.call(&run, name, &body).await;
+        called.map_err(|error| format!("{error:#}"))?;
+        Ok(())
+    }
+
+    async fn until_primary(&self, partition: PartitionId) {
+        let mut topology = self.node.topology();
+        while !topology.is_primary(partition) {
+            topology = self.node.changed(topology.epoch()).await;
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! [`Problem`]: an error response of the agent, in the form of a node's (`docs/http-api.md`).
+
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use clusterkit::{NodeError, ProposeError};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// Tells a forwarding node, and the clients of ClusterKit, that the request can be sent again.
+const UNSEEN: (&str, &str) = ("x-clusterkit-unseen", "1");
+
+#[derive(Debug, serde::Serialize)]
+pub(crate) struct Problem {
+    #[serde(skip)]
+    status: StatusCode,
+    code: &'static str,
+    pub(crate) message: String,
+}
+
+impl Problem {
+    pub(crate) fn new(status: StatusCode, code: &'static str, message: impl Display) -> Self {
+        Self {
+            status,
+            code,
+            message: message.to_string(),
+        }
+    }
+
+    pub(crate) fn invalid(message: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "invalid_argument", message)
+    }
+
+    /// The request had no effect, and a retry can help.
+    pub(crate) fn unavailable(message: impl Display) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", message)
+    }
+
+    /// The request may have had an effect.
+    pub(crate) fn unknown(message: impl Display) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message)
+    }
+
+    /// Returns the response in the protocol of the request.
+    pub(crate) fn respond(self, is_grpc: bool) -> Response {
+        if !is_grpc {
+            return self.into_response();
+        }
+        let status = match self.status {
+            StatusCode::BAD_REQUEST => "3",
+            StatusCode::FORBIDDEN => "7",
+            StatusCode::SERVICE_UNAVAILABLE => "14",
+            _ => "2",
+        };
+        let message = utf8_percent_encode(&self.message, NON_ALPHANUMERIC).to_string();
+        let headers = [
+            ("content-type", "application/grpc"),
+            ("grpc-status", status),
+            ("grpc-message", &message),
+        ];
+        ((status == "14").then_some([UNSEEN]), headers).into_response()
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let is_retryable = self.status == StatusCode::SERVICE_UNAVAILABLE;
+        let retry = is_retryable.then_some(([UNSEEN], [(RETRY_AFTER, "1")]));
+        (self.status, retry, Json(self)).into_response()
+    }
+}
+
+impl From<NodeError> for Problem {
+    fn from(error: NodeError) -> Self {
+        match error {
+            NodeError::Propose(ProposeError::NoLeader { .. }) => Self::unavailable(error),
+            NodeError::Propose(ProposeError::Unknown { .. } | ProposeError::Stopped { .. }) => {
+                Self::unknown(error)
+            }
+            _ => Self::invalid(error),
+        }
+    }
+}
+
+/// Returns whether a request is a gRPC call, which needs HTTP/2. gRPC-Web does not.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(CONTENT_TYPE);
+    let rest = kind.and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+    rest.is_some_and(|it| matches!(it.first(), None | Some(b'+' | b';')))
+}

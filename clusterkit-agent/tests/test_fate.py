@@ -1,0 +1,148 @@
+"""The agent and its application start, fail and stop together."""
+
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from cluster import AGENT, LIMIT, PARTITIONS, Node, eventually, free_port, is_alive, recorder, request, send
+
+
+def run(node, arguments):
+    ended = subprocess.run(arguments, env=node.environment, capture_output=True, text=True, timeout=LIMIT)
+    return ended.returncode, ended.stderr
+
+
+def primaries(observer, node):
+    return observer.admin(f"/v1/nodes/{node.id}")[1]["primaries"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "code", "message"),
+    [
+        ("--key path:1 --upstream UP", 2, "'path:1' for '--key <SOURCE>': must be segment:N"),
+        ("--key segment:1", 2, "--upstream"),
+        ("--key segment:1 --upstream app", 2, "'app' for '--upstream <HOST:PORT>': must be HOST:PORT"),
+        ("--key segment:1 --upstream UP --start-timeout 200ms", 1, "no application at --upstream 127.0.0.1:UP within"),
+        ("--key segment:1 --upstream LISTEN", 1, "must differ from --listen"),
+        ("--key segment:1 --upstream UP --partitions 0", 1, "is `0`, must be"),
+        ("--key segment:1 -- no-such-program", 127, "cannot start `no-such-program`"),
+        ("--key segment:1 -- false", 1, "the application has ended before it served"),
+    ],
+)
+def test_a_wrong_start_names_its_cause(cluster, flags, code, message):
+    node = Node(cluster, 1, [])
+    flags = flags.replace("LISTEN", str(node.listen)).replace("UP", str(node.upstream))
+    ended = run(node, [AGENT, "--listen", str(node.listen), *flags.split()])
+    assert (ended[0], message.replace("UP", str(node.upstream)) in ended[1]) == (code, True), ended[1]
+
+
+def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
+    node, other = cluster.start(*[recorder("hooks")] * 2)
+    node.agent.send_signal(signal.SIGHUP)
+    eventually(lambda: cluster.records("SIGHUP", node=node.id))
+    since, owned = time.monotonic(), primaries(other, node)
+    assert node.stop() == 7
+    *released, last = cluster.records("release", "SIGTERM", since=since, node=node.id)
+    assert ([it["lost"] for it in released], last["event"]) == ([False] * owned, "SIGTERM")
+    send(other.app_pid(), "KILL")
+    assert other.agent.wait(LIMIT) == 128 + 9
+
+
+def test_a_new_agent_never_serves_beside_an_orphan(cluster):
+    (node,) = cluster.start(["sh", "-c", '"$@"; true', "sh", *recorder("hooks")])
+    pid = node.app_pid()
+    node.agent.kill()
+    eventually(lambda: not is_alive(pid))
+
+    node.agent.wait(LIMIT)
+    node.start()
+    cluster.settle()
+    orphan = node.app_pid()
+    cluster.callback(send, orphan, "KILL")
+    guard = int(Path(f"/proc/{orphan}/stat").read_text().rsplit(")")[-1].split()[2])
+    send(guard, "KILL")
+    node.agent.kill()
+    node.agent.wait(LIMIT)
+    node.upstream, taken = free_port(), node.upstream
+    code, log = run(node, node.arguments())
+    assert (code, "the application of another agent still runs" in log) == (1, True), log
+
+    stranger = Node(cluster, 2, recorder("hooks"))
+    stranger.upstream = taken
+    code, log = run(stranger, stranger.arguments())
+    assert (code, f"already listens at --upstream 127.0.0.1:{taken}" in log) == (1, True), log
+    assert len(cluster.records("start")) == 2
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_an_application_that_restarts_between_two_checks_is_told_again(cluster, has_store):
+    cluster.is_sidecar = True
+    node, *_ = cluster.start(*[recorder("hooks")] * 3)
+    if has_store:
+        node.stop()
+        cluster.flags += ["--store", str(cluster.directory / "store")]
+        node.start()
+        cluster.settle()
+    (key,) = node.keys()
+    # The agent sees no refused connection.
+    send(node.agent.pid, "STOP")
+    node.sidecar_app.kill()
+    node.sidecar_app.wait(LIMIT)
+    node.start()
+    eventually(lambda: request(node.upstream, "/"))
+    send(node.agent.pid, "CONT")
+    pid = node.sidecar_app.pid
+    status, seen = request(node.listen, f"/keys/{key}")
+    assert status != 200 or seen["was_acquired"]
+    eventually(lambda: cluster.records("acquired", pid=pid))
+    cluster.settle()
+    full_copies = {it["partition"] for it in cluster.records("copy", pid=pid, behind_since=None)}
+    assert (len(full_copies) == PARTITIONS) != has_store
+
+
+def test_a_new_worker_behind_the_same_socket_is_a_restart(cluster):
+    cluster.is_sidecar = True
+    node = Node(cluster, 1, [])
+    listener = cluster.enter_context(socket.create_server(("127.0.0.1", node.upstream)))
+    program = f"""
+import uvicorn, clusterkit.agent, fastapi
+agent, app, owned = clusterkit.agent.Agent(), fastapi.FastAPI(), []
+app.add_middleware(agent.wrap)
+app.get("/keys/a")(lambda: len(owned))
+@agent.on_acquired
+async def acquired(it): owned.append(it)
+uvicorn.run(app, fd={listener.fileno()}, log_level="warning")
+"""
+    cluster.spawn(node.arguments(), node.environment)
+    for _ in range(2):
+        worker = cluster.spawn([sys.executable, "-c", program], node.environment, pass_fds=[listener.fileno()])
+        eventually(lambda: request(node.listen, "/keys/a") == (200, PARTITIONS))
+        worker.kill()
+
+
+def test_a_new_sidecar_first_takes_back_what_the_last_one_gave(cluster):
+    cluster.is_sidecar = True
+    (node,) = cluster.start(recorder("hooks"))
+    eventually(lambda: len(cluster.records("acquired")) == PARTITIONS)
+    node.agent.kill()
+    node.agent.wait(LIMIT)
+    since = time.monotonic()
+    node.start()
+    eventually(lambda: cluster.records("acquired", since=since))
+    first = cluster.records("release", "acquired", since=since)[:PARTITIONS]
+    assert {(it["event"], it["partition"]) for it in first} == {("release", it) for it in range(PARTITIONS)}
+
+
+def test_an_unhealthy_application_hands_its_primaries_over_until_it_recovers(cluster):
+    cluster.flags += ["--health", "/healthy"]
+    node, other = cluster.start(*[recorder("hooks")] * 2)
+    sickness = cluster.directory / f"record.sick-{node.id}"
+    sickness.touch()
+    eventually(lambda: primaries(other, node) == 0)
+    assert not cluster.records("release", lost=True)
+    sickness.unlink()
+    eventually(lambda: primaries(other, node) > 0)
