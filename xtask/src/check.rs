@@ -59,7 +59,7 @@ enum Step {
     Examples,
     /// The dashboard in a browser. Needs chromedriver.
     Dashboard,
-    /// `deploy/kubernetes.yml`. Needs kubernetes-validate.
+    /// The manifests in `deploy`. Needs kubernetes-validate.
     Kubernetes,
     /// The unit file in `deploy`. Needs systemd-analyze.
     Systemd,
@@ -67,6 +67,10 @@ enum Step {
     Hashing,
     /// Lints and types of the Python files, and the tests of the Python client. Needs `pip install './clients/python[test]'`.
     Python,
+    /// `clusterkit-agent` on real processes, and its Python example. Needs what `python` does, and the example's requirements.
+    Agent,
+    /// The agent's Go example. Needs Go.
+    Go,
     /// The manual as a book. Needs mdbook.
     Book,
     /// The programs of the documentation in packages outside the workspace, which compile all dependencies again.
@@ -94,6 +98,9 @@ const MIGRATED: &str = "after_its_migration";
 const ETCD_MODULE: &str = "etcd::";
 const ETCD_PACKAGE: &str = "clusterkit-etcd";
 const NGINX_TEST: &str = "nginx::the_dashboard";
+const AGENT: &str = "clusterkit-agent";
+const MYPY: &str = "mypy --strict --cache-dir target/mypy";
+const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
 const BUCKET: &str = "--manifest-path clusterkit-examples/bucket/Cargo.toml";
 
 impl Step {
@@ -155,7 +162,7 @@ impl Step {
             Self::Kubernetes => {
                 needs("kubernetes-validate --version")?;
                 run_command(&mut command(
-                    "kubernetes-validate --strict deploy/kubernetes.yml",
+                    "kubernetes-validate --strict deploy/kubernetes.yml deploy/agent/kubernetes.yml",
                 ))
             }
             Self::Systemd => {
@@ -167,6 +174,12 @@ impl Step {
                 run_command(&mut command("python3 xtask/check_hashing.py"))
             }
             Self::Python => python(),
+            Self::Agent => agent(),
+            Self::Go => {
+                needs("go version")?;
+                run_command(command("go vet .").current_dir(format!("{AGENT}/examples/go")))?;
+                agent_tests("go")
+            }
             Self::Book => {
                 needs("mdbook --version")?;
                 let book = tempfile::tempdir()?;
@@ -333,7 +346,6 @@ fn docs() -> anyhow::Result<()> {
 
 fn python() -> anyhow::Result<()> {
     const CLIENT: &str = "clients/python";
-    const MYPY: &str = "mypy --strict --cache-dir target/mypy";
     let run = |line: String| run_command(&mut command(&line));
     needs("ruff --version")?;
     needs("mypy --version")?;
@@ -347,8 +359,29 @@ fn python() -> anyhow::Result<()> {
         "{MYPY} --config-file {CLIENT}/pyproject.toml {CLIENT}/src"
     ))?;
     let kv = ProgramArgs::of(false, None).prepare()?;
-    let pytest = format!("python3 -B -m pytest -q -p no:cacheprovider {CLIENT}");
-    run_command(command(&pytest).env("CLUSTERKIT_KV", kv))
+    run_command(command(&format!("{PYTEST} {CLIENT}")).env("CLUSTERKIT_KV", kv))
+}
+
+fn agent() -> anyhow::Result<()> {
+    let run = |line: String| run_command(&mut command(&line));
+    needs("python3 -m pip show fastapi")?;
+    let config = "--no-cache --config clients/python/pyproject.toml";
+    run(format!("ruff check {config} {AGENT}"))?;
+    run(format!("ruff format --check {config} {AGENT}"))?;
+    run(format!("{MYPY} {AGENT}/examples/python"))?;
+    match needs_etcd() {
+        Ok(()) => agent_tests("not(go)"),
+        Err(skipped) => agent_tests("not(go)and(not(etcd))").and(Err(skipped)),
+    }
+}
+
+/// Runs the tests of the agent that the expression `marks` selects.
+fn agent_tests(marks: &str) -> anyhow::Result<()> {
+    needs("python3 -m pip show clusterkit")?;
+    let build = |name| ProgramArgs::of(false, None).prepare_program(name);
+    let mut pytest = command(&format!("{PYTEST} {AGENT}/tests -m {marks}"));
+    pytest.env("AGENT", build(AGENT)?);
+    run_command(pytest.env("CLI", build("clusterkit")?))
 }
 
 fn cargo(line: &str) -> anyhow::Result<()> {

@@ -13,6 +13,7 @@ mod etcd;
 mod log_lines;
 mod movement;
 mod net;
+mod nginx;
 mod node_args;
 mod observe;
 mod old_builds;
@@ -44,6 +45,7 @@ use log_lines::LineCollector;
 pub(crate) use movement::{Mark, Movement};
 use net::Endpoint;
 pub(crate) use net::{Network, NetworkArg};
+pub(crate) use nginx::Nginx;
 pub(crate) use node_args::{ControlPlane, NodeArgs, PeerTransport, Profile, Store};
 #[cfg(test)]
 pub(crate) use observe::NodeRow;
@@ -223,6 +225,12 @@ impl Cluster {
     pub(crate) fn run_program(&mut self, binary: &Path) {
         self.binary = binary.to_owned();
         self.args.clear();
+    }
+
+    /// Starts nodes with the shell command `script` from now on, in which `$0` is the binary.
+    pub(crate) fn run_script(&mut self, script: &str) {
+        let binary = std::mem::replace(&mut self.binary, PathBuf::from("sh"));
+        self.args = vec!["-c".into(), script.into(), binary.display().to_string()];
     }
 
     /// Starts nodes as children of `clusterkit run` from now on. `cli` is the path of that command.

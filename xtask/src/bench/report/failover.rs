@@ -125,7 +125,7 @@ async fn read(client: &Client, http: &HttpClient, key: &str) -> anyhow::Result<S
     Ok(found["role"].as_str().unwrap_or_default().to_owned())
 }
 
-async fn of_etcd(mut etcd: Etcd) -> anyhow::Result<f64> {
+pub(super) async fn of_etcd(mut etcd: Etcd) -> anyhow::Result<f64> {
     let put = json!({"key": BASE64.encode(b"k"), "value": BASE64.encode(VALUE.as_bytes())});
     let write = || HttpRequest::post("/v3/kv/put").json_body(&put);
     let (leader, followers) = etcd.leader_and_followers()?;
@@ -137,11 +137,11 @@ async fn of_etcd(mut etcd: Etcd) -> anyhow::Result<f64> {
 }
 
 /// Lets the cluster become idle, and ends at any moment between two heartbeats.
-async fn pause() {
+pub(super) async fn pause() {
     sleep(Duration::from_millis(fastrand::u64(300..400))).await;
 }
 
-async fn millis_until<T>(
+pub(super) async fn millis_until<T>(
     event: impl Future<Output = anyhow::Result<T>>,
     watch: Stopwatch,
 ) -> anyhow::Result<f64> {
@@ -150,7 +150,7 @@ async fn millis_until<T>(
 }
 
 /// Sends `request` to the `servers` in turn until one succeeds. No probe waits for an earlier one.
-async fn first_success(
+pub(super) async fn first_success(
     servers: &[String],
     request: impl Fn() -> HttpRequest,
 ) -> anyhow::Result<()> {

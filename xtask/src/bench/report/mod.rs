@@ -2,6 +2,7 @@
 //!
 //! Each section returns rows, and `row` prints them. docs/performance.md explains the method.
 
+mod agent;
 mod balancing;
 mod failover;
 mod footprint;
@@ -39,8 +40,8 @@ pub(super) struct ReportArgs {
     /// Measure only these sections.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SECTIONS")]
     only: Vec<Section>,
-    /// Build nothing, and take `kv`, `hooks`, `embed`, `measure`, `clusterkit` and `kv-f3c2f78` from this directory.
-    /// Rows whose program is missing are skipped.
+    /// Build nothing, and take `kv`, `hooks`, `embed`, `measure`, `clusterkit`, `clusterkit-agent` and `kv-f3c2f78` from
+    /// this directory. Rows whose program is missing are skipped.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
     /// Number of runs of each load, and of kills of each kind. A figure is their median.
@@ -73,6 +74,8 @@ enum Section {
     Idle,
     /// The time from `kill -9` to the first write and read, against etcd.
     Failover,
+    /// Requests through `clusterkit-agent`, against nginx, and the failover when its application dies.
+    Agent,
     /// Lookups of keys, and the planning of a rebalance.
     Placement,
     /// The time and the CPU to form a cluster.
@@ -89,6 +92,7 @@ impl Section {
             Self::Library => &[Program::Kv, Program::Measure],
             Self::GoClients => &[Program::Kv, Program::FirstKv],
             Self::Failover => &[Program::Kv, Program::Cli],
+            Self::Agent => &[Program::Agent],
             Self::Placement => &[Program::Measure],
             Self::Formation => &[Program::Kv, Program::Hooks],
             Self::Footprint => &[Program::Embed, Program::Hooks],
@@ -105,6 +109,7 @@ impl Section {
             Self::GoClients => Box::pin(throughput::go_clients(programs, turns)).await,
             Self::Idle => Box::pin(idle::rows(programs)).await,
             Self::Failover => Box::pin(failover::rows(programs, turns.rounds)).await,
+            Self::Agent => Box::pin(agent::rows(programs, turns)).await,
             Self::Placement => Box::pin(library::placement(programs)).await,
             Self::Formation => Box::pin(formation::rows(programs)).await,
             Self::Footprint => footprint::rows(programs),

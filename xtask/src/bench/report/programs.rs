@@ -16,6 +16,7 @@ pub(super) enum Program {
     Embed,
     Measure,
     Cli,
+    Agent,
     /// `kv` of the first release.
     FirstKv,
 }
@@ -28,6 +29,7 @@ impl Program {
             Self::Embed => "embed",
             Self::Measure => "measure",
             Self::Cli => "clusterkit",
+            Self::Agent => "clusterkit-agent",
             Self::FirstKv => "kv-f3c2f78",
         }
     }

@@ -1,0 +1,105 @@
+//! [`Nginx`]: a local nginx with one server. `bench` uses it as an application, and as the proxy to compare the agent with.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::ports::Ports;
+use super::process::{Process, SpawnOptions, installed};
+use super::{POLL_EVERY, log_tail};
+
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The configuration of a single process, and that process if [`Self::start`] has started it.
+pub(crate) struct Nginx {
+    pub(crate) address: String,
+    process: Option<Process>,
+    directory: TempDir,
+    _ports: Ports,
+}
+
+impl Nginx {
+    /// Returns the path of nginx, or an error that says how to install it.
+    pub(crate) fn program() -> anyhow::Result<PathBuf> {
+        installed("nginx", "nginx")
+    }
+
+    /// Prepares a server that responds to every request with a small JSON document.
+    pub(crate) fn application() -> anyhow::Result<Self> {
+        Self::prepare("", r#"return 200 '{"ok":true}';"#)
+    }
+
+    /// Prepares a reverse proxy that keeps its connections to `upstream`.
+    pub(crate) fn proxy(upstream: &str) -> anyhow::Result<Self> {
+        Self::prepare(
+            &format!(
+                "upstream app {{ server {upstream}; keepalive 256; keepalive_requests 100000000; }}"
+            ),
+            r#"proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection "";"#,
+        )
+    }
+
+    fn prepare(upstream: &str, location: &str) -> anyhow::Result<Self> {
+        let directory = tempfile::Builder::new().prefix("nginx-").tempdir()?;
+        let mut ports = Ports::default();
+        let address = format!("127.0.0.1:{}", ports.reserve()?);
+        let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+        let temporary = kinds.map(|it| format!("{it}_temp_path {it};")).join(" ");
+        let config = format!(
+            "daemon off; master_process off; pid pid; error_log stderr; events {{}}\n\
+             http {{ access_log off; keepalive_requests 100000000; {temporary} {upstream}\n\
+             server {{ listen {address}; location / {{ {location} }} }} }}\n"
+        );
+        std::fs::write(directory.path().join("nginx.conf"), config)?;
+        Ok(Self {
+            address,
+            process: None,
+            directory,
+            _ports: ports,
+        })
+    }
+
+    /// Returns the directory for `nginx -c nginx.conf -e stderr -p`.
+    pub(crate) fn home(&self) -> String {
+        self.directory.path().display().to_string()
+    }
+
+    pub(crate) async fn start(mut self) -> anyhow::Result<Self> {
+        let log = self.directory.path().join("log.txt");
+        let options = SpawnOptions {
+            args: &["-c", "nginx.conf", "-e", "stderr", "-p", &self.home()],
+            env: &[],
+            log: &log,
+            namespace: None,
+            line_sender: None,
+        };
+        self.process = Some(Process::start(&Self::program()?, options)?);
+        let listening = async {
+            while TcpStream::connect(&self.address).await.is_err() {
+                sleep(POLL_EVERY).await;
+            }
+        };
+        let started = timeout(START_TIMEOUT, listening).await;
+        started.with_context(|| format!("nginx does not listen:\n{}", log_tail(&log, 5)))?;
+        Ok(self)
+    }
+
+    /// Returns the id of the process, whoever has started it.
+    pub(crate) fn pid(&self) -> anyhow::Result<u32> {
+        let text = std::fs::read_to_string(self.directory.path().join("pid"))?;
+        Ok(text.trim().parse()?)
+    }
+
+    pub(crate) fn kill(&self) -> anyhow::Result<()> {
+        Ok(kill(
+            Pid::from_raw(self.pid()?.try_into()?),
+            Signal::SIGKILL,
+        )?)
+    }
+}
