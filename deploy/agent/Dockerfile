@@ -1,0 +1,14 @@
+# The sidecar: `clusterkit-agent` and the `clusterkit` CLI. docs/deploy.md shows how to build the directory `image`.
+#
+#   docker build --tag clusterkit-agent --file deploy/agent/Dockerfile image
+FROM scratch
+COPY --chown=65532:65532 data /data
+COPY clusterkit-agent clusterkit /
+USER 65532:65532
+VOLUME /data
+ENV DATA_DIR=/data \
+    HTTP_ADDR=:7300 \
+    CLUSTERKIT_CONNECT=127.0.0.1:7300 \
+    CLUSTERKIT_CLI_TOKEN_FILE=/data/operator
+HEALTHCHECK --interval=5s --timeout=5s --start-period=60s --retries=3 CMD ["/clusterkit", "ready"]
+ENTRYPOINT ["/clusterkit-agent"]
