@@ -269,9 +269,7 @@ impl Disk {
 
     /// Waits for changes or for [`Self::wake`], and takes the changes.
     async fn take(&self) -> Batch {
-        // The wake-up for an id may have gone to a wait for space.
-        let is_idle = |it: &Batch| !it.has_id && it.changes.is_empty();
-        if is_idle(&self.batch()) {
+        if self.batch().changes.is_empty() {
             self.changed.notified().await;
         }
         let has_only_answers = |it: &Batch| it.has_id && it.changes.is_empty();
@@ -374,10 +372,15 @@ impl Engine {
         changes.extend(answers);
         if !changes.is_empty() {
             let mut begun = self.now();
+            let mut has_waited = false;
             while !self.on_file(disk, |disk| disk.write(&changes)).await? {
                 disk.space().blocked();
                 disk.changed.notified().await;
-                begun = self.now();
+                (begun, has_waited) = (self.now(), true);
+            }
+            if has_waited {
+                // The wait may have taken the wake-up for the next batch.
+                disk.changed.notify_one();
             }
             self.metrics.record_fsync(begun, self.now());
             drop(disk.written.send_replace(Ok(count)));
