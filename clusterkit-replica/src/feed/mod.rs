@@ -30,7 +30,7 @@ use crate::position::Position;
 use crate::replica::Replica;
 use crate::store::Store;
 
-/// The shortest time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in batches.
+/// The time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in batches.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node with more subscribers gives each one fewer rounds: about so many in an interval for all of them together.
@@ -207,10 +207,12 @@ impl Subscriber {
             seen,
         } = round;
         self.turn = (self.turn + changes.len()) % self.cursor.positions.len();
-        for (partition, position, records) in changes {
+        // By reference: dropping each record at once is a memory barrier, and the cache misses of the filter would not overlap.
+        for &(partition, position, ref records) in &changes {
             self.reached.push((partition, position));
-            let kept = records.into_iter().filter(|it| (self.keeps)(partition, it));
-            self.ready.extend(kept.map(|it| (partition, it)));
+            let kept = records.iter().filter(|it| (self.keeps)(partition, it));
+            self.ready
+                .extend(kept.map(|it| (partition, Arc::clone(it))));
         }
         // The sort is stable, and the time of a partition never decreases.
         self.ready
@@ -222,11 +224,19 @@ impl Subscriber {
         self.next_round = match has_more {
             true => (self.engine.now(), None),
             false => (
-                self.engine.now() + ROUND_INTERVAL * intervals,
+                next_tick(self.engine.now(), ROUND_INTERVAL * intervals),
                 unserved.is_none().then_some(seen),
             ),
         };
     }
+}
+
+/// Returns the next multiple of `interval`. Subscribers that read together find the same records in the CPU's cache.
+fn next_tick(now: Instant, interval: Duration) -> Instant {
+    let interval = u64::try_from(interval.as_nanos())
+        .unwrap_or(u64::MAX)
+        .max(1);
+    Instant::from_nanos((now.as_nanos() + 1).next_multiple_of(interval))
 }
 
 impl Engine {
