@@ -494,7 +494,7 @@ pub struct KvLimits {
     pub value_max_bytes: usize,
     /// The maximum number of open connections on the port for keys. Default 8,192.
     pub connections_max: usize,
-    /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB.
+    /// The memory for the history of `/kv/watch`, in bytes. Default 32 MiB; 0 turns the feed off.
     pub feed_bytes: usize,
 }
 
@@ -519,7 +519,10 @@ impl KvReplica {
     async fn start(options: Options, medium: Medium, limits: KvLimits) -> Result<Self, Error> {
         fn build<S: KvStore>(options: Options, store: S, limits: KvLimits) -> ReplicaBuilder<S> {
             let builder = Replica::builder(options, store);
-            builder.feed(limits.feed_bytes).locks()
+            match limits.feed_bytes {
+                0 => builder.locks(),
+                bytes => builder.feed(bytes).locks(),
+            }
         }
         let in_memory = |options| build(options, InMemory::default(), limits);
         Ok(match medium {

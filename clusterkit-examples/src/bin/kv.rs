@@ -60,8 +60,8 @@ struct Args {
     /// Maximum number of open connections on the port for keys.
     #[arg(long, env = "CONNECTIONS_MAX", default_value_t = KvLimits::default().connections_max, value_parser = parse_positive)]
     connections_max: usize,
-    /// Memory in bytes for the changes that `/kv/watch` can resume from.
-    #[arg(long, env = "FEED_BYTES", default_value_t = KvLimits::default().feed_bytes, value_parser = parse_positive)]
+    /// Memory in bytes for the changes that `/kv/watch` can resume from. 0 turns it off.
+    #[arg(long, env = "FEED_BYTES", default_value_t = KvLimits::default().feed_bytes, value_parser = parse_bytes)]
     feed_bytes: usize,
 }
 
@@ -76,6 +76,13 @@ fn ignore_unset_variable(arg: Arg) -> Arg {
     };
     // There are no positional arguments, so `--bootstrap false` is not ambiguous.
     arg.require_equals(false)
+}
+
+fn parse_bytes(text: &str) -> Result<usize, &'static str> {
+    let number = input::clean(text).parse().ok();
+    number
+        .filter(|it| *it <= 1 << 28)
+        .ok_or("must be 0 to 268435456")
 }
 
 fn parse_positive(text: &str) -> Result<usize, &'static str> {
