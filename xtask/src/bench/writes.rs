@@ -47,9 +47,9 @@ pub(crate) struct WritesArgs {
     /// Numbers of concurrent writers.
     #[arg(long, value_delimiter = ',', default_values_t = [16, 64, 256])]
     writers: Vec<u16>,
-    /// Seconds that each measurement takes.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
-    seconds: u8,
+    /// Seconds that each measurement takes. On a noisy machine, many rounds of 0.1 give the best ratios.
+    #[arg(long, default_value = "2", value_parser = seconds)]
+    seconds: Duration,
     /// Number of rounds. The result is the median.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=99))]
     rounds: u8,
@@ -61,6 +61,13 @@ pub(crate) struct WritesArgs {
     secured: bool,
     #[command(flatten)]
     measured: Measured,
+}
+
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|it| (0.05..=255.0).contains(it));
+    seconds
+        .map(Duration::from_secs_f64)
+        .ok_or("must be 0.05 to 255")
 }
 
 /// A cluster that is measured.
@@ -149,8 +156,11 @@ pub(crate) fn run(args: &WritesArgs) -> anyhow::Result<()> {
             format!("{}{what}", load.writers),
             format!("{:.0}", rates[0]),
         ];
-        for rate in &rates[1..] {
-            row.extend([format!("{rate:.0}"), format!("{:.2}", rates[0] / rate)]);
+        for (other, rate) in found.iter().zip(&rates).skip(1) {
+            // Within one round, the machine changes least.
+            let rounds = found[0].rates[at].iter().zip(&other.rates[at]);
+            let ratio = median(&Vec::from_iter(rounds.map(|(ours, theirs)| ours / theirs)));
+            row.extend([format!("{rate:.0}"), format!("{ratio:.2}")]);
         }
         rows.push(row);
     }
@@ -198,7 +208,7 @@ async fn measure(
     for _ in 0..args.rounds {
         for (at, load) in loads.iter().enumerate() {
             for (subject, found) in &mut clusters {
-                let lasts = Duration::from_secs(args.seconds.into());
+                let lasts = args.seconds;
                 found.rates[at].push(match args.secured || load.what == What::Log {
                     true => rate(subject, *load, lasts).await?,
                     false => block_in_place(|| prepared(subject, *load)?.run(lasts))?.per_second,
