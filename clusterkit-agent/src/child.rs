@@ -7,6 +7,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -51,6 +52,8 @@ pub(crate) struct Child {
     /// Never reaped, so the id of its group is not reused.
     _guard: process::Child,
     group: Pid,
+    /// The file whose lock the application holds.
+    lock: PathBuf,
     signals: Vec<(Signal, unix::Signal)>,
 }
 
@@ -89,11 +92,12 @@ impl Child {
             process: process.context(NotStarted(name))?,
             _guard: guard,
             group,
+            lock: directory.path().join(LOCK_FILE),
             signals,
         })
     }
 
-    /// Forwards signals until the application exits, and then kills what it has left behind.
+    /// Forwards signals until the application exits.
     async fn wait(&mut self) -> io::Result<ExitStatus> {
         loop {
             let signals = self.signals.iter_mut().map(|(kind, listener)| {
@@ -103,10 +107,7 @@ impl Child {
                 })
             });
             let kind = tokio::select! {
-                status = self.process.wait() => {
-                    let _ = killpg(self.group, Signal::SIGKILL);
-                    return status;
-                }
+                status = self.process.wait() => return status,
                 (kind, ..) = select_all(signals) => kind,
             };
             if let Some(pid) = pid(&self.process) {
@@ -116,26 +117,25 @@ impl Child {
     }
 
     /// Ends the application, and returns its exit code.
-    pub(crate) async fn stop(mut self, is_urgent: bool) -> io::Result<ExitCode> {
+    pub(crate) async fn stop(mut self) -> io::Result<ExitCode> {
         let is_running = self.process.try_wait()?.is_none();
-        let _ = killpg(
-            self.group,
-            if is_urgent {
-                Signal::SIGKILL
-            } else {
-                Signal::SIGTERM
-            },
-        );
-        let status = match timeout(STOP_TIMEOUT, self.wait()).await {
-            Ok(status) => status?,
-            Err(_) => {
-                tracing::warn!(
-                    "the application has not ended {STOP_TIMEOUT:?} after SIGTERM: killing it"
-                );
-                let _ = killpg(self.group, Signal::SIGKILL);
-                self.wait().await?
+        self.signal_group(Signal::SIGTERM);
+        let ending = async {
+            let _ = self.wait().await;
+            // A wrapper, such as a shell, exits before the real application.
+            while is_running && File::open(&self.lock).is_ok_and(|it| it.try_lock_shared().is_err())
+            {
+                sleep(ORPHAN_INTERVAL).await;
             }
         };
+        let has_ended = timeout(STOP_TIMEOUT, ending).await.is_ok();
+        if !has_ended {
+            tracing::warn!(
+                "the application has not ended {STOP_TIMEOUT:?} after SIGTERM: killing it"
+            );
+        }
+        self.signal_group(Signal::SIGKILL);
+        let status = self.wait().await?;
         let code = match status.signal() {
             // It has done what it was asked for.
             Some(signal) if is_running && signal == Signal::SIGTERM as i32 => 0,
@@ -144,14 +144,20 @@ impl Child {
         };
         Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)))
     }
+
+    fn signal_group(&self, signal: Signal) {
+        let _ = killpg(self.group, signal);
+    }
 }
 
-/// Waits until the application exits, if the agent has started it.
+/// Waits until the application exits, if the agent has started it. Then kills what it has left behind.
 pub(crate) async fn exit(child: &mut Option<Child>) -> io::Result<ExitStatus> {
-    match child {
-        Some(child) => child.wait().await,
-        None => std::future::pending().await,
-    }
+    let Some(child) = child else {
+        return std::future::pending().await;
+    };
+    let status = child.wait().await;
+    child.signal_group(Signal::SIGKILL);
+    status
 }
 
 /// Returns the exit code of the agent after `error`.

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use clusterkit::{ClusterKit, Health};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::application::{Application, Run};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay before a failed report is repeated.
-const REPORT_BACKOFF: Duration = Duration::from_millis(100);
+/// The delay before a failed check or report is repeated.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Follows the application from run to run. Never returns.
 pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, is_volatile: bool) {
@@ -30,7 +31,7 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, is_vo
         );
         while is_volatile && let Err(error) = node.report_lost(&partitions).await {
             tracing::debug!(%error, "could not report the loss of the application's data; retrying");
-            sleep(REPORT_BACKOFF).await;
+            sleep(RETRY_BACKOFF).await;
         }
         // Only now may the next run get requests: the cluster knows that it has no data.
         if let Ok(run) = application.wait_for_start(Duration::MAX).await {
@@ -44,25 +45,32 @@ async fn check(node: &ClusterKit, application: &Application, run: &Run) {
     let check = &application.check;
     loop {
         // A response to any request shows that the application is alive, if only slow.
-        let is_known = run.take_responded() && check.path.is_none();
-        let probed = match is_known {
-            true => None,
-            false => Some(application.probe(run).await),
+        let is_alive = run.take_responded() && check.path.is_none();
+        let probing = async {
+            loop {
+                match application.probe(run).await {
+                    Ok(status) => return status,
+                    Err(problem) => tracing::debug!("{}", problem.message),
+                }
+                sleep(RETRY_BACKOFF).await;
+            }
         };
-        match probed {
-            Some(Ok(status)) if check.path.is_some() && !status.is_success() => {
+        let probed = match is_alive {
+            true => Ok(StatusCode::OK),
+            false => timeout(check.timeout, probing).await,
+        };
+        match (probed, &check.path) {
+            (Err(_), _) if !run.take_responded() => {
+                report(node, Health::Down, "the application does not respond");
+            }
+            (Err(_), Some(_)) => {}
+            (Ok(status), Some(_)) if !status.is_success() => {
                 let reason = format!(
                     "the application's health check has status {}",
                     status.as_u16()
                 );
                 report(node, Health::Unhealthy, &reason);
             }
-            Some(Err(_)) if run.has_ended() => return,
-            Some(Err(problem)) if !run.take_responded() => {
-                tracing::debug!("{}", problem.message);
-                report(node, Health::Down, "the application does not respond");
-            }
-            Some(Err(_)) if check.path.is_some() => {}
             _ => report(node, Health::Healthy, ""),
         }
         run.take_responded();

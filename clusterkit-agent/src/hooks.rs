@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use axum::body::{Body, to_bytes};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, StatusCode};
-use clusterkit::Node;
+use clusterkit::{ClusterKit, Health, Node};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
@@ -17,6 +17,9 @@ use crate::application::{HOOK, Run};
 
 /// The first and the longest delay before a retry, as for the hooks of a node.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// How long a hook without a deadline of the cluster may take.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of the body of an error is logged, in characters.
 const LOGGED_MAX: usize = 300;
@@ -37,11 +40,19 @@ pub(crate) enum Outcome {
     Missing,
 }
 
-/// An error of the hook itself, as opposed to one of the connection.
-#[derive(Debug)]
-pub(crate) struct Refused;
+/// When [`HttpHooks::retry`] gives up.
+#[derive(Clone, Copy)]
+pub(crate) enum GiveUp<'a> {
+    Never,
+    /// After an error of the hook itself, or [`HOOK_TIMEOUT`] without a response while this node is not down.
+    WhenAlive(&'a ClusterKit),
+}
 
-impl std::fmt::Display for Refused {
+/// The context of an error of the hook itself, as opposed to one of the connection.
+#[derive(Debug)]
+struct Failed;
+
+impl std::fmt::Display for Failed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("the hook has failed")
     }
@@ -74,7 +85,7 @@ impl HttpHooks {
             Ok(response) => response.into_parts(),
             Err(problem) => bail!(problem.message),
         };
-        let text = to_bytes(Body::new(text), 1 << 20).await;
+        let text = to_bytes(text, 1 << 20).await;
         match head.status {
             status if status.is_success() => Ok(text.map(|_| Outcome::Done)?),
             StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => {
@@ -91,35 +102,50 @@ impl HttpHooks {
                 let text = text.unwrap_or_default();
                 let text =
                     String::from_iter(String::from_utf8_lossy(&text).chars().take(LOGGED_MAX));
-                Err(anyhow::anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(Refused))
+                Err(anyhow!("POST {prefix}/{name}: {status}: {text:?}").context(Failed))
             }
         }
     }
 
-    /// Calls the hook `name` until it succeeds, or fails with an error that `is_final`.
+    /// Calls the hook `name` until it succeeds, or until it is time to `give_up`.
     pub(crate) async fn retry(
         &self,
         run: &Run,
         name: &'static str,
         body: &Value,
-        is_final: fn(&anyhow::Error) -> bool,
+        give_up: GiveUp<'_>,
     ) -> Option<Outcome> {
         let mut backoff = BACKOFF.0;
         loop {
             let permit = self.running.acquire().await;
-            let error = match self.call(run, name, body).await {
-                Ok(outcome) => return Some(outcome),
-                Err(error) => error,
+            let error = tokio::select! {
+                called = self.call(run, name, body) => match called {
+                    Ok(outcome) => return Some(outcome),
+                    Err(error) => error,
+                },
+                () = give_up.overdue() => anyhow!("no response within {HOOK_TIMEOUT:?}").context(Failed),
             };
             drop(permit);
             if !run.has_ended() {
                 tracing::warn!(hook = name, partition = %body["partition"], "{error:#}");
             }
-            if is_final(&error) {
+            if matches!(give_up, GiveUp::WhenAlive(_)) && error.is::<Failed>() {
                 return None;
             }
             sleep(backoff.mul_f64(1.0 + fastrand::f64() / 2.0)).await;
             backoff = (backoff * 2).min(BACKOFF.1);
+        }
+    }
+}
+
+impl GiveUp<'_> {
+    async fn overdue(self) {
+        let Self::WhenAlive(node) = self else {
+            return std::future::pending().await;
+        };
+        sleep(HOOK_TIMEOUT).await;
+        while node.own_health().health == Health::Down {
+            sleep(HOOK_TIMEOUT).await;
         }
     }
 }

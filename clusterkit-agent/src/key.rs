@@ -32,6 +32,9 @@ impl Routes {
             return Ok(None);
         }
         for source in &self.keys {
+            if let KeySource::Segment(index) = source {
+                check_segments(path, *index)?;
+            }
             let mut values = source.values(head);
             // Frameworks differ in which one they use, so the application could serve a key that it does not own.
             if values.iter().any(|it| *it != values[0]) {
@@ -80,6 +83,21 @@ impl Routes {
     }
 }
 
+/// Refuses a path in which a server that decodes or merges slashes would find another key.
+fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
+    let segments = path.trim_end_matches('/').split('/').skip(1);
+    let has_slash = |it: &str| percent_decode_str(it).any(|byte| matches!(byte, b'/' | b'\\'));
+    match segments
+        .take(index.saturating_add(1))
+        .any(|it| it.is_empty() || has_slash(it))
+    {
+        true => Err(Problem::invalid(format!(
+            "the path is `{path}`, must have no empty segment and no escaped slash up to its key"
+        ))),
+        false => Ok(()),
+    }
+}
+
 /// The part of a request that is its key.
 #[derive(Clone, Debug)]
 pub(crate) enum KeySource {
@@ -95,6 +113,7 @@ impl KeySource {
         match self {
             Self::Segment(index) => {
                 let segment = head.uri.path().split('/').skip(1).nth(*index);
+                let segment = segment.and_then(|it| it.split(';').next());
                 Vec::from_iter(segment.map(|it| percent_decode_str(it).collect()))
             }
             Self::Query(name) => {
@@ -210,6 +229,9 @@ mod tests {
             ("/my%2Fhooks/copy", "403"),
             ("/static/../my/hooks/copy", "400"),
             ("/carts/ann/%2e%2e/bob", "400"),
+            ("/carts/ann%2Fapple", "400"),
+            ("//carts/ann", "400"),
+            ("/carts/ann;jsessionid=1/a%2Fb", "ann"),
             ("/my/hooksmith", "hooksmith"),
         ] {
             assert_eq!(route(&["segment:1"], target, &[]), expected, "{target}");

@@ -13,6 +13,7 @@ mod api;
 mod application;
 mod args;
 mod child;
+mod clock;
 mod health;
 mod hooks;
 mod key;
@@ -42,11 +43,16 @@ use hooks::HttpHooks;
 use partitions::Partitions;
 use server::Server;
 
+/// The layer's span of a request has no fields, and would only cost time.
+const LOG_FILTER: &str = "info,openraft=warn,clusterkit::service::tower=warn";
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     child::guard_if_asked();
     let args = Args::parse();
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("info,openraft=warn"));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOG_FILTER));
     let log = tracing_subscriber::fmt().with_env_filter(filter);
     log.with_ansi(stderr().is_terminal())
         .with_writer(stderr)
@@ -87,13 +93,14 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
             }
         };
     }
-    let is_urgent = matches!(stopped, Ok(StopCause::SecondSignal));
-    if !is_urgent {
-        agent.proxy.drain().await;
+    if matches!(stopped, Ok(StopCause::SecondSignal)) {
+        // As in a crash: a task that ended would let another node take over from an application that still runs.
+        std::process::exit(1);
     }
+    agent.proxy.drain().await;
     agent.tasks.shutdown().await;
     let code = match child {
-        Some(child) => child.stop(is_urgent).await?,
+        Some(child) => child.stop().await?,
         None => ExitCode::SUCCESS,
     };
     stopped.context("the node has failed")?;

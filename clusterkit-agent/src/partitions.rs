@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::application::{Application, Run};
-use crate::hooks::{HttpHooks, Outcome, Refused, describe};
+use crate::hooks::{GiveUp, HttpHooks, Outcome, describe};
 
 pub(crate) struct Partitions {
     pub(crate) node: ClusterKit,
@@ -88,7 +88,9 @@ impl Partitions {
         let serving = async {
             turn = Some(slot.turn.lock().await);
             let body = json!({ "partition": partition, "token": token });
-            self.hooks.retry(&run, "acquired", &body, |_| false).await;
+            self.hooks
+                .retry(&run, "acquired", &body, GiveUp::Never)
+                .await;
             slot.acquired
                 .send_replace(Some((Arc::clone(&delegation), Arc::clone(&run))));
             self.changes.send_replace(());
@@ -113,7 +115,7 @@ impl Partitions {
             () = std::future::ready(()), if !is_planned => None,
             () = run.ended() => None,
             () = delegation.lost() => None,
-            outcome = self.hooks.retry(&run, "release", &body, |_| false) => outcome,
+            outcome = self.hooks.retry(&run, "release", &body, GiveUp::Never) => outcome,
         };
         let released = async {
             match released {
@@ -142,21 +144,25 @@ impl Partitions {
         tokio::select! {
             biased;
             () = run.ended() => false,
-            outcome = self.hooks.retry(run, "release", &body, anyhow::Error::is::<Refused>) => {
+            outcome = self.hooks.retry(run, "release", &body, GiveUp::WhenAlive(&self.node)) => {
                 outcome == Some(Outcome::Done)
             }
         }
     }
 
-    /// Waits until the application has acquired `partition` with `token`, and returns the run that has.
+    /// Returns the run that has acquired `partition` with `token`.
+    pub(crate) fn owner(&self, partition: PartitionId, token: Epoch) -> Option<Arc<Run>> {
+        let acquired = self.slots[partition.index()].acquired.borrow();
+        let (_, run) = acquired.as_ref().filter(|it| it.0.epoch() == token)?;
+        Some(Arc::clone(run))
+    }
+
+    /// Waits until there is such an [`owner`](Self::owner).
     pub(crate) async fn acquired(&self, partition: PartitionId, token: Epoch) -> Arc<Run> {
-        let acquired = &self.slots[partition.index()].acquired;
-        let mut changes = acquired.subscribe();
+        let mut changes = self.slots[partition.index()].acquired.subscribe();
         loop {
-            if let Some((delegation, run)) = &*changes.borrow_and_update()
-                && delegation.epoch() == token
-            {
-                return Arc::clone(run);
+            if let Some(run) = self.owner(partition, token) {
+                return run;
             }
             let _ = changes.changed().await;
         }

@@ -141,13 +141,11 @@ async fn deliver(
 /// Sends `request`, and reads the whole response.
 async fn exchange(run: &Run, request: Request<Body>) -> Result<Response, Problem> {
     let (head, body) = run.send(request).await?.into_parts();
-    let body = to_bytes(Body::new(body), BODY_MAX_BYTES)
-        .await
-        .map_err(|error| {
-            Problem::unknown(format!(
-                "cannot read the response, which may have {BODY_MAX_BYTES} bytes: {error}"
-            ))
-        })?;
+    let body = to_bytes(body, BODY_MAX_BYTES).await.map_err(|error| {
+        Problem::unknown(format!(
+            "cannot read the response, which may have {BODY_MAX_BYTES} bytes: {error}"
+        ))
+    })?;
     Ok(Response::from_parts(head, Body::from(body)))
 }
 

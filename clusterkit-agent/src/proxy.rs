@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use axum::http::request::Parts;
@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
 use clusterkit::{OwnedKey, OwnerLayer, StreamedBody};
 use futures_util::{FutureExt, TryFutureExt};
+use http_body_util::Either;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
@@ -69,7 +70,7 @@ pub(crate) fn start(partitions: &Arc<Partitions>, routes: Routes) -> Service {
         }
         // The services are always ready.
         let routing = to_owner.clone().call(Request::from_parts(head, body));
-        routing.map_ok(|it| it.map(Body::new)).right_future()
+        routing.map_ok(|it| it.map(unbox)).right_future()
     };
     let from_node = route.clone();
     let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new), true);
@@ -127,7 +128,10 @@ impl Proxy {
             Some(key) => {
                 head.headers.insert(PARTITION, key.partition().0.into());
                 head.headers.insert(FENCING_TOKEN, key.epoch().0.into());
-                self.owner(*key).await?
+                match self.partitions.owner(key.partition(), key.epoch()) {
+                    Some(run) => run,
+                    None => Box::pin(self.wait_for_owner(*key)).await?,
+                }
             }
             None => self.partitions.application.current()?,
         };
@@ -144,11 +148,11 @@ impl Proxy {
                 copy_bidirectional(&mut client, &mut application).await.ok()
             });
         }
-        Ok(response.map(Body::new))
+        Ok(response)
     }
 
     /// Waits until the application has acquired the partition of `key`.
-    async fn owner(&self, key: OwnedKey) -> Result<Arc<Run>, Problem> {
+    async fn wait_for_owner(&self, key: OwnedKey) -> Result<Arc<Run>, Problem> {
         let partition = key.partition();
         let give_up = async {
             self.partitions.application.current()?;
@@ -168,6 +172,15 @@ impl Proxy {
     }
 }
 
+fn unbox(
+    body: Either<Body, impl HttpBody<Data = Bytes, Error = Infallible> + Send + 'static>,
+) -> Body {
+    match body {
+        Either::Left(body) => body,
+        Either::Right(whole) => Body::new(whole),
+    }
+}
+
 fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
     let target = uri
         .path_and_query()
@@ -181,19 +194,26 @@ fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
 
 /// Removes the headers that concern one connection (RFC 9110, section 7.6.1).
 fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
-    let upgrade = headers.remove(UPGRADE).filter(|_| keeps_upgrade);
-    let named = headers.get_all(CONNECTION).iter();
-    let named = named.flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
-    let named = named.filter_map(|it| HeaderName::from_bytes(it.trim_ascii()).ok());
-    // A client must not shed what proxies have recorded about it.
-    let named = Vec::from_iter(named.filter(|it| !it.as_str().contains("forwarded")));
-    let always = [
+    static ALWAYS: [HeaderName; 5] = [
         CONNECTION,
         TE,
         TRANSFER_ENCODING,
+        UPGRADE,
         HeaderName::from_static("keep-alive"),
     ];
-    for name in named.into_iter().chain(always) {
+    // Most messages have none, and one pass costs less than a lookup for each name.
+    let mut names = Vec::from_iter(headers.keys().filter(|it| ALWAYS.contains(it)).cloned());
+    if names.is_empty() {
+        return;
+    }
+    let upgrade = headers.get(UPGRADE).filter(|_| keeps_upgrade).cloned();
+    let named = headers.get_all(CONNECTION).iter();
+    let named = named.flat_map(|it| it.as_bytes().split(|byte| *byte == b','));
+    let named = named.filter(|it| !it.eq_ignore_ascii_case(b"keep-alive"));
+    let named = named.filter_map(|it| HeaderName::from_bytes(it.trim_ascii()).ok());
+    // A client must not shed what proxies have recorded about it.
+    names.extend(named.filter(|it| !it.as_str().contains("forwarded")));
+    for name in names {
         headers.remove(name);
     }
     if let Some(upgrade) = upgrade {

@@ -26,6 +26,9 @@ use crate::problem::{Problem, is_grpc};
 /// How long requests may go on after the node has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a connection may be without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
 /// The delay after a failed `accept`, which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -106,6 +109,11 @@ where
 
     async fn serve_connection(&self, stream: TcpStream, client: SocketAddr) {
         let _ = stream.set_nodelay(true);
+        // hyper waits for the first bytes without a timeout.
+        let first_bytes = timeout(IDLE_TIMEOUT, stream.readable());
+        let Some(Ok(Ok(()))) = self.draining.run_until_cancelled(first_bytes).await else {
+            return;
+        };
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(client));
             let service = self.service.get().cloned();
@@ -118,8 +126,11 @@ where
             }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        // With a timer, a connection without a request closes after 30 s.
-        builder.http1().timer(TokioTimer::new());
+        let mut http1 = builder.http1();
+        http1
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .writev(false);
         let mut connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
         tokio::select! {

@@ -49,6 +49,8 @@ class Handler(BaseHTTPRequestHandler):
         if MODE == "stream":
             return self.respond(404, None)
         hook = json.loads(body)
+        if os.path.exists(f"{os.environ['RECORD']}.hang-{name}"):
+            threading.Event().wait()
         is_refused = os.path.exists(f"{os.environ['RECORD']}.refuse-{name}")
         with lock:
             record(f"refused {name}" if is_refused else name, **hook)

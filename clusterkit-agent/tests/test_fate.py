@@ -52,6 +52,21 @@ def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover
     assert other.agent.wait(LIMIT) == 128 + 9
 
 
+def test_an_application_behind_a_shell_has_time_to_end(cluster):
+    script = """
+import http.server, os, signal, time
+def end(*_):
+    time.sleep(0.5)
+    open(os.environ["RECORD"] + ".ended", "w").close()
+    os._exit(0)
+signal.signal(signal.SIGTERM, end)
+http.server.HTTPServer(("127.0.0.1", int(os.environ["PORT"])), http.server.BaseHTTPRequestHandler).serve_forever()
+"""
+    (node,) = cluster.start(["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", script])
+    assert node.stop() == 0
+    assert (cluster.directory / "record.ended").exists()
+
+
 def test_a_new_agent_never_serves_beside_an_orphan(cluster):
     (node,) = cluster.start(["sh", "-c", '"$@"; true', "sh", *recorder("hooks")])
     pid = node.app_pid()
@@ -135,6 +150,13 @@ def test_a_new_sidecar_first_takes_back_what_the_last_one_gave(cluster):
     eventually(lambda: cluster.records("acquired", since=since))
     first = cluster.records("release", "acquired", since=since)[:PARTITIONS]
     assert {(it["event"], it["partition"]) for it in first} == {("release", it) for it in range(PARTITIONS)}
+
+
+def test_a_release_that_hangs_does_not_block_its_partition_for_good(cluster):
+    cluster.is_sidecar = True
+    (cluster.directory / "record.hang-release").touch()
+    cluster.start(recorder("hooks"))
+    eventually(lambda: len(cluster.records("acquired")) == PARTITIONS)
 
 
 def test_an_unhealthy_application_hands_its_primaries_over_until_it_recovers(cluster):

@@ -1,6 +1,7 @@
 """Owned jobs of `clusterkit.agent` stop by their own clock. The tests in `clusterkit-agent` have a real agent."""
 
 import asyncio
+from contextlib import suppress
 
 from fakes import LIMIT
 
@@ -16,6 +17,10 @@ def test_a_job_takes_no_step_after_a_pause_beyond_its_lease_and_restarts_with_th
 
         async def job(_):
             try:
+                with suppress(asyncio.CancelledError):
+                    # As a timeout does.
+                    asyncio.current_task().cancel()
+                    await asyncio.sleep(0)
                 steps.put_nowait("begun")
                 await resume.wait()
                 steps.put_nowait("resumed")

@@ -22,6 +22,7 @@ import (
 	"strconv"
 	"sync"
 	"time"
+	"unicode/utf8"
 )
 
 const (
@@ -207,6 +208,11 @@ func agent(ctx context.Context, method, path string, document, result any) error
 type handler func(*http.Request) (any, error)
 
 func (handle handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	// JSON would change any other name, and the replicas would store another cart.
+	if !utf8.ValidString(r.URL.Path) {
+		http.Error(w, "the path must be UTF-8", http.StatusBadRequest)
+		return
+	}
 	result, err := handle(r)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)

@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use subtle::ConstantTimeEq;
 use tokio::time::timeout;
 
+use crate::clock;
 use crate::hooks::describe;
 use crate::key::KeySource;
 use crate::partitions::Partitions;
@@ -171,18 +172,21 @@ async fn to_node(
 /// The time counts from the arrival of the request. One that counted from the arrival of its line would be too late if
 /// the application was paused in between.
 async fn owned(State(agent): Agent) -> impl IntoResponse {
-    let (asked_at, changes) = (agent.node.now(), agent.changes.subscribe());
+    let (asked_at, changes) = (clock::now(), agent.changes.subscribe());
     let start = (agent, changes, Duration::ZERO);
     let lines = stream::unfold(start, move |(agent, mut changes, pause)| async move {
         let _ = timeout(pause, changes.changed()).await;
         let (tokens, until) = agent.promise();
-        let until_ms = until.map_or(0, |it| it.saturating_since(asked_at).as_millis());
+        let elapsed = clock::now() - asked_at;
+        let left = until
+            .map(|it| it.saturating_since(agent.node.now()))
+            .filter(|it| !it.is_zero());
+        let until_ms = left.map_or(0, |left| (elapsed + left).as_millis());
         let line = format!(
             "{}\n",
             json!({ "until_ms": until_ms, "partitions": tokens })
         );
-        let left = until.map_or(Duration::MAX, |it| it.saturating_since(agent.node.now()));
-        let pause = (left / 4).clamp(RENEWAL.0, RENEWAL.1);
+        let pause = left.map_or(RENEWAL.1, |it| (it / 4).clamp(RENEWAL.0, RENEWAL.1));
         Some((Ok::<_, Infallible>(line), (agent, changes, pause)))
     });
     (

@@ -1,6 +1,7 @@
 //! [`Application`]: the process at `--upstream`, as a sequence of [`Run`]s. `health` moves from one to the next.
 
 mod listener;
+mod pool;
 mod run;
 
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::uri::Authority;
 use axum::http::{Request, StatusCode};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::problem::Problem;
@@ -98,13 +99,14 @@ impl Application {
         let starting = async {
             loop {
                 let run = Run::new(address.clone(), self.exited.child_token());
-                for is_grpc in [false, true] {
-                    self.is_grpc_only.store(is_grpc, Ordering::Relaxed);
-                    match self.probe(&run).await {
-                        Ok(_) => return run,
-                        Err(problem) if !is_grpc => cause = problem.message,
-                        Err(_) => {}
-                    }
+                self.is_grpc_only.store(false, Ordering::Relaxed);
+                match self.probe(&run).await {
+                    Ok(_) => return run,
+                    Err(problem) => cause = problem.message,
+                }
+                self.is_grpc_only.store(true, Ordering::Relaxed);
+                if self.check.path.is_none() && self.probe(&run).await.is_ok() {
+                    return run;
                 }
                 sleep(START_INTERVAL).await;
             }
@@ -130,17 +132,10 @@ impl Application {
             false => Request::get(path),
         };
         let request = request.body(Body::empty());
-        let probing = async {
-            let (head, body) = run
-                .send(request.map_err(Problem::invalid)?)
-                .await?
-                .into_parts();
-            // The connection is reused only after the body.
-            let _ = to_bytes(Body::new(body), 1 << 20).await;
-            Ok(head.status)
-        };
-        let limit = self.check.timeout;
-        let silent = |_| Problem::unknown(format!("no response to GET {path} within {limit:?}"));
-        timeout(limit, probing).await.map_err(silent)?
+        let response = run.send(request.map_err(Problem::invalid)?).await?;
+        let (head, body) = response.into_parts();
+        // The connection is reused only after the body.
+        let _ = to_bytes(body, 1 << 20).await;
+        Ok(head.status)
     }
 }

@@ -3,24 +3,24 @@
 //! A process that has restarted has lost its memory, so it must get no request that was meant for its predecessor. A run
 //! therefore ends when its port refuses a connection, belongs to another socket, or responds with another [`INSTANCE`].
 
+use std::fmt::Display;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
-use futures_util::future::BoxFuture;
-use hyper::body::Incoming;
+use futures_util::future::{BoxFuture, poll_fn};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use super::listener;
+use super::pool::{Connection, IDLE_TIMEOUT, Pool};
 use crate::problem::{Problem, is_grpc};
 
 pub(crate) const PARTITION: HeaderName = HeaderName::from_static("x-clusterkit-partition");
@@ -30,12 +30,9 @@ pub(crate) const HOOK: HeaderName = HeaderName::from_static("x-clusterkit-hook")
 /// An application may name its process in this header of its responses.
 const INSTANCE: HeaderName = HeaderName::from_static("x-clusterkit-instance");
 
-/// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-
 pub(crate) struct Run {
     process: Process,
-    http1: Client<Process, Body>,
+    http1: Arc<Pool>,
     http2: Client<Process, Body>,
     instance: OnceLock<HeaderValue>,
     has_responded: AtomicBool,
@@ -60,7 +57,7 @@ impl Run {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_idle_timeout(IDLE_TIMEOUT);
         Self {
-            http1: builder.build(process.clone()),
+            http1: Arc::default(),
             http2: builder.http2_only(true).build(process.clone()),
             process,
             instance: OnceLock::new(),
@@ -82,43 +79,15 @@ impl Run {
     }
 
     /// Sends `request` over HTTP/1.1, or a gRPC call over HTTP/2.
-    pub(crate) async fn send(
-        &self,
-        mut request: Request<Body>,
-    ) -> Result<Response<Incoming>, Problem> {
+    pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Problem> {
         let address = &self.process.address;
         if self.has_ended() {
-            return Err(Problem::unavailable(format!(
-                "the application at {address} is down"
-            )));
+            return Err(self.unreachable("it has stopped"));
         }
-        let mut target = std::mem::take(request.uri_mut()).into_parts();
-        (target.scheme, target.authority) = (Some(Scheme::HTTP), Some(address.clone()));
-        *request.uri_mut() = Uri::from_parts(target).map_err(Problem::invalid)?;
-        let client = if is_grpc(request.headers()) {
-            request.headers_mut().remove(HOST);
-            request
-                .headers_mut()
-                .insert(TE, HeaderValue::from_static("trailers"));
-            *request.version_mut() = Version::HTTP_2;
-            &self.http2
-        } else {
-            *request.version_mut() = Version::HTTP_11;
-            &self.http1
+        let response = match is_grpc(request.headers()) {
+            true => Box::pin(self.send_grpc(request)).await?,
+            false => self.send_http1(request).await?,
         };
-        let response = client.request(request).await.map_err(|error| {
-            let is_unsent = error.is_connect();
-            let cause = anyhow::Error::new(error);
-            let cause = cause.root_cause();
-            match is_unsent {
-                true => Problem::unavailable(format!(
-                    "cannot connect to the application at {address}: {cause}"
-                )),
-                false => Problem::unknown(format!(
-                    "the application at {address} did not respond: {cause}"
-                )),
-            }
-        })?;
         if let Some(instance) = response.headers().get(INSTANCE)
             && instance != self.instance.get_or_init(|| instance.clone())
         {
@@ -129,6 +98,58 @@ impl Run {
         }
         self.has_responded.store(true, Ordering::Relaxed);
         Ok(response)
+    }
+
+    async fn send_http1(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {
+        *request.version_mut() = Version::HTTP_11;
+        if !request.headers().contains_key(HOST) {
+            let host = HeaderValue::try_from(self.process.address.as_str());
+            request
+                .headers_mut()
+                .insert(HOST, host.map_err(Problem::invalid)?);
+        }
+        let connect = async || Connection::over(self.process.clone().connect().await?).await;
+        let connection = match poll_fn(|context| Poll::Ready(self.http1.take(context))).await {
+            Some(idle) => idle,
+            None => Box::pin(connect())
+                .await
+                .map_err(|it| self.unreachable(it))?,
+        };
+        let response = self.http1.send(connection, request).await;
+        response.map_err(|it| self.interrupted(&it.into()))
+    }
+
+    async fn send_grpc(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {
+        let mut target = std::mem::take(request.uri_mut()).into_parts();
+        (target.scheme, target.authority) =
+            (Some(Scheme::HTTP), Some(self.process.address.clone()));
+        *request.uri_mut() = Uri::from_parts(target).map_err(Problem::invalid)?;
+        *request.version_mut() = Version::HTTP_2;
+        request.headers_mut().remove(HOST);
+        request
+            .headers_mut()
+            .insert(TE, HeaderValue::from_static("trailers"));
+        match self.http2.request(request).await {
+            Ok(response) => Ok(response.map(Body::new)),
+            Err(error) if error.is_connect() => {
+                Err(self.unreachable(anyhow::Error::new(error).root_cause()))
+            }
+            Err(error) => Err(self.interrupted(&error.into())),
+        }
+    }
+
+    fn unreachable(&self, cause: impl Display) -> Problem {
+        let address = &self.process.address;
+        Problem::unavailable(format!(
+            "cannot connect to the application at {address}: {cause}"
+        ))
+    }
+
+    fn interrupted(&self, error: &anyhow::Error) -> Problem {
+        let (address, cause) = (&self.process.address, error.root_cause());
+        Problem::unknown(format!(
+            "the application at {address} did not respond: {cause}"
+        ))
     }
 }
 

@@ -20,6 +20,9 @@ Hook = Callable[[T], Awaitable[None]]
 
 RECONNECT_DELAY = 0.2
 
+# The close code of a WebSocket.
+TRY_AGAIN_LATER = 1013
+
 
 @dataclass(frozen=True, slots=True)
 class Release:
@@ -79,11 +82,11 @@ class Agent(LocalApi):
         instance = (b"x-clusterkit-instance", secrets.token_hex(8).encode())
 
         async def wrapped(scope: Message, receive: Receive, send: Send) -> None:
-            if scope["type"] != "http":
+            if scope["type"] not in ("http", "websocket"):
                 return await app(scope, receive, send)
 
             async def send_marked(message: Message) -> None:
-                if message["type"] == "http.response.start":
+                if message["type"] in ("http.response.start", "websocket.accept"):
                     message = {**message, "headers": [*message.get("headers", ()), instance]}
                 await send(message)
 
@@ -91,11 +94,15 @@ class Agent(LocalApi):
             hook, partition = headers.get(b"x-clusterkit-hook", b"").decode(), headers.get(b"x-clusterkit-partition")
             if hook in ("acquired", "release", "copy", "delete"):
                 await _respond(send_marked, *await self._call(hook, await _read_json(receive)))
-            elif partition and self._hooks and int(partition) not in self._owned:
+            elif not partition or not self._hooks or int(partition) in self._owned:
+                await app(scope, receive, send_marked)
+            elif scope["type"] == "websocket":
+                # Only an accepted handshake has headers in every server.
+                await send_marked({"type": "websocket.accept"})
+                await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
+            else:
                 text = f"this process has not acquired partition {int(partition)}: does the agent run with --hooks?"
                 await _respond(send_marked, 503, text)
-            else:
-                await app(scope, receive, send_marked)
 
         return wrapped
 

@@ -87,6 +87,6 @@ def _while_valid(steps: Generator[Any, Any, None], owned: Owned) -> Generator[An
             thrown = None
         except BaseException as error:
             thrown = error
+        # Not any `CancelledError`: a timeout within the job raises one, too.
         if not is_cancelled and not owned.is_valid and not isinstance(thrown, GeneratorExit):
-            thrown = asyncio.CancelledError()
-        is_cancelled |= isinstance(thrown, asyncio.CancelledError)
+            thrown, is_cancelled = asyncio.CancelledError(), True

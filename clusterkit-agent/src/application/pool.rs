@@ -1,0 +1,140 @@
+//! [`Pool`]: the HTTP/1.1 connections to a process.
+//!
+//! A request drives its connection in its own task. hyper-util's client has a task for each connection, and the wake-ups
+//! between the two cost a proxy a good part of its time.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::http::{Request, Response, StatusCode};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse, FusedFuture, poll_fn};
+use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+
+use crate::clock;
+
+/// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The idle connections, oldest first, each with the time of its last use.
+#[derive(Default)]
+pub(super) struct Pool(Mutex<VecDeque<(Connection, Instant)>>);
+
+pub(super) struct Connection {
+    sender: SendRequest<Body>,
+    driver: Fuse<BoxFuture<'static, hyper::Result<()>>>,
+}
+
+impl Pool {
+    /// Returns a connection that is still open.
+    pub(super) fn take(&self, context: &mut Context<'_>) -> Option<Connection> {
+        let now = clock::now();
+        loop {
+            let mut idle = self.idle();
+            while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
+            let (mut connection, _) = idle.pop_back()?;
+            drop(idle);
+            connection.drive(context);
+            if connection.sender.is_ready() && !connection.driver.is_terminated() {
+                return Some(connection);
+            }
+        }
+    }
+
+    /// Sends `request`. After the end of the response, `connection` is idle.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        mut connection: Connection,
+        request: Request<Body>,
+    ) -> hyper::Result<Response<Body>> {
+        let mut responding = pin!(connection.sender.send_request(request));
+        let response = poll_fn(|context| {
+            connection.drive(context);
+            responding.as_mut().poll(context)
+        });
+        let response = response.await?;
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            // Its last step hands the socket to the upgrade.
+            if !connection.driver.is_terminated() {
+                connection.driver.await?;
+            }
+            return Ok(response.map(Body::new));
+        }
+        Ok(response.map(|body| {
+            Body::new(ResponseBody {
+                body,
+                has_ended: false,
+                connection: Some(connection),
+                pool: Arc::clone(self),
+            })
+        }))
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Connection {
+    pub(super) async fn over(stream: TokioIo<TcpStream>) -> io::Result<Self> {
+        let handshake = Builder::new().writev(false).handshake(stream).await;
+        let (sender, driver) = handshake.map_err(io::Error::other)?;
+        let driver = driver.with_upgrades().boxed().fuse();
+        Ok(Self { sender, driver })
+    }
+
+    /// Reads and writes what it can. An error reaches the response or its body.
+    fn drive(&mut self, context: &mut Context<'_>) {
+        let _ = self.driver.poll_unpin(context);
+    }
+}
+
+struct ResponseBody {
+    body: Incoming,
+    has_ended: bool,
+    connection: Option<Connection>,
+    pool: Arc<Pool>,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let mut polled = Pin::new(&mut self.body).poll_frame(context);
+        if let (Poll::Pending, Some(connection)) = (&polled, &mut self.connection) {
+            connection.drive(context);
+            polled = Pin::new(&mut self.body).poll_frame(context);
+        }
+        self.has_ended = matches!(polled, Poll::Ready(None));
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        let is_complete = self.has_ended || self.body.is_end_stream();
+        if let Some(connection) = self.connection.take().filter(|_| is_complete) {
+            self.pool.idle().push_back((connection, clock::now()));
+        }
+    }
+}
