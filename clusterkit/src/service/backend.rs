@@ -12,6 +12,7 @@ use clusterkit_core::adjust::{Adjustment, MayStop};
 use clusterkit_core::command::{Applied, Expected};
 use clusterkit_core::control::{ControlPlane, View};
 use clusterkit_core::explain::{PlanRecord, PreviewId};
+use clusterkit_core::health::Health;
 use clusterkit_core::id::{NodeId, PartitionId};
 use clusterkit_core::lease::DeathNotice;
 use clusterkit_core::member::message::{JoinReply, JoinRequest};
@@ -221,6 +222,14 @@ impl Backend for NodeBackend {
         votes.standbys = standbys;
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
+            // Such a node asks for no lease, so it cannot tell whether there is a quorum.
+            let own = self.inner.health.borrow().reported.clone();
+            if own.health == Health::Down {
+                status.text = format!("this node reports itself as down: {}", own.reason);
+                status.next = Some(
+                    "mend its application; another node knows the state of the cluster".into(),
+                );
+            }
         }
         if RestoreMarker::of(&view.state).is_some() && status.verdict != Verdict::Unavailable {
             status.verdict = Verdict::Degraded;

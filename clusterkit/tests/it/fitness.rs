@@ -118,6 +118,10 @@ async fn a_leader_that_reports_itself_down_transfers_leadership_and_has_no_token
     })
     .await;
     assert!(!leads(leader));
+    let client = HttpClient::default();
+    let own = client.json(leader.address(), HttpRequest::get("/v1/status"));
+    let own: serde_json::Value = own.await.unwrap();
+    assert_eq!(own["text"], "this node reports itself as down: fire");
 
     leader.set_health(Health::Healthy, "").unwrap();
     cluster.settled().await;
