@@ -46,10 +46,14 @@ impl Routes {
                 return Ok(Some(key));
             }
         }
-        let sources = Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ");
+        let sources = self.describe_keys();
         Err(Problem::invalid(format!(
             "the request has no key in {sources}, and `{path}` is not listed with --local"
         )))
+    }
+
+    pub(crate) fn describe_keys(&self) -> String {
+        Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ")
     }
 
     /// Refuses a path that a server could take for that of a hook, or of another key.

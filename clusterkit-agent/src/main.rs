@@ -4,11 +4,12 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `proxy`, `key` | takes requests, and passes each to the application on the owner of its key |
+//! | `proxy`, `key`, `agreement` | takes requests, and passes each to the application on the owner of its key |
 //! | `partitions`, `hooks` | tells the application what it owns, and what to copy and delete |
 //! | `api`, `peers` | the application's requests to its agent, and through it to other instances |
 //! | `application`, `health`, `child` | calls the application, and notices when it dies, hangs or restarts |
 
+mod agreement;
 mod api;
 mod application;
 mod args;
@@ -36,6 +37,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tracing_subscriber::EnvFilter;
 
+use agreement::Flags;
 use application::Application;
 use args::Args;
 use child::Child;
@@ -67,6 +69,10 @@ fn main() -> ExitCode {
 async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let options = args.node.options()?;
     let settings = options.validate()?;
+    let options = match &args.store {
+        Some(directory) => options.store(store::Label::new(directory)?),
+        None => options.store(Volatile),
+    };
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut agent = Agent::bind(args, settings).await?;
@@ -83,8 +89,13 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
     let mut stopped = Ok(StopCause::Signal);
     if let Some(node) = node {
+        let flags = Flags::of(&agent.args.routes());
         stopped = tokio::select! {
-            stopped = node.run_until_signal() => stopped,
+            stopped = node.run_until_signal() => stopped.context("the node has failed"),
+            error = flags.disagreement(&node) => {
+                node.shutdown().await;
+                Err(error)
+            }
             status = child::exit(&mut child) => {
                 tracing::warn!("the application has ended ({}): stopping", status?);
                 agent.application.set_exited();
@@ -103,8 +114,7 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some(child) => child.stop().await?,
         None => ExitCode::SUCCESS,
     };
-    stopped.context("the node has failed")?;
-    Ok(code)
+    stopped.and(Ok(code))
 }
 
 /// The parts that exist before the node does.
@@ -175,11 +185,8 @@ impl Agent {
             .catch_signals()
             .delegates_ownership()
             .service("app", self.proxy.address().to_string())
+            .answer(agreement::PROTOCOL, Flags::of(&args.routes()))
             .answer(peers::PROTOCOL, peers::Receiver(Arc::clone(&started)));
-        options = match &args.store {
-            Some(directory) => options.store(store::Label::new(directory)?),
-            None => options.store(Volatile),
-        };
         if args.hooks.is_some() {
             let started = Arc::clone(&started);
             options = options.hooks(Hooks::new().on_partition_change(move |change| {

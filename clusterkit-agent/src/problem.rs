@@ -51,6 +51,7 @@ impl Problem {
         let status = match self.status {
             StatusCode::BAD_REQUEST => "3",
             StatusCode::FORBIDDEN => "7",
+            StatusCode::NOT_FOUND => "12",
             StatusCode::SERVICE_UNAVAILABLE => "14",
             _ => "2",
         };

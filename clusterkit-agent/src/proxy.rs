@@ -188,7 +188,7 @@ fn without_prefix(uri: &Uri) -> Result<Uri, Problem> {
     let target = target
         .filter(|it| it.starts_with('/'))
         .and_then(|it| it.parse().ok());
-    let message = "this is the port of the cluster: the application is at --listen";
+    let message = "this is the port of the cluster: the application is at --listen, which is the service `app`";
     target.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", message))
 }
 

@@ -5,28 +5,43 @@ use std::path::Path;
 
 use anyhow::Context;
 use clusterkit::ProgramStore;
-use clusterkit::disk::{Directory, OsDirectory};
+use clusterkit::disk::{Directory, DirectoryLock, OsDirectory};
 
 const FILE: &str = "clusterkit.label";
+const LOCK_FILE: &str = "clusterkit.label.lock";
 
-pub(crate) struct Label(OsDirectory);
+pub(crate) struct Label {
+    directory: OsDirectory,
+    _lock: Box<dyn DirectoryLock>,
+}
 
 impl Label {
     pub(crate) fn new(path: &Path) -> anyhow::Result<Self> {
-        let directory = OsDirectory::new(path);
-        let made = directory.make();
-        made.with_context(|| format!("--store is `{}`, must be a directory", path.display()))?;
-        Ok(Self(directory))
+        let (directory, path) = (OsDirectory::new(path), path.display());
+        let lock = directory.make().and_then(|()| directory.lock(LOCK_FILE));
+        let lock =
+            lock.with_context(|| format!("--store is `{path}`, must be a writable directory"))?;
+        let lock =
+            lock.with_context(|| format!("--store is `{path}`, which another agent uses"))?;
+        if directory.read(FILE).is_ok_and(|it| it.is_none()) {
+            tracing::info!(
+                "--store {path} has no label yet, so none of its data counts as in sync"
+            );
+        }
+        Ok(Self {
+            directory,
+            _lock: lock,
+        })
     }
 }
 
 impl ProgramStore for Label {
     fn read_label(&self) -> io::Result<Option<String>> {
-        let label = self.0.read(FILE)?;
+        let label = self.directory.read(FILE)?;
         Ok(label.map(|it| String::from_utf8_lossy(&it).into_owned()))
     }
 
     fn write_label(&self, label: &str) -> io::Result<()> {
-        self.0.publish(FILE, label.as_bytes())
+        self.directory.publish(FILE, label.as_bytes())
     }
 }

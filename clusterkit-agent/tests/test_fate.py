@@ -40,6 +40,26 @@ def test_a_wrong_start_names_its_cause(cluster, flags, code, message):
     assert (ended[0], message.replace("UP", str(node.upstream)) in ended[1]) == (code, True), ended[1]
 
 
+def test_an_agent_with_another_key_or_a_store_in_use_does_not_stay(cluster):
+    first, second = cluster.start(*[recorder("hooks")] * 2)
+    for node in (first, second):
+        node.stop()
+    cluster.flags += ["--store", str(cluster.directory / "store")]
+    first.start()
+    eventually(lambda: len(cluster.records("start")) == 3)
+    code, log = run(second, second.arguments())
+    assert (code, "store`, which another agent uses" in log) == (1, True), log
+    cluster.flags = ["--key", "segment:1"]
+    second.start()
+    cluster.settle()
+
+    second.stop()
+    cluster.flags = ["--key", "header:user"]
+    code, log = run(second, second.arguments())
+    message = "--key is the header `user`, must be as on node-1: segment 1 of the path"
+    assert (code, message in log) == (1, True), log
+
+
 def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
     node, other = cluster.start(*[recorder("hooks")] * 2)
     node.agent.send_signal(signal.SIGHUP)

@@ -3,7 +3,7 @@
 mod data;
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -35,11 +35,15 @@ const RENEWAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from
 type Agent = State<Arc<Partitions>>;
 
 pub(crate) fn router(partitions: Arc<Partitions>, token: &str) -> Router {
+    static REFUSED: Once = Once::new();
     let token = Arc::<str>::from(token);
     let authenticate = move |request: Request, next: Next| {
         let header = request.headers().get(AUTHORIZATION);
         let given = header.and_then(|it| input::bearer(it.to_str().ok()?));
         let is_valid = given.is_some_and(|it| it.as_bytes().ct_eq(token.as_bytes()).into());
+        if !is_valid {
+            REFUSED.call_once(|| tracing::warn!("a request to the local API has no valid CLUSTERKIT_AGENT_TOKEN; further ones are not logged"));
+        }
         async move {
             let message =
                 "the header `Authorization: Bearer` must have the value of CLUSTERKIT_AGENT_TOKEN";
