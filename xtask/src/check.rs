@@ -177,7 +177,7 @@ impl Step {
             Self::Agent => agent(),
             Self::Go => {
                 needs("go version")?;
-                run_command(command("go vet .").current_dir(format!("{AGENT}/examples/go")))?;
+                run_command(&mut command(&format!("go -C {AGENT}/examples/go vet .")))?;
                 agent_tests("go")
             }
             Self::Book => {
