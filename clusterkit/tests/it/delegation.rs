@@ -55,7 +55,9 @@ async fn a_lost_partition_gets_no_new_owner_while_its_delegation_is_valid() {
     node.report_lost(&[partition]).await.unwrap();
     delegation.lost().await;
     assert_eq!(delegation.valid_until(), None);
-    wait_until("another node owns it", || is_taken(&others, partition)).await;
+    // Without hooks, the node is in sync again at once, and may itself be the next owner.
+    let has_owner = || is_taken(&others, partition) || node.ownership(partition).is_ok();
+    wait_until("it has a new owner", has_owner).await;
     assert!(node.now() >= promised);
     others.stop().await;
 }
