@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -35,14 +35,14 @@ pub(super) struct Connection {
 
 impl Pool {
     /// Returns a connection that is still open.
-    pub(super) fn take(&self, context: &mut Context<'_>) -> Option<Connection> {
+    pub(super) fn take(&self) -> Option<Connection> {
         let now = clock::now();
         loop {
             let mut idle = self.idle();
             while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
             let (mut connection, _) = idle.pop_back()?;
             drop(idle);
-            connection.drive(context);
+            connection.drive(&mut Context::from_waker(Waker::noop()));
             if connection.sender.is_ready() && !connection.driver.is_terminated() {
                 return Some(connection);
             }
@@ -56,10 +56,8 @@ impl Pool {
         request: Request<Body>,
     ) -> hyper::Result<Response<Body>> {
         let mut responding = pin!(connection.sender.send_request(request));
-        let response = poll_fn(|context| {
-            connection.drive(context);
-            responding.as_mut().poll(context)
-        });
+        let response =
+            poll_fn(|context| connection.poll(context, |it| responding.as_mut().poll(it)));
         let response = response.await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // Its last step hands the socket to the upgrade.
@@ -91,6 +89,21 @@ impl Connection {
         Ok(Self { sender, driver })
     }
 
+    /// Drives the connection until `output`, which it feeds, is ready.
+    fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut output: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        // Both ends are in this task. With its waker, each would wake it for work that is done right here.
+        let quiet = &mut Context::from_waker(Waker::noop());
+        if let ready @ Poll::Ready(_) = output(quiet) {
+            return ready;
+        }
+        self.drive(context);
+        output(context)
+    }
+
     /// Reads and writes what it can. An error reaches the response or its body.
     fn drive(&mut self, context: &mut Context<'_>) {
         let _ = self.driver.poll_unpin(context);
@@ -112,11 +125,13 @@ impl HttpBody for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
-        let mut polled = Pin::new(&mut self.body).poll_frame(context);
-        if let (Poll::Pending, Some(connection)) = (&polled, &mut self.connection) {
-            connection.drive(context);
-            polled = Pin::new(&mut self.body).poll_frame(context);
-        }
+        let Self {
+            body, connection, ..
+        } = &mut *self;
+        let connection = connection
+            .as_mut()
+            .expect("invariant: it is taken only on drop");
+        let polled = connection.poll(context, |it| Pin::new(&mut *body).poll_frame(it));
         self.has_ended = matches!(polled, Poll::Ready(None));
         polled
     }

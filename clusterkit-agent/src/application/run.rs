@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::header::{HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
-use futures_util::future::{BoxFuture, poll_fn};
+use futures_util::future::BoxFuture;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
@@ -109,7 +109,7 @@ impl Run {
                 .insert(HOST, host.map_err(Problem::invalid)?);
         }
         let connect = async || Connection::over(self.process.clone().connect().await?).await;
-        let connection = match poll_fn(|context| Poll::Ready(self.http1.take(context))).await {
+        let connection = match self.http1.take() {
             Some(idle) => idle,
             None => Box::pin(connect())
                 .await
