@@ -13,7 +13,7 @@ use super::nodes::{FIRST, Nodes};
 use super::programs::{Program, Programs};
 use super::row::{Outcome, Row};
 use super::throughput::{KV_CLIENTS, with_store};
-use super::turns::{Turns, Workload, generated, on_nodes, rate};
+use super::turns::{Turns, Workload, generated, on_nodes};
 use crate::bench::generator::Load;
 use crate::bench::protocol::{Protocol, http};
 use crate::bench::usage::cores_during;
@@ -44,13 +44,10 @@ pub(super) async fn rows(programs: &Programs, turns: &mut Turns) -> Vec<Row> {
             ("with ids", workload(&nodes, with_ids, false).await),
             ("watched", workload(&nodes, Protocol::Http, true).await),
         ];
-        let [plain, with_ids, watched] = turns.compare(&format!("write {name}"), workloads).await;
-        for (what, sample, target) in [("ids", with_ids, 0.85), ("100 subscribers", watched, 0.8)] {
-            let row = Row::new(
-                format!("`kv` writes per second with {what}, {name}"),
-                rate(&sample),
-            );
-            rows.push(row.against("without", rate(&plain)).at_least(target));
+        let [_, with_ids, watched] = turns.ratios(&format!("write {name}"), workloads).await;
+        for (what, ratio, target) in [("ids", with_ids, 0.85), ("100 subscribers", watched, 0.8)] {
+            let what = format!("`kv` writes per second with {what} over those without, {name}");
+            rows.push(Row::new(what, ratio).at_least(target));
         }
     }
     let (with, without) = (start(Store::Memory).await, start(Store::Memory).await);

@@ -8,6 +8,7 @@ use tokio::task::block_in_place;
 
 use super::nodes::Nodes;
 use super::row::{Outcome, Rounds, number};
+use crate::bench::figures::median;
 use crate::bench::generator::{Load, Sample};
 
 /// The length of the first run of a load, which is not counted.
@@ -39,6 +40,14 @@ pub(super) fn rate(sample: &Outcome<Sample>) -> Outcome<f64> {
     Ok(sample.as_ref()?.per_second)
 }
 
+fn medians(rounds: &Rounds<Sample>) -> Outcome<Sample> {
+    Ok(Sample {
+        per_second: rounds.median(|it| it.per_second)?,
+        server_cpu_us: rounds.median(|it| it.server_cpu_us)?,
+        generator_cpu_us: rounds.median(|it| it.generator_cpu_us)?,
+    })
+}
+
 pub(super) struct Turns {
     pub(super) rounds: u8,
     lasts: Duration,
@@ -62,6 +71,33 @@ impl Turns {
         what: &str,
         workloads: [(&str, Outcome<Workload<'_>>); N],
     ) -> [Outcome<Sample>; N] {
+        self.run(what, workloads).await.each_ref().map(medians)
+    }
+
+    /// Returns the rate of each of the `workloads` over that of the first one in the same round: the median of all rounds.
+    /// It varies much less than a ratio of medians on a machine whose speed changes.
+    pub(super) async fn ratios<const N: usize>(
+        &mut self,
+        what: &str,
+        workloads: [(&str, Outcome<Workload<'_>>); N],
+    ) -> [Outcome<f64>; N] {
+        let rates = self
+            .run(what, workloads)
+            .await
+            .map(|it| it.values(|it| it.per_second));
+        rates.each_ref().map(|own| {
+            let rounds = own.as_ref()?.iter().zip(rates[0].as_ref()?);
+            Ok(median(&Vec::from_iter(
+                rounds.map(|(own, first)| own / first),
+            )))
+        })
+    }
+
+    async fn run<const N: usize>(
+        &mut self,
+        what: &str,
+        workloads: [(&str, Outcome<Workload<'_>>); N],
+    ) -> [Rounds<Sample>; N] {
         let mut results = [const { Rounds::new() }; N];
         for round in 0..self.rounds {
             for ((_, workload), rounds) in workloads.iter().zip(&mut results) {
@@ -75,19 +111,12 @@ impl Turns {
                 rounds.run(run).await;
             }
         }
-        let medians = results.map(|rounds| -> Outcome<Sample> {
-            Ok(Sample {
-                per_second: rounds.median(|it| it.per_second)?,
-                server_cpu_us: rounds.median(|it| it.server_cpu_us)?,
-                generator_cpu_us: rounds.median(|it| it.generator_cpu_us)?,
-            })
-        });
-        for ((name, _), sample) in workloads.iter().zip(&medians) {
-            if let Ok(sample) = sample {
-                self.medians.push((format!("{what}: {name}"), *sample));
+        for ((name, _), rounds) in workloads.iter().zip(&results) {
+            if let Ok(sample) = medians(rounds) {
+                self.medians.push((format!("{what}: {name}"), sample));
             }
         }
-        medians
+        results
     }
 
     /// Returns what each load has cost, as Markdown.
