@@ -19,6 +19,9 @@ use super::records::{KvStore, Op};
 /// How often a stream without events sends its cursor, which passes the changes of other keys.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 
+/// The most events in one chunk of the stream.
+const BATCH_MAX: usize = 64;
+
 /// After so many heartbeats on a node that is not ready, the client had better ask another one.
 const UNREADY_MAX: u32 = 3;
 
@@ -44,7 +47,9 @@ pub(super) async fn watch<S: KvStore>(
     };
     let first = stream::iter([watcher.heartbeat()]);
     let events = stream::unfold(watcher, async |mut it| Some((it.next().await?, it)));
-    let body = Body::from_stream(first.chain(events).map(Ok::<_, Infallible>));
+    // One system call for the events that are ready together.
+    let batches = first.chain(events).ready_chunks(BATCH_MAX);
+    let body = Body::from_stream(batches.map(|it| Ok::<_, Infallible>(it.concat())));
     let head = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-cache"),

@@ -116,6 +116,7 @@ fn checksum(content: &[u8]) -> [u8; 4] {
 }
 
 /// Appends `number` as LEB128.
+#[inline]
 fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
     while number > 0x7f {
         bytes.push(number.to_le_bytes()[0] | 0x80);

@@ -80,7 +80,7 @@ where
     ) -> Self {
         let earlier = self.subscriber.keeps;
         let keeps = move |partition, record: &Record| {
-            earlier(partition, record)
+            earlier.as_ref().is_none_or(|it| it(partition, record))
                 && match record.decoded.get().and_then(|it| it.downcast_ref()) {
                     Some(change) => keeps(change),
                     // `next` reports the error.
@@ -88,7 +88,7 @@ where
                 }
         };
         self.subscriber.ready.retain(|it| keeps(it.0, &it.1));
-        self.subscriber.keeps = Box::new(keeps);
+        self.subscriber.keeps = Some(Box::new(keeps));
         self
     }
 
@@ -155,7 +155,7 @@ struct Subscriber {
     all: Arc<()>,
     state: usize,
     cursor: Cursor,
-    keeps: Filter,
+    keeps: Option<Filter>,
     /// The changes that the last round has found, and the positions after all of them.
     ready: VecDeque<(PartitionId, Arc<Record>)>,
     reached: Vec<(PartitionId, Position)>,
@@ -210,7 +210,10 @@ impl Subscriber {
         // By reference: dropping each record at once is a memory barrier, and the cache misses of the filter would not overlap.
         for &(partition, position, ref records) in &changes {
             self.reached.push((partition, position));
-            let kept = records.iter().filter(|it| (self.keeps)(partition, it));
+            let keeps = self.keeps.as_deref();
+            let kept = records
+                .iter()
+                .filter(|it| keeps.is_none_or(|keeps| keeps(partition, it)));
             self.ready
                 .extend(kept.map(|it| (partition, Arc::clone(it))));
         }
@@ -298,7 +301,7 @@ impl Engine {
             all: Arc::clone(&self.watches.subscribers),
             state,
             cursor,
-            keeps: Box::new(|_, _| true),
+            keeps: None,
             ready: VecDeque::new(),
             reached: Vec::new(),
             expired: None,
