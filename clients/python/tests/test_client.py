@@ -341,3 +341,8 @@ def test_one_call_at_a_time_probes_an_unreachable_node(clock, client, monkeypatc
         return "".join(ids)
 
     assert [tried(after) for after in (0, 0.15, 0.1, 0, 0.35, 0.1)] == ["ab", "b", "ab", "b", "b", "ab"]
+
+
+def test_the_end_of_an_iterator_in_an_attempt_ends_the_call_unchanged(client):
+    with pytest.raises(StopIteration):
+        client.call("a", lambda *_: next(iter([])))

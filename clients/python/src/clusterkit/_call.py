@@ -28,7 +28,13 @@ class Attempt:
 
     target: Target
     timeout: float
-    error: Exception | None = None
+    failed: tuple[Exception, AttemptError] | None = None
+
+    def fail(self, error: Exception) -> None:
+        # An unknown error is raised here: a generator would turn `StopIteration` into `RuntimeError`.
+        if (failure := classify(error)) is None:
+            raise error
+        self.failed = error, failure
 
 
 @dataclass
@@ -62,7 +68,7 @@ class Call:
             try:
                 result = attempt(step.target, step.timeout)
             except Exception as error:
-                step.error = error
+                step.fail(error)
         return result
 
     async def send_async(self, attempt: Callable[[Target, float], Awaitable[T]], threads: Executor) -> T:
@@ -74,9 +80,9 @@ class Call:
             try:
                 result = await asyncio.wait_for(attempt(step.target, step.timeout), step.timeout)
             except asyncio.TimeoutError:
-                step.error = TimeoutError(f"no response within {step.timeout:.3f} s")
+                step.fail(TimeoutError(f"no response within {step.timeout:.3f} s"))
             except Exception as error:
-                step.error = error
+                step.fail(error)
         return result
 
     def _steps(self) -> Iterator[Attempt | Callable[[], None]]:
@@ -94,14 +100,12 @@ class Call:
             is_charged = node.raft_id in self.tried
             self.tried.add(node.raft_id)
             yield (step := Attempt(target, min(remaining, self.attempt_timeout) if self.idempotent else remaining))
-            if step.error is None:
+            if step.failed is None:
                 self.breaker.record_response(node.raft_id)
                 if is_charged:
                     self.budget.refund()
                 return
-            cause, failure = step.error, classify(step.error)
-            if failure is None:
-                raise cause
+            cause, failure = step.failed
 
             if failure.unreachable and monotonic() - sent >= UNREACHABLE_MIN:
                 self.breaker.record_no_response(node.raft_id, sent)
