@@ -1,6 +1,7 @@
 """The requests for custom data, and what their responses mean. Sans-IO: both clients and the agent's API send them."""
 
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -37,6 +38,34 @@ class DataRequest(Generic[T]):
         if error.status not in self.results:
             raise error
         return self.results[error.status]
+
+
+class AsyncData(ABC):
+    """Custom data as coroutines, for the asyncio client and the agent's local API."""
+
+    async def get_data(self, key: str, *, consistent: bool = True) -> DataValue | None:
+        """Returns custom data. Without `consistent`, it asks no other node, and can miss the latest writes."""
+        return await self._data(get(key, consistent))
+
+    async def set_data(self, key: str, value: bytes) -> int:
+        """Writes custom data, and returns its version."""
+        return await self._data(put(key, value))
+
+    async def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
+        """Writes if the value has the version `expected`, or with `None` does not exist. Otherwise returns `None`."""
+        return await self._data(put_if(key, expected, value))
+
+    async def delete_data(self, key: str) -> None:
+        """Deletes custom data, if there is any under `key`."""
+        await self._data(delete(key))
+
+    async def list_data(self, prefix: str = "") -> dict[str, int]:
+        """Returns the keys of custom data that begin with `prefix`, with their versions."""
+        return await self._data(list_keys(prefix))
+
+    @abstractmethod
+    async def _data(self, request: DataRequest[T]) -> T:
+        """Sends `request`, and returns its result."""
 
 
 def get(key: str, consistent: bool) -> DataRequest[DataValue | None]:

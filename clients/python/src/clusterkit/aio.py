@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from ._async_http import AsyncHttpPool
 from ._client import Client, address_of
-from ._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
+from ._data import AsyncData, DataRequest
 from ._errors import RefusedError
 from ._http import Response, with_query
 from ._topology import ReadFrom, Target, Topology
@@ -20,7 +20,7 @@ T = TypeVar("T")
 WAITING_MAX = 64
 
 
-class AsyncClient:
+class AsyncClient(AsyncData):
     """A client of one cluster, for one event loop. Its methods are those of `Client`, which documents them."""
 
     def __init__(self, client: Client) -> None:
@@ -92,21 +92,6 @@ class AsyncClient:
             await asyncio.get_running_loop().run_in_executor(self._threads, client._deduplicate, key, call, given)
         attempt = self._http_attempt(method, with_query(path, params), body, given, service)
         return await call.send_async(attempt, self._threads)
-
-    async def get_data(self, key: str) -> DataValue | None:
-        return await self._data(get(key, consistent=True))
-
-    async def set_data(self, key: str, value: bytes) -> int:
-        return await self._data(put(key, value))
-
-    async def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
-        return await self._data(put_if(key, expected, value))
-
-    async def delete_data(self, key: str) -> None:
-        await self._data(delete(key))
-
-    async def list_data(self, prefix: str = "") -> dict[str, int]:
-        return await self._data(list_keys(prefix))
 
     async def _data(self, request: DataRequest[T]) -> T:
         attempt = self._http_attempt(request.method, request.path, request.body, request.headers, None)

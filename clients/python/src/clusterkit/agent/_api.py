@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from urllib.parse import quote
 
 from .._async_http import AsyncHttpPool
-from .._data import DataRequest, DataValue, delete, get, list_keys, put, put_if
+from .._data import AsyncData, DataRequest
 from .._errors import ClusterKitError, RefusedError, UnknownOutcomeError, UnservedError
 from .._http import Response, with_query
 from .._outcome import AttemptError, Outcome
@@ -37,7 +37,7 @@ class Placement:
     write_set: list[str]
 
 
-class LocalApi:
+class LocalApi(AsyncData):
     """No request is retried. A failure raises `RefusedError`, `UnservedError` or `UnknownOutcomeError`."""
 
     def __init__(self) -> None:
@@ -63,26 +63,6 @@ class LocalApi:
     async def to_primary(self, partition: int, path: str, document: Any = None, *, timeout: float = TIMEOUT) -> Any:
         """Does the same with the application that owns `partition`. It succeeds only if that owned it throughout."""
         return await self._post(f"/v1/partitions/{partition}/primary/{path}", document, timeout)
-
-    async def get_data(self, key: str, *, consistent: bool = True) -> DataValue | None:
-        """Returns custom data. Without `consistent`, it asks no other node, and can miss the latest writes."""
-        return await self._data(get(key, consistent))
-
-    async def set_data(self, key: str, value: bytes) -> int:
-        """Writes custom data, and returns its version."""
-        return await self._data(put(key, value))
-
-    async def compare_and_set(self, key: str, expected: int | None, value: bytes) -> int | None:
-        """Writes if the value has the version `expected`, or with `None` does not exist. Otherwise returns `None`."""
-        return await self._data(put_if(key, expected, value))
-
-    async def delete_data(self, key: str) -> None:
-        """Deletes custom data, if there is any under `key`."""
-        await self._data(delete(key))
-
-    async def list_data(self, prefix: str = "") -> dict[str, int]:
-        """Returns the keys of custom data that begin with `prefix`, with their versions."""
-        return await self._data(list_keys(prefix))
 
     async def _leases(self) -> AsyncIterator[tuple[float, Mapping[str, int]]]:
         """Yields a time on the monotonic clock, and the tokens of the partitions that this process owns until then."""
