@@ -1,7 +1,7 @@
 //! [`Child`]: the application as a child of the agent. Neither outlives the other.
 //!
-//! The application runs in the process group of a guard: a second process of this binary, which kills the group when its
-//! pipe from the agent closes. If the guard was killed too, the application's standard input still holds a lock, by
+//! The application runs in the process group of a watchdog: a second process of this binary, which kills the group when its
+//! pipe from the agent closes. If the watchdog was killed too, the application's standard input still holds a lock, by
 //! which the next agent finds the orphan.
 
 use std::fs::{File, TryLockError};
@@ -21,12 +21,12 @@ use tokio::process::{self, Command};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-/// The only argument of a guard.
-const GUARD: &str = "--guard-process-group";
+/// The only argument of a watchdog.
+const WATCHDOG: &str = "--watchdog";
 
 const LOCK_FILE: &str = "application.lock";
 
-/// How often, and how many times, an earlier application is looked for. Its guard may be about to kill it.
+/// How often, and how many times, an earlier application is looked for. Its watchdog may be about to kill it.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(50);
 const ORPHAN_TRIES: usize = 40;
 
@@ -50,7 +50,7 @@ const SIGNALLED: i32 = 128;
 pub(crate) struct Child {
     process: process::Child,
     /// Never reaped, so the id of its group is not reused.
-    _guard: process::Child,
+    _watchdog: process::Child,
     group: Pid,
     /// The file whose lock the application holds.
     lock: PathBuf,
@@ -80,17 +80,20 @@ impl Child {
             .into_iter()
             .map(listen)
             .collect::<io::Result<_>>()?;
-        let mut guard = Command::new(std::env::current_exe()?);
-        guard.arg(GUARD).stdin(Stdio::piped()).process_group(0);
-        let guard = guard
+        let mut watchdog = Command::new(std::env::current_exe()?);
+        watchdog
+            .arg(WATCHDOG)
+            .stdin(Stdio::piped())
+            .process_group(0);
+        let watchdog = watchdog
             .spawn()
-            .context("cannot start the guard of the application")?;
-        let group = pid(&guard).context("the guard of the application has ended")?;
+            .context("cannot start the watchdog of the application")?;
+        let group = pid(&watchdog).context("the watchdog of the application has ended")?;
         let name = command.as_std().get_program().display().to_string();
         let process = command.stdin(lock).process_group(group.as_raw()).spawn();
         Ok(Self {
             process: process.context(NotStarted(name))?,
-            _guard: guard,
+            _watchdog: watchdog,
             group,
             lock: directory.path().join(LOCK_FILE),
             signals,
@@ -172,9 +175,9 @@ pub(crate) fn exit_code_of(error: &anyhow::Error) -> ExitCode {
     }
 }
 
-/// Never returns if this process is a guard.
-pub(crate) fn guard_if_asked() {
-    if std::env::args_os().skip(1).eq([GUARD]) {
+/// Never returns if this process is a watchdog.
+pub(crate) fn run_watchdog_if_asked() {
+    if std::env::args_os().skip(1).eq([WATCHDOG]) {
         // The group gets SIGTERM, too.
         let _ = SigSet::all().thread_block();
         let _ = io::copy(&mut io::stdin(), &mut io::sink());

@@ -52,7 +52,7 @@ const LOG_FILTER: &str = "info,openraft=warn,clusterkit::service::tower=warn";
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    child::guard_if_asked();
+    child::run_watchdog_if_asked();
     let args = Args::parse();
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(LOG_FILTER));
     let log = tracing_subscriber::fmt().with_env_filter(filter);

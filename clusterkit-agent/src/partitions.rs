@@ -110,15 +110,17 @@ impl Partitions {
         }
 
         let body = json!({ "partition": partition, "token": token, "lost": false });
-        let released = tokio::select! {
-            biased;
-            () = std::future::ready(()), if !is_planned => None,
-            () = run.ended() => None,
-            () = delegation.lost() => None,
-            outcome = self.hooks.retry(&run, "release", &body, GiveUp::Never) => outcome,
+        let outcome = match is_planned {
+            true => tokio::select! {
+                biased;
+                () = run.ended() => None,
+                () = delegation.lost() => None,
+                outcome = self.hooks.retry(&run, "release", &body, GiveUp::Never) => outcome,
+            },
+            false => None,
         };
         let released = async {
-            match released {
+            match outcome {
                 Some(outcome) => outcome == Outcome::Done,
                 None => self.release_lost(&run, partition, Some(token)).await,
             }

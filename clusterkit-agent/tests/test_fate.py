@@ -98,8 +98,8 @@ def test_a_new_agent_never_serves_beside_an_orphan(cluster):
     cluster.settle()
     orphan = node.app_pid()
     cluster.callback(send, orphan, "KILL")
-    guard = int(Path(f"/proc/{orphan}/stat").read_text().rsplit(")")[-1].split()[2])
-    send(guard, "KILL")
+    watchdog = int(Path(f"/proc/{orphan}/stat").read_text().rsplit(")")[-1].split()[2])
+    send(watchdog, "KILL")
     node.agent.kill()
     node.agent.wait(LIMIT)
     node.upstream, taken = free_port(), node.upstream

@@ -1,7 +1,5 @@
 //! Custom data in the local API, with the paths and headers that a node has for it.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
@@ -12,10 +10,9 @@ use clusterkit::{Cas, LogIndex};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::Agent;
 use crate::partitions::Partitions;
 use crate::problem::Problem;
-
-type Agent = State<Arc<Partitions>>;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

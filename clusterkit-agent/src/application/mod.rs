@@ -69,14 +69,11 @@ impl Application {
     }
 
     /// Waits until there is a current run.
-    pub(crate) async fn running(&self) -> Arc<Run> {
+    pub(crate) async fn running(&self) {
         let mut runs = self.run.subscribe();
-        loop {
-            if let Ok(run) = self.current() {
-                return run;
-            }
-            let _ = runs.changed().await;
-        }
+        let _ = runs
+            .wait_for(|run| run.as_ref().is_some_and(|it| !it.has_ended()))
+            .await;
     }
 
     /// Makes `run` the current one.
