@@ -1,8 +1,9 @@
 //! Compares this agent's flags with those of other agents. With another `--key`, two nodes would serve one key.
+//! Without `--hooks`, a node would count as in sync although it has copied nothing.
 
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::bail;
 use axum::body::Bytes;
 use clusterkit::{Answerer, ClusterKit, RaftId};
 use futures_util::future::join_all;
@@ -30,8 +31,8 @@ impl Flags {
         }
     }
 
-    /// Returns only if this agent must stop: others have responded, and none finds the key where it does.
-    pub(crate) async fn disagreement(&self, node: &ClusterKit) -> anyhow::Error {
+    /// Fails if this agent must stop: others have responded, and all of them contradict it.
+    pub(crate) async fn compare(&self, node: &ClusterKit) -> anyhow::Result<()> {
         while node.wait_ready(Duration::from_secs(3_600)).await.is_err() {}
         let mut others = node.nodes();
         others.retain(|it| it.id != *node.node_id() && it.status.is_live());
@@ -45,12 +46,20 @@ impl Flags {
             ))
         });
         let known = Vec::from_iter(join_all(asking).await.into_iter().flatten());
-        if let Some((id, theirs)) = known.first()
-            && known.iter().all(|(_, it)| it.key != self.key)
-        {
+        let Some((id, theirs)) = known.first() else {
+            return Ok(());
+        };
+        if known.iter().all(|(_, it)| it.key != self.key) {
             let (ours, theirs) = (&self.key, &theirs.key);
-            return anyhow!(
+            bail!(
                 "--key is {ours}, must be as on {id}: {theirs}. To change it, stop all agents first"
+            );
+        }
+        if let (None, Some(theirs)) = (&self.hooks, &theirs.hooks)
+            && known.iter().all(|(_, it)| it.hooks.is_some())
+        {
+            bail!(
+                "--hooks is not set, must be as on {id}: {theirs}. To remove it, stop all agents first"
             );
         }
         // A rolling restart may be adding them.
@@ -61,7 +70,7 @@ impl Flags {
                 "--hooks is {ours} here, but {theirs} on {id}: a node without hooks counts as in sync without any data"
             );
         }
-        std::future::pending().await
+        Ok(())
     }
 }
 

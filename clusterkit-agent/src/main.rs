@@ -31,10 +31,12 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Parser;
-use clusterkit::{ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
+use clusterkit::{ChangeStage, ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
+use futures_util::TryFutureExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use agreement::Flags;
@@ -90,9 +92,10 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut stopped = Ok(StopCause::Signal);
     if let Some(node) = node {
         let flags = Flags::of(&agent.args.routes());
+        let comparing = flags.compare(&node).map_ok(|()| agent.agreed.cancel());
         stopped = tokio::select! {
             stopped = node.run_until_signal() => stopped.context("the node has failed"),
-            error = flags.disagreement(&node) => {
+            Err(error) = comparing => {
                 node.shutdown().await;
                 Err(error)
             }
@@ -125,6 +128,8 @@ struct Agent {
     proxy: Server<proxy::Service>,
     /// The local API, and its token.
     api: Option<(Server<axum::Router>, String)>,
+    /// Cancelled when the flags have been compared with those of other agents.
+    agreed: CancellationToken,
     tasks: JoinSet<()>,
 }
 
@@ -152,6 +157,7 @@ impl Agent {
             settings,
             proxy,
             api,
+            agreed: CancellationToken::new(),
             tasks: JoinSet::new(),
         })
     }
@@ -181,19 +187,28 @@ impl Agent {
 
         // Hooks and messages can arrive before the start returns.
         let started = Arc::new(SetOnce::<Arc<Partitions>>::new());
-        let mut options = options
+        let (hooked, agreed) = (Arc::clone(&started), self.agreed.clone());
+        let has_hooks = args.hooks.is_some();
+        let hooks = Hooks::new().on_partition_change(move |change| {
+            let (started, agreed) = (Arc::clone(&hooked), agreed.clone());
+            async move {
+                if has_hooks {
+                    return started.wait().await.on_change(change).await;
+                }
+                // If `--hooks` was forgotten, an empty replica must not replace one with data.
+                if change.local && change.stage == ChangeStage::Syncing {
+                    agreed.cancelled().await;
+                }
+                Ok(())
+            }
+        });
+        let options = options
             .catch_signals()
             .delegates_ownership()
+            .hooks(hooks)
             .service("app", self.proxy.address().to_string())
             .answer(agreement::PROTOCOL, Flags::of(&args.routes()))
             .answer(peers::PROTOCOL, peers::Receiver(Arc::clone(&started)));
-        if args.hooks.is_some() {
-            let started = Arc::clone(&started);
-            options = options.hooks(Hooks::new().on_partition_change(move |change| {
-                let started = Arc::clone(&started);
-                async move { started.wait().await.on_change(change).await }
-            }));
-        }
         let node = ClusterKit::start(options).await?;
 
         let hooks = HttpHooks::new(args.hooks.clone(), self.settings.hooks_at_once());

@@ -60,6 +60,17 @@ def test_an_agent_with_another_key_or_a_store_in_use_does_not_stay(cluster):
     assert (code, message in log) == (1, True), log
 
 
+def test_an_agent_without_the_hooks_of_the_others_takes_no_replica_from_them(cluster):
+    cluster.variables["CLUSTERKIT_REPLICATION_FACTOR"] = "1"
+    (first,) = cluster.start(recorder("hooks"))
+    forgetful = Node(cluster, 2, recorder("hooks"))
+    forgetful.environment |= {"JOIN_ADDR": first.environment["HTTP_ADDR"], **cluster.variables}
+    cluster.flags = ["--key", "segment:1"]
+    code, log = run(forgetful, forgetful.arguments())
+    assert (code, "--hooks is not set, must be as on node-1: /hooks" in log) == (1, True), log
+    assert (primaries(first, first), cluster.records("delete")) == (PARTITIONS, [])
+
+
 def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
     node, other = cluster.start(*[recorder("hooks")] * 2)
     node.agent.send_signal(signal.SIGHUP)
