@@ -94,14 +94,26 @@ pub(super) fn forwarded(
     host: Option<&HeaderValue>,
     scheme: Option<&str>,
 ) -> String {
-    let mut element = match client.map(|it| it.to_canonical()) {
-        Some(IpAddr::V4(address)) => format!("for={address}"),
-        Some(IpAddr::V6(address)) => format!("for=\"[{address}]\""),
-        None => String::from("for=unknown"),
-    };
+    // Every request gets one, and `format!` would take several times as long.
+    let mut element = String::with_capacity(64);
+    match client.map(|it| it.to_canonical()) {
+        Some(IpAddr::V4(address)) => {
+            for (before, octet) in ["for=", ".", ".", "."].into_iter().zip(address.octets()) {
+                element.extend([before, itoa::Buffer::new().format(octet)]);
+            }
+        }
+        Some(IpAddr::V6(address)) => element.extend(["for=\"[", &address.to_string(), "]\""]),
+        None => element.push_str("for=unknown"),
+    }
     if let Some(Ok(host)) = host.map(HeaderValue::to_str) {
-        let host = host.replace('\\', "\\\\").replace('"', "\\\"");
-        element.extend([";host=\"", &host, "\""]);
+        element.push_str(";host=\"");
+        for character in host.chars() {
+            if matches!(character, '\\' | '"') {
+                element.push('\\');
+            }
+            element.push(character);
+        }
+        element.push('"');
     }
     if let Some(scheme) = scheme {
         element.extend([";proto=", scheme]);
@@ -208,6 +220,21 @@ pub(super) fn take_trailers(headers: &mut HeaderMap) -> Option<HeaderMap> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_element_of_forwarded_quotes_what_needs_it() {
+        let host = HeaderValue::from_static(r#"a\";for=b"#);
+        for (client, expected) in [
+            ("10.0.255.9", "for=10.0.255.9"),
+            ("::ffff:192.0.2.1", "for=192.0.2.1"),
+            ("2001:db8::1", r#"for="[2001:db8::1]""#),
+            ("none", "for=unknown"),
+        ] {
+            let element = forwarded(client.parse().ok(), Some(&host), Some("http"));
+            let rest = r#";host="a\\\";for=b";proto=http"#;
+            assert_eq!(element, format!("{expected}{rest}"));
+        }
+    }
 
     #[test]
     fn a_timeout_is_shortened_in_any_unit() {

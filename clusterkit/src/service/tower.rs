@@ -33,7 +33,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::LOCATION;
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body_util::{Either, Limited};
 use tokio::time::{sleep, timeout};
 use tower_layer::Layer;
@@ -61,6 +61,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// After how many leases without a renewal a node stops waiting for forwarded requests.
 const CUT_OFF_LEASES: u32 = 3;
+
+/// A lookup by a string would parse the name for each request.
+static FORWARDED_NAME: HeaderName = HeaderName::from_static(FORWARDED);
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 type KeyOf = dyn Fn(&Parts) -> Option<Vec<u8>> + Send + Sync;
 
@@ -426,7 +430,7 @@ fn is_server_error<B>(response: &Response<B>) -> bool {
     // Unknown, DeadlineExceeded, Internal, Unavailable and DataLoss.
     let is_fault = |it: &HeaderValue| matches!(it.as_bytes(), b"2" | b"4" | b"13" | b"14" | b"15");
     response.status().is_server_error()
-        || response.headers().get("grpc-status").is_some_and(is_fault)
+        || response.headers().get(&GRPC_STATUS).is_some_and(is_fault)
 }
 
 fn process_of(node: &Node) -> (RaftId, Incarnation) {
@@ -524,11 +528,15 @@ where
         async move {
             let (mut head, body) = request.into_parts();
             let (node, arrived_at) = (&layer.node.inner, layer.node.now());
+            let mut is_forwarded = head.headers.contains_key(&FORWARDED_NAME);
             // Nodes do not authenticate to the port of a service.
-            if layer.service.is_none() && !origin::is_from_member(&node.security, &head) {
+            if is_forwarded
+                && layer.service.is_none()
+                && !origin::is_from_member(&node.security, &head)
+            {
                 head.headers.remove(FORWARDED);
+                is_forwarded = false;
             }
-            let is_forwarded = head.headers.contains_key(FORWARDED);
             // As a forwarding node does, so that the last element is never the client's own.
             let record_client = |head: &mut Parts| {
                 if !is_forwarded {
