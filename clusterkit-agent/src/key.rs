@@ -1,5 +1,6 @@
 //! Finds the key of a request, or says why `proxy` must refuse it.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,7 +8,7 @@ use axum::http::header::COOKIE;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use clusterkit::input;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{percent_decode, percent_decode_str};
 
 use crate::problem::Problem;
 
@@ -58,11 +59,10 @@ impl Routes {
 
     /// Refuses a path that a server could take for that of a hook, or of another key.
     fn check_path(&self, path: &str) -> Result<(), Problem> {
-        let decoded = percent_decode_str(path).decode_utf8_lossy();
-        // Servlet containers ignore what follows a semicolon.
-        let segments = decoded.split(['/', '\\']);
-        let segments = segments.filter_map(|it| it.split(';').next().filter(|it| !it.is_empty()));
-        if !path.starts_with('/') || segments.clone().any(|it| matches!(it, "." | "..")) {
+        let decoded = Cow::from(percent_decode_str(path));
+        let segments = decoded.split(is_slash).map(without_parameters);
+        let segments = segments.filter(|it| !it.is_empty());
+        if !path.starts_with('/') || segments.clone().any(|it| matches!(it, b"." | b"..")) {
             let message =
                 format!("the path is `{path}`, must begin with `/` and have no `.` or `..`");
             return Err(Problem::invalid(message));
@@ -73,7 +73,7 @@ impl Routes {
             names.all(|name| {
                 segments
                     .next()
-                    .is_some_and(|it| it.eq_ignore_ascii_case(name))
+                    .is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
             })
         });
         match is_hook {
@@ -89,8 +89,8 @@ impl Routes {
 
 /// Refuses a path in which a server that decodes or merges slashes would find another key.
 fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
-    let segments = path.trim_end_matches('/').split('/').skip(1);
-    let has_slash = |it: &str| percent_decode_str(it).any(|byte| matches!(byte, b'/' | b'\\'));
+    let segments = segments(path.trim_end_matches('/'));
+    let has_slash = |it: &[u8]| percent_decode(it).any(|byte| is_slash(&byte));
     match segments
         .take(index.saturating_add(1))
         .any(|it| it.is_empty() || has_slash(it))
@@ -100,6 +100,20 @@ fn check_segments(path: &str, index: usize) -> Result<(), Problem> {
         ))),
         false => Ok(()),
     }
+}
+
+fn segments(path: &str) -> impl Iterator<Item = &[u8]> {
+    path.as_bytes().split(|byte| *byte == b'/').skip(1)
+}
+
+const fn is_slash(byte: &u8) -> bool {
+    matches!(byte, b'/' | b'\\')
+}
+
+/// Servlet containers ignore what follows a semicolon.
+fn without_parameters(segment: &[u8]) -> &[u8] {
+    let first = segment.split(|byte| *byte == b';').next();
+    first.unwrap_or_default()
 }
 
 /// The part of a request that is its key.
@@ -116,9 +130,9 @@ impl KeySource {
     pub(crate) fn values(&self, head: &Parts) -> Vec<Vec<u8>> {
         match self {
             Self::Segment(index) => {
-                let segment = head.uri.path().split('/').skip(1).nth(*index);
-                let segment = segment.and_then(|it| it.split(';').next());
-                Vec::from_iter(segment.map(|it| percent_decode_str(it).collect()))
+                let segment = segments(head.uri.path()).nth(*index);
+                let decoded = segment.map(|it| Cow::from(percent_decode(without_parameters(it))));
+                Vec::from_iter(decoded.map(Cow::into_owned))
             }
             Self::Query(name) => {
                 let decode = |it: &str| Vec::from_iter(percent_decode_str(&it.replace('+', " ")));
