@@ -44,6 +44,7 @@ pub(crate) async fn watch(node: ClusterKit, application: Arc<Application>, is_vo
 async fn check(node: &ClusterKit, application: &Application, run: &Run) {
     let check = &application.check;
     loop {
+        run.close_expired();
         // A response to any request shows that the application is alive, if only slow.
         let is_alive = run.take_responded() && check.path.is_none();
         let probing = async {

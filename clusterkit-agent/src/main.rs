@@ -5,6 +5,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `proxy`, `key`, `agreement` | takes requests, and passes each to the application on the owner of its key |
+//! | `server`, `workers` | accepts connections, and serves each on one thread |
 //! | `partitions`, `hooks` | tells the application what it owns, and what to copy and delete |
 //! | `api`, `peers` | the application's requests to its agent, and through it to other instances |
 //! | `application`, `health`, `child` | calls the application, and notices when it dies, hangs or restarts |
@@ -24,6 +25,7 @@ mod problem;
 mod proxy;
 mod server;
 mod store;
+mod workers;
 
 use std::io::{IsTerminal, stderr};
 use std::process::ExitCode;
@@ -33,10 +35,12 @@ use anyhow::Context;
 use clap::Parser;
 use clusterkit::{ChangeStage, ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
 use futures_util::TryFutureExt;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
 use tracing_subscriber::EnvFilter;
 
 use agreement::Flags;
@@ -125,9 +129,9 @@ struct Agent {
     args: Args,
     settings: Settings,
     application: Arc<Application>,
-    proxy: Server<proxy::Service>,
+    proxy: Server,
     /// The local API, and its token.
-    api: Option<(Server<axum::Router>, String)>,
+    api: Option<(Server, String)>,
     /// Cancelled when the flags have been compared with those of other agents.
     agreed: CancellationToken,
     tasks: JoinSet<()>,
@@ -139,10 +143,12 @@ impl Agent {
         // A request takes two files, and the node needs some, too.
         let files = settings.network().open_file_limit();
         let connections = files.map_or(1 << 14, |it| it / 4);
-        let proxy = Server::bind("--listen", &args.listen, connections).await?;
+        let workers = workers::start().context("cannot start the worker threads")?;
+        let proxy = Server::bind("--listen", &args.listen, connections, workers).await?;
         let api = match args.local_api()? {
             Some((address, token)) => {
-                let server = Server::bind("--api", address, connections).await?;
+                let here = vec![Handle::current()];
+                let server = Server::bind("--api", address, connections, here).await?;
                 let address = server.address();
                 let is_local = address.ip().is_loopback();
                 anyhow::ensure!(is_local, "--api is `{address}`, must be a loopback address");
@@ -221,7 +227,11 @@ impl Agent {
         self.tasks.spawn(watching);
         self.proxy.serve(proxy::start(&partitions, args.routes()));
         if let Some((api, token)) = &self.api {
-            api.serve(api::router(partitions, token));
+            let router = api::router(partitions, token);
+            api.serve(move |_| {
+                let router = router.clone();
+                Box::new(move |request| Box::pin(router.clone().oneshot(request)))
+            });
         }
         let (listen, upstream) = (self.proxy.address(), application.address());
         tracing::info!(%listen, %upstream, "the agent serves");

@@ -1,12 +1,15 @@
 //! [`Problem`]: an error response of the agent, in the form of a node's (`docs/http-api.md`).
 
+use std::convert::Infallible;
 use std::fmt::Display;
+use std::future::ready;
 
 use axum::Json;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use clusterkit::{NodeError, ProposeError};
+use futures_util::future::BoxFuture;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// Tells a forwarding node, and the clients of ClusterKit, that the request can be sent again.
@@ -41,6 +44,14 @@ impl Problem {
     /// The request may have had an effect.
     pub(crate) fn unknown(message: impl Display) -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message)
+    }
+
+    /// Returns what a service does for a request with `headers`.
+    pub(crate) fn refuse(
+        self,
+        headers: &HeaderMap,
+    ) -> BoxFuture<'static, Result<Response, Infallible>> {
+        Box::pin(ready(Ok(self.respond(is_grpc(headers)))))
     }
 
     /// Returns the response in the protocol of the request.

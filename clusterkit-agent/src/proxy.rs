@@ -1,14 +1,13 @@
 //! The path of a client's request: to the owner of its key by [`OwnerLayer`], and there to the application.
 
 use std::convert::Infallible;
-use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{CONNECTION, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{CONNECTION, Entry, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
@@ -20,15 +19,13 @@ use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 use tokio::time::sleep;
 use tokio_util::task::TaskTracker;
-use tower::util::BoxCloneSyncService;
 use tower::{Layer, Service as _, service_fn};
 
 use crate::application::{FENCING_TOKEN, HOOK, PARTITION, Run};
 use crate::key::Routes;
 use crate::partitions::Partitions;
 use crate::problem::{Problem, is_grpc};
-
-pub(crate) type Service = BoxCloneSyncService<Request, Response, Infallible>;
+use crate::server::Handler;
 
 /// The cluster port has the application's paths below this one, because it reserves `/v1`, `/health` and others.
 const PREFIX: &str = "/app";
@@ -38,8 +35,19 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
+/// What the layer and the application need of a request, whose target has [`PREFIX`] in between.
 #[derive(Clone)]
-struct Key(Vec<u8>);
+struct Routed {
+    key: Option<Vec<u8>>,
+    target: Uri,
+}
+
+/// The client of a connection to `--listen`.
+struct Client {
+    address: SocketAddr,
+    /// Its IP address.
+    name: HeaderValue,
+}
 
 struct Proxy {
     partitions: Arc<Partitions>,
@@ -48,8 +56,11 @@ struct Proxy {
     tunnels: TaskTracker,
 }
 
-/// Serves forwarded requests on the cluster port, and returns the service for `--listen`.
-pub(crate) fn start(partitions: &Arc<Partitions>, routes: Routes) -> Service {
+/// Serves forwarded requests on the cluster port, and returns what makes the handlers for `--listen`.
+pub(crate) fn start(
+    partitions: &Arc<Partitions>,
+    routes: Routes,
+) -> impl Fn(SocketAddr) -> Handler + use<> {
     // It lives as long as the process, and a request then copies only a reference.
     let proxy: &'static Proxy = Box::leak(Box::new(Proxy {
         partitions: Arc::clone(partitions),
@@ -61,36 +72,38 @@ pub(crate) fn start(partitions: &Arc<Partitions>, routes: Routes) -> Service {
         let delivered = proxy.deliver(request).await;
         Ok::<_, Infallible>(delivered.unwrap_or_else(|it| it.respond(is_grpc)))
     });
-    let key = |head: &Parts| head.extensions.get().map(|Key(key)| key.clone());
-    let to_owner = OwnerLayer::by(&partitions.node, key).layer(to_application);
-    let route = move |request: Request, is_forwarded: bool| {
-        let (mut head, body) = request.into_parts();
-        if let Err(problem) = proxy.prepare(&mut head, is_forwarded) {
-            return ready(Ok(problem.respond(is_grpc(&head.headers)))).left_future();
-        }
-        // The services are always ready.
-        let routing = to_owner.clone().call(Request::from_parts(head, body));
-        routing.map_ok(|it| it.map(unbox)).right_future()
+    let key = |head: &Parts| head.extensions.get::<Routed>()?.key.clone();
+    let layer = OwnerLayer::by(&partitions.node, key);
+    let make_handler = move |client: Option<Client>| -> Handler {
+        // One for each connection, so that threads do not contend for its reference count.
+        let to_owner = layer.layer(to_application);
+        Box::new(move |request| {
+            let (mut head, body) = request.into_parts();
+            if let Err(problem) = proxy.prepare(&mut head, client.as_ref()) {
+                return problem.refuse(&head.headers);
+            }
+            // The services are always ready.
+            let routing = to_owner.clone().call(Request::from_parts(head, body));
+            routing.map_ok(|it| it.map(unbox)).boxed()
+        })
     };
-    let from_node = route.clone();
-    let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new), true);
+    let from_node = Arc::new(make_handler(None));
+    let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new));
     partitions.node.serve_streaming(service_fn(from_node));
-    Service::new(service_fn(move |request| route(request, false)))
+    move |address| {
+        let name = HeaderValue::try_from(address.ip().to_canonical().to_string());
+        let name = name.expect("invariant: an IP address has no control characters");
+        make_handler(Some(Client { address, name }))
+    }
 }
 
 impl Proxy {
-    /// Finds the key of a request, and removes the headers that only an agent may set.
-    fn prepare(&self, head: &mut Parts, is_forwarded: bool) -> Result<(), Problem> {
-        if is_forwarded {
-            head.uri = without_prefix(&head.uri)?;
-        } else if let Some(ConnectInfo(client)) = head.extensions.get::<ConnectInfo<SocketAddr>>() {
-            // Servers trust this header from a loopback address, so its last element must be ours.
-            let earlier = head.headers.get_all(FORWARDED_FOR).iter();
-            let earlier = earlier.flat_map(|it| [it.as_bytes(), b", "]).flatten();
-            let client = client.ip().to_canonical().to_string();
-            let chain = Vec::from_iter(earlier.chain(client.as_bytes()).copied());
-            head.headers
-                .insert(FORWARDED_FOR, chain.try_into().map_err(Problem::invalid)?);
+    /// Finds the key of a request, and removes the headers that only an agent may set. A request without a `client`
+    /// comes from another node.
+    fn prepare(&self, head: &mut Parts, client: Option<&Client>) -> Result<(), Problem> {
+        match client {
+            Some(client) => client.record(head)?,
+            None => head.uri = without_prefix(&head.uri)?,
         }
         // HTTP/2 has the host in the target.
         if let Some(Ok(host)) = head
@@ -110,18 +123,24 @@ impl Proxy {
         for name in Vec::from_iter(head.headers.keys().filter(is_reserved).cloned()) {
             head.headers.remove(name);
         }
-        if let Some(key) = self.routes.key(head)? {
-            head.extensions.insert(Key(key));
-        }
-        let target = head.uri.path_and_query().map_or("/", |it| it.as_str());
-        head.uri = Uri::try_from([PREFIX, target].concat()).map_err(Problem::invalid)?;
+        let key = self.routes.key(head)?;
+        let target = head.uri.path_and_query();
+        let target = target.cloned().map(Uri::from).unwrap_or_default();
+        let prefixed = [
+            PREFIX,
+            target.path_and_query().map_or("/", |it| it.as_str()),
+        ]
+        .concat();
+        head.uri = Uri::try_from(prefixed).map_err(Problem::invalid)?;
+        head.extensions.insert(Routed { key, target });
         Ok(())
     }
 
     /// Passes a request to the application of this node. One with a key runs under `guard` here.
     async fn deliver(&self, request: Request) -> Result<Response, Problem> {
         let (mut head, body) = request.into_parts();
-        head.uri = without_prefix(&head.uri)?;
+        let routed = head.extensions.remove::<Routed>();
+        head.uri = routed.expect("invariant: `prepare` has seen it").target;
         let client = head.extensions.remove::<OnUpgrade>();
         remove_hop_by_hop(&mut head.headers, client.is_some());
         let run = match head.extensions.get::<OwnedKey>() {
@@ -169,6 +188,25 @@ impl Proxy {
             run = self.partitions.acquired(partition, key.epoch()) => Ok(run),
             failed = give_up => failed,
         }
+    }
+}
+
+impl Client {
+    fn record(&self, head: &mut Parts) -> Result<(), Problem> {
+        head.extensions.insert(ConnectInfo(self.address));
+        // Servers trust this header from a loopback address, so its last element must be ours.
+        match head.headers.entry(FORWARDED_FOR) {
+            Entry::Vacant(first) => drop(first.insert(self.name.clone())),
+            Entry::Occupied(mut earlier) => {
+                let chain = earlier
+                    .iter()
+                    .chain([&self.name])
+                    .map(HeaderValue::as_bytes);
+                let chain = Vec::from_iter(chain).join(b", ".as_slice());
+                earlier.insert(chain.try_into().map_err(Problem::invalid)?);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -3,25 +3,27 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::Request;
 use axum::response::Response;
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, SetOnce};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower::{Service, ServiceExt};
 
-use crate::problem::{Problem, is_grpc};
+use crate::problem::Problem;
+use crate::workers::batch_writes;
 
 /// How long requests may go on after the node has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,35 +34,38 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The delay after a failed `accept`, which would fail again at once.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Responds to the requests of one connection.
+pub(crate) type Handler =
+    Box<dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync>;
+
+type MakeHandler = Box<dyn Fn(SocketAddr) -> Handler + Send + Sync>;
+
 #[derive(Clone)]
-pub(crate) struct Server<S> {
+pub(crate) struct Server {
     address: SocketAddr,
-    service: Arc<SetOnce<S>>,
+    make_handler: Arc<OnceLock<MakeHandler>>,
     draining: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl<S> Server<S>
-where
-    S: Service<Request, Response = Response, Error = Infallible, Future: Send>,
-    S: Clone + Send + Sync + 'static,
-{
-    /// Listens at `address`, the value of `flag`. Clients beyond `connections` wait.
+impl Server {
+    /// Listens at `address`, the value of `flag`. The `runtimes` take the clients in turn; those beyond `connections` wait.
     pub(crate) async fn bind(
         flag: &str,
         address: &str,
         connections: usize,
+        runtimes: Vec<Handle>,
     ) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen at {flag} {address}"))?;
         clusterkit::net::keep_alive(&listener)?;
         let server = Self {
             address: listener.local_addr()?,
-            service: Arc::default(),
+            make_handler: Arc::default(),
             draining: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        let accepting = server.clone().accept(listener, connections);
+        let accepting = server.clone().accept(listener, connections, runtimes);
         let draining = server.draining.clone();
         server
             .tasks
@@ -72,9 +77,9 @@ where
         self.address
     }
 
-    /// Sets the service. Until then, requests get 503.
-    pub(crate) fn serve(&self, service: S) {
-        let _ = self.service.set(service);
+    /// Sets what makes the handler for the address of a client. Until then, requests get 503.
+    pub(crate) fn serve(&self, make: impl Fn(SocketAddr) -> Handler + Send + Sync + 'static) {
+        let _ = self.make_handler.set(Box::new(make));
     }
 
     /// Closes the port, and waits for the requests in progress.
@@ -84,9 +89,9 @@ where
         let _ = timeout(DRAIN_TIMEOUT, self.tasks.wait()).await;
     }
 
-    async fn accept(self, listener: TcpListener, connections: usize) {
+    async fn accept(self, listener: TcpListener, connections: usize, runtimes: Vec<Handle>) {
         let slots = Arc::new(Semaphore::new(connections));
-        loop {
+        for runtime in runtimes.iter().cycle() {
             if slots.available_permits() == 0 {
                 tracing::debug!(connections, "no connection slot is free: raise `ulimit -n`");
             }
@@ -94,10 +99,15 @@ where
             match listener.accept().await {
                 Ok((stream, client)) => {
                     let server = self.clone();
-                    self.tasks.spawn(async move {
-                        server.serve_connection(stream, client).await;
+                    let serving = async move {
+                        // This registers the socket with the runtime of the task.
+                        match stream.into_std().and_then(TcpStream::from_std) {
+                            Ok(stream) => server.serve_connection(stream, client).await,
+                            Err(error) => tracing::warn!(%error, "could not serve a connection"),
+                        }
                         drop(slot);
-                    });
+                    };
+                    self.tasks.spawn_on(serving, runtime);
                 }
                 Err(error) => {
                     tracing::warn!(address = %self.address, %error, "could not accept a connection");
@@ -114,15 +124,18 @@ where
         let Some(Ok(Ok(()))) = self.draining.run_until_cancelled(first_bytes).await else {
             return;
         };
-        let service = service_fn(|mut request: Request<Incoming>| {
-            request.extensions_mut().insert(ConnectInfo(client));
-            let service = self.service.get().cloned();
+        let handler = OnceLock::new();
+        let service = service_fn(|request: Request<Incoming>| {
+            let responding = match self.make_handler.get() {
+                Some(make) => handler.get_or_init(|| make(client))(request.map(Body::new)),
+                None => {
+                    Problem::unavailable("the node has not started yet").refuse(request.headers())
+                }
+            };
             async move {
-                let Some(service) = service else {
-                    let problem = Problem::unavailable("the node has not started yet");
-                    return Ok(problem.respond(is_grpc(request.headers())));
-                };
-                service.oneshot(request.map(Body::new)).await
+                let response = responding.await;
+                batch_writes().await;
+                response
             }
         });
         let mut builder = auto::Builder::new(TokioExecutor::new());

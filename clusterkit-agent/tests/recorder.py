@@ -65,7 +65,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/healthy":
             return self.respond(500 if os.path.exists(f"{os.environ['RECORD']}.sick-{NODE}") else 200, None)
         headers = {name.lower(): value for name, value in self.headers.items()}
-        self.respond(200, {**describe(self.path, headers), "body": body.decode()})
+        self.respond(200, {**describe(self.path, headers), "body": body.decode(), "port": self.client_address[1]})
 
     def respond(self, status, document):
         body = json.dumps(document).encode()

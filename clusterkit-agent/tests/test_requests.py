@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import queue
 import time
 
@@ -39,6 +40,30 @@ def test_a_request_reaches_the_owner_with_headers_that_no_client_can_forge(clust
         assert request(node.listen, f"/hooks/delete?id={key}", "POST")[0] == 403
         assert request(node.port, f"/app/hooks/delete?id={key}", "POST")[0] == 403
         assert len(request(node.listen, f"/?id={key}", "POST", b"x" * (20 << 20))[1]["body"]) == 20 << 20
+
+
+def test_the_workers_share_a_connection_while_one_is_enough_and_close_idle_ones(cluster):
+    workers = 8
+    cluster.flags, cluster.variables["TOKIO_WORKER_THREADS"] = ["--key", "segment:1"], str(workers)
+    (node,) = cluster.start(recorder("stream"))
+
+    def connections():
+        # The recorder has a thread for each, besides three of its own.
+        return len(os.listdir(f"/proc/{node.app_pid()}/task")) - 3
+
+    # Each request has a new connection to the agent, and so the next worker.
+    assert len({request(node.listen, "/keys/a")[1]["port"] for _ in range(2 * workers)}) < workers / 2
+
+    clients = [http.client.HTTPConnection("127.0.0.1", node.listen, LIMIT) for _ in range(2 * workers)]
+    for client in clients:
+        client.request("POST", "/keys/a", headers={"content-length": "1"})
+    eventually(lambda: connections() >= len(clients))
+    for client in clients:
+        client.send(b"x")
+        assert json.load(client.getresponse())["body"] == "x"
+        client.close()
+    # The health check keeps one.
+    eventually(lambda: connections() <= 1)
 
 
 def test_a_partition_gets_requests_only_after_acquired_has_succeeded(cluster):

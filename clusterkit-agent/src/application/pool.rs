@@ -1,10 +1,11 @@
-//! [`Pool`]: the HTTP/1.1 connections to a process.
+//! [`Pools`]: the HTTP/1.1 connections to a process, in one pool for each worker.
 //!
 //! A request drives its connection in its own task. hyper-util's client has a task for each connection, and the wake-ups
 //! between the two cost a proxy a good part of its time.
 
 use std::collections::VecDeque;
 use std::io;
+use std::iter::once;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -20,28 +21,61 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use crate::clock;
+use crate::workers::{self, batch_writes};
 
 /// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The idle connections, oldest first, each with the time of its last use.
-#[derive(Default)]
-pub(super) struct Pool(Mutex<VecDeque<(Connection, Instant)>>);
+/// By [`workers::current`].
+pub(super) struct Pools(Vec<Arc<Pool>>);
 
-pub(super) struct Connection {
+/// The idle connections, oldest first, each with the time of its last use. One that is in use has a reference.
+#[derive(Default)]
+struct Pool(Mutex<VecDeque<(Connection, Instant)>>);
+
+struct Connection {
     sender: SendRequest<Body>,
     driver: Fuse<BoxFuture<'static, hyper::Result<()>>>,
 }
 
+/// A connection for one request, and the pool to which it returns.
+pub(super) struct Checkout(Connection, Arc<Pool>);
+
+impl Pools {
+    pub(super) fn new() -> Self {
+        Self(Vec::from_iter(
+            (0..=workers::count()).map(|_| Arc::default()),
+        ))
+    }
+
+    /// Returns an idle connection that is still open.
+    pub(super) fn take(&self) -> Option<Checkout> {
+        // A server may serve one connection at a time, so requests that follow each other must need only one.
+        let unused = self.0.iter().filter(|it| Arc::strong_count(it) == 1);
+        let mut pools = once(&self.0[workers::current()]).chain(unused);
+        pools.find_map(|pool| Some(Checkout(pool.take()?, Arc::clone(pool))))
+    }
+
+    /// Makes `stream` a connection of this worker.
+    pub(super) async fn open(&self, stream: TokioIo<TcpStream>) -> io::Result<Checkout> {
+        let handshake = Builder::new().writev(false).handshake(stream).await;
+        let (sender, driver) = handshake.map_err(io::Error::other)?;
+        let driver = driver.with_upgrades().boxed().fuse();
+        let pool = Arc::clone(&self.0[workers::current()]);
+        Ok(Checkout(Connection { sender, driver }, pool))
+    }
+
+    pub(super) fn close_expired(&self) {
+        for pool in &self.0 {
+            drop(pool.unexpired());
+        }
+    }
+}
+
 impl Pool {
-    /// Returns a connection that is still open.
-    pub(super) fn take(&self) -> Option<Connection> {
-        let now = clock::now();
+    fn take(&self) -> Option<Connection> {
         loop {
-            let mut idle = self.idle();
-            while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
-            let (mut connection, _) = idle.pop_back()?;
-            drop(idle);
+            let (mut connection, _) = self.unexpired().pop_back()?;
             connection.drive(&mut Context::from_waker(Waker::noop()));
             if connection.sender.is_ready() && !connection.driver.is_terminated() {
                 return Some(connection);
@@ -49,13 +83,23 @@ impl Pool {
         }
     }
 
-    /// Sends `request`. After the end of the response, `connection` is idle.
-    pub(super) async fn send(
-        self: &Arc<Self>,
-        mut connection: Connection,
-        request: Request<Body>,
-    ) -> hyper::Result<Response<Body>> {
+    fn unexpired(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
+        let (mut idle, now) = (self.idle(), clock::now());
+        while idle.pop_front_if(|it| now > it.1 + IDLE_TIMEOUT).is_some() {}
+        idle
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Checkout {
+    /// Sends `request`. After the end of the response, the connection is idle.
+    pub(super) async fn send(self, request: Request<Body>) -> hyper::Result<Response<Body>> {
+        let Self(mut connection, pool) = self;
         let mut responding = pin!(connection.sender.send_request(request));
+        batch_writes().await;
         let response =
             poll_fn(|context| connection.poll(context, |it| responding.as_mut().poll(it)));
         let response = response.await?;
@@ -71,24 +115,13 @@ impl Pool {
                 body,
                 has_ended: false,
                 connection: Some(connection),
-                pool: Arc::clone(self),
+                pool,
             })
         }))
-    }
-
-    fn idle(&self) -> MutexGuard<'_, VecDeque<(Connection, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Connection {
-    pub(super) async fn over(stream: TokioIo<TcpStream>) -> io::Result<Self> {
-        let handshake = Builder::new().writev(false).handshake(stream).await;
-        let (sender, driver) = handshake.map_err(io::Error::other)?;
-        let driver = driver.with_upgrades().boxed().fuse();
-        Ok(Self { sender, driver })
-    }
-
     /// Drives the connection until `output`, which it feeds, is ready.
     fn poll<T>(
         &mut self,

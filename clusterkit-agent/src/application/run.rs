@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use axum::http::header::{HOST, TE};
+use axum::http::header::{Entry, HOST, TE};
 use axum::http::uri::{Authority, Scheme};
 use axum::http::{HeaderName, HeaderValue, Request, Response, Uri, Version};
 use futures_util::future::BoxFuture;
@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use super::listener;
-use super::pool::{Connection, IDLE_TIMEOUT, Pool};
+use super::pool::{Checkout, IDLE_TIMEOUT, Pools};
 use crate::problem::{Problem, is_grpc};
 
 pub(crate) const PARTITION: HeaderName = HeaderName::from_static("x-clusterkit-partition");
@@ -32,7 +32,7 @@ const INSTANCE: HeaderName = HeaderName::from_static("x-clusterkit-instance");
 
 pub(crate) struct Run {
     process: Process,
-    http1: Arc<Pool>,
+    http1: Pools,
     http2: Client<Process, Body>,
     instance: OnceLock<HeaderValue>,
     has_responded: AtomicBool,
@@ -57,7 +57,7 @@ impl Run {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_idle_timeout(IDLE_TIMEOUT);
         Self {
-            http1: Arc::default(),
+            http1: Pools::new(),
             http2: builder.http2_only(true).build(process.clone()),
             process,
             instance: OnceLock::new(),
@@ -78,15 +78,31 @@ impl Run {
         self.has_responded.swap(false, Ordering::Relaxed)
     }
 
+    /// Closes the connections that have been idle for too long, also those of a worker without requests.
+    pub(crate) fn close_expired(&self) {
+        self.http1.close_expired();
+    }
+
     /// Sends `request` over HTTP/1.1, or a gRPC call over HTTP/2.
-    pub(crate) async fn send(&self, request: Request<Body>) -> Result<Response<Body>, Problem> {
+    pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {
         let address = &self.process.address;
         if self.has_ended() {
             return Err(self.unreachable("it has stopped"));
         }
         let response = match is_grpc(request.headers()) {
             true => Box::pin(self.send_grpc(request)).await?,
-            false => self.send_http1(request).await?,
+            false => {
+                *request.version_mut() = Version::HTTP_11;
+                if let Entry::Vacant(host) = request.headers_mut().entry(HOST) {
+                    host.insert(address.as_str().try_into().map_err(Problem::invalid)?);
+                }
+                let connection = match self.http1.take() {
+                    Some(idle) => idle,
+                    None => Box::pin(self.connect_http1()).await?,
+                };
+                let response = connection.send(request).await;
+                response.map_err(|it| self.interrupted(&it.into()))?
+            }
         };
         if let Some(instance) = response.headers().get(INSTANCE)
             && instance != self.instance.get_or_init(|| instance.clone())
@@ -96,27 +112,16 @@ impl Run {
                 "another process has responded at {address}: the application has restarted, or has several workers"
             )));
         }
-        self.has_responded.store(true, Ordering::Relaxed);
+        // A write for each request would make the workers contend.
+        if !self.has_responded.load(Ordering::Relaxed) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
         Ok(response)
     }
 
-    async fn send_http1(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {
-        *request.version_mut() = Version::HTTP_11;
-        if !request.headers().contains_key(HOST) {
-            let host = HeaderValue::try_from(self.process.address.as_str());
-            request
-                .headers_mut()
-                .insert(HOST, host.map_err(Problem::invalid)?);
-        }
-        let connect = async || Connection::over(self.process.clone().connect().await?).await;
-        let connection = match self.http1.take() {
-            Some(idle) => idle,
-            None => Box::pin(connect())
-                .await
-                .map_err(|it| self.unreachable(it))?,
-        };
-        let response = self.http1.send(connection, request).await;
-        response.map_err(|it| self.interrupted(&it.into()))
+    async fn connect_http1(&self) -> Result<Checkout, Problem> {
+        let connecting = async { self.http1.open(self.process.clone().connect().await?).await };
+        connecting.await.map_err(|it| self.unreachable(it))
     }
 
     async fn send_grpc(&self, mut request: Request<Body>) -> Result<Response<Body>, Problem> {

@@ -1,0 +1,69 @@
+//! The threads that serve clients. Each has a runtime of its own, and its own connections to the application.
+//!
+//! A request thus stays on one thread. On a shared runtime, the wake-ups between threads cost a good part of the rate.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::mem::replace;
+use std::task::Poll;
+use std::time::Duration;
+use std::{io, thread};
+
+use tokio::runtime::{Builder, Handle};
+use tokio::time::sleep;
+
+/// Each takes a few files, and all share the node's table of guarded work.
+const WORKERS_MAX: usize = 8;
+
+thread_local! {
+    static NUMBER: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Returns how many workers there are. It must be called on the main runtime, which has a thread for each core.
+pub(crate) fn count() -> usize {
+    Handle::current().metrics().num_workers().min(WORKERS_MAX)
+}
+
+/// Returns the number of this worker, from 1. Other threads have 0.
+pub(crate) fn current() -> usize {
+    NUMBER.get()
+}
+
+/// Starts the workers. They end with the process.
+pub(crate) fn start() -> io::Result<Vec<Handle>> {
+    let start = |number| {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let thread = thread::Builder::new().name(String::from("agent-worker"));
+        thread.spawn(move || {
+            NUMBER.set(number);
+            runtime.block_on(keep_a_timer());
+        })?;
+        Ok(handle)
+    };
+    (1..=count()).map(start).collect()
+}
+
+/// A new timer costs a system call if it is the earliest of its runtime, and each request starts one.
+async fn keep_a_timer() {
+    loop {
+        sleep(Duration::from_secs(10)).await;
+    }
+}
+
+/// Lets the other requests of this thread get as far as this one, which is about to write.
+///
+/// Their writes then follow each other: the peer is woken once for all, and system calls do not evict the code of
+/// the proxy from the caches in between.
+pub(crate) async fn batch_writes() {
+    // `yield_now` would also poll for I/O.
+    let mut has_yielded = false;
+    poll_fn(|context| match replace(&mut has_yielded, true) {
+        true => Poll::Ready(()),
+        false => {
+            context.waker().wake_by_ref();
+            Poll::Pending
+        }
+    })
+    .await;
+}
