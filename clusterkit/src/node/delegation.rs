@@ -102,9 +102,9 @@ impl Delegation {
     pub async fn releasing(&self) {
         let (inner, partition) = (&self.node.inner, self.partition());
         // In a shutdown, the partition is served until its handover begins, or until it is clear that none will.
-        let unrelieved = &inner.local.handed_over;
+        let handed_over = &inner.local.handed_over;
         let is_due =
-            || unrelieved.is_cancelled() || inner.view().state.handover(partition).is_some();
+            || handed_over.is_cancelled() || inner.view().state.handover(partition).is_some();
         loop {
             let version = inner.view().version;
             if is_due() {
@@ -114,7 +114,7 @@ impl Delegation {
                 }
             }
             let changed = self.node.log_changed_for(version, None);
-            unrelieved.run_until_cancelled(changed).await;
+            handed_over.run_until_cancelled(changed).await;
         }
     }
 

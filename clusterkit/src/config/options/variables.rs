@@ -49,7 +49,7 @@ const RIVALS: [(&str, &str); 2] = [("HTTP_PORT", "HTTP_ADDR"), ("TOKEN", "TOKEN_
 pub(super) const SWITCH: &str = "true|false";
 
 /// The variables of the commands `clusterkit` and `clusterkit-agent`, without the prefix. They may be set where a node starts.
-const OF_THE_CLI: [&str; 5] = [
+const OF_COMMANDS: [&str; 5] = [
     "CONNECT",
     "OPERATOR",
     "CLI_TOKEN_FILE",
@@ -337,7 +337,7 @@ impl Options {
 
 /// Returns the nearest known variable, without the prefix, if `name` has the prefix and is unknown.
 fn misspelt(name: &str) -> Option<&'static str> {
-    let known = || VARIABLES.iter().map(Variable::short).chain(OF_THE_CLI);
+    let known = || VARIABLES.iter().map(Variable::short).chain(OF_COMMANDS);
     let upper = name.trim().to_ascii_uppercase().replace('-', "_");
     let short = upper.strip_prefix(PREFIX)?;
     // Kubernetes injects these for every Service whose name begins with `clusterkit`.
