@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
-use clusterkit_client::Client;
 use clusterkit_http::client::HttpRequest;
 
 use super::failover::{first_success, millis_until, of_etcd, pause};
@@ -122,16 +121,7 @@ impl Agents {
 
     /// Returns paths whose keys `id` owns.
     async fn paths_of(&self, id: &str) -> anyhow::Result<Vec<String>> {
-        let seeds = self.nodes.cluster.seeds();
-        let client = Client::connect(seeds.iter().map(String::as_str)).await?;
-        let topology = client.topology();
-        let is_owned = |key: &String| {
-            let primary = topology.primary(topology.partition(key.as_bytes()));
-            primary.is_some_and(|primary| primary.id.as_str() == id)
-        };
-        let keys = (0..3_000)
-            .map(|number| format!("k{number}"))
-            .filter(is_owned);
-        Ok(keys.map(|key| format!("/keys/{key}")).collect())
+        let (_, keys) = self.nodes.keys_of(id).await?;
+        Ok(keys.iter().map(|key| format!("/keys/{key}")).collect())
     }
 }

@@ -81,19 +81,13 @@ async fn kill_node(mut nodes: Nodes, victim: Victim) -> anyhow::Result<Recovery>
     for survivor in &ids {
         survivors.push(nodes.cluster.member(survivor)?.kv_address());
     }
-    let seeds = nodes.cluster.seeds();
-    let client = Client::connect(seeds.iter().map(String::as_str)).await?;
-    let topology = client.topology();
-    let is_owned = |key: &String| {
-        let primary = topology.primary(topology.partition(key.as_bytes()));
-        primary.is_some_and(|primary| primary.id.as_str() == id)
-    };
-    let key = (0..1_000).map(|number| format!("k{number}")).find(is_owned);
+    let (client, keys) = nodes.keys_of(&id).await?;
+    let key = keys.first();
     let key = key.with_context(|| format!("{id} is the primary of no key"))?;
     let write = || HttpRequest::post(format!("/kv/set?key={key}")).body(VALUE);
     let http = HttpClient::default();
     first_success(&survivors, write).await?;
-    let role = read(&client, &http, &key).await?;
+    let role = read(&client, &http, key).await?;
     ensure!(role == "primary", "a {role} served a read before the kill");
     pause().await;
     nodes.check_unchanged().await?;
@@ -105,7 +99,7 @@ async fn kill_node(mut nodes: Nodes, victim: Victim) -> anyhow::Result<Recovery>
     }
     let (write, read) = tokio::try_join!(
         millis_until(first_success(&survivors, write), watch),
-        millis_until(read(&client, &http, &key), watch),
+        millis_until(read(&client, &http, key), watch),
     )?;
     Ok(Recovery { write, read })
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use clusterkit_client::Client;
 
 use super::row::{Missing, Outcome};
 use crate::bench::failover::check_health;
@@ -103,6 +104,20 @@ impl Nodes {
         let leader = self.cluster.leader().await?;
         ensure!(leader == self.leader, "the leader changed meanwhile");
         Ok(())
+    }
+
+    /// Returns a client, and those of 3,000 keys whose primary is `id`.
+    pub(super) async fn keys_of(&self, id: &str) -> anyhow::Result<(Client, Vec<String>)> {
+        let seeds = self.cluster.seeds();
+        let client = Client::connect(seeds.iter().map(String::as_str)).await?;
+        let topology = client.topology();
+        let is_owned = |key: &String| {
+            let primary = topology.primary(topology.partition(key.as_bytes()));
+            primary.is_some_and(|primary| primary.id.as_str() == id)
+        };
+        let keys = (0..3_000).map(|number| format!("k{number}"));
+        let keys = keys.filter(is_owned).collect();
+        Ok((client, keys))
     }
 }
 
