@@ -5,6 +5,7 @@
 )]
 
 mod core_level;
+mod delegation;
 mod disk;
 mod etcd_model;
 mod full;

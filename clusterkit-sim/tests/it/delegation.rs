@@ -1,0 +1,145 @@
+//! `ClusterKit::delegate` under faults: workers in other processes, which hang at times and outlive their nodes.
+
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use clusterkit::delegation::Delegation;
+use clusterkit::{ClusterKit, PartitionId, RaftId};
+use clusterkit_sim::check::owners::{PrimaryClaim, check_tokens};
+use clusterkit_sim::{FaultKind, Process, Program, ProgramError, Rng};
+use clusterkit_sim::{SimClient, Simulation, Violation};
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+const PARTITIONS: u32 = 6;
+const RENEW_INTERVAL: Duration = Duration::from_millis(20);
+
+struct Workers {
+    /// Whether a node keeps the delegation of a worker that hangs.
+    keeps_delegation: bool,
+    /// How many workers in a thousand hang when they are told to stop.
+    hanging: u32,
+    rng: Mutex<Rng>,
+    /// When each worker may have worked. Its clock is the true time.
+    claims: Mutex<Vec<PrimaryClaim>>,
+}
+
+impl Workers {
+    async fn follow(&self, process: &Process, node: &ClusterKit, partition: PartitionId) {
+        while let Some(delegation) = node.delegate(partition).await {
+            self.lend(process, node, delegation).await;
+        }
+    }
+
+    async fn lend(&self, process: &Process, node: &ClusterKit, delegation: Delegation) {
+        let (index, now) = (self.claims.lock().unwrap().len(), process.true_time());
+        self.claims.lock().unwrap().push(PrimaryClaim {
+            node: RaftId(process.number().into()),
+            partition: delegation.partition(),
+            epoch: delegation.epoch(),
+            from: now,
+            until: now,
+        });
+        let renewing = async {
+            while let Some(until) = delegation.valid_until() {
+                let until = process.true_time() + until.saturating_since(node.now());
+                self.claims.lock().unwrap()[index].until = until;
+                sleep(RENEW_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = delegation.lost() => {}
+            () = delegation.releasing() => {}
+            () = renewing => {}
+        }
+        let until = self.claims.lock().unwrap()[index].until;
+        if !self.rng.lock().unwrap().chance(self.hanging) {
+            self.claims.lock().unwrap()[index].until = until.min(process.true_time());
+        } else if self.keeps_delegation {
+            while process.true_time() < until {
+                sleep(RENEW_INTERVAL).await;
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Program for Workers {
+    async fn node(&self, process: Process) -> Result<(), ProgramError> {
+        let options = process.options().partitions(PARTITIONS);
+        let node = ClusterKit::start(options.delegates_ownership()).await?;
+        process.started(&node);
+        let following = (0..PARTITIONS).map(|it| self.follow(&process, &node, PartitionId(it)));
+        let stopping = async {
+            tokio::select! {
+                () = process.stopped() => {}
+                () = node.left() => {}
+            }
+            node.shutdown().await;
+        };
+        tokio::join!(join_all(following), stopping);
+        Ok(())
+    }
+
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
+        sleep(Duration::from_secs(1)).await;
+        let (claims, now) = (self.claims.lock().unwrap(), client.true_time());
+        if !client.clocks_are_kept() {
+            let check = format_args!("one worker: a clock drifts too far");
+            client.observer().skipped(check);
+            return Ok(());
+        }
+        check_tokens(&claims)?;
+        let current = claims.iter().filter(|it| it.until > now);
+        let served = BTreeSet::from_iter(current.map(|it| it.partition));
+        match served.len() == PARTITIONS as usize || client.may_have_lost_data() {
+            true => Ok(()),
+            false => Err(Violation::new("no-worker", format!("{served:?}"), now)),
+        }
+    }
+}
+
+fn simulation(hanging: u32, keeps_delegation: bool) -> Simulation {
+    let make = move |rng: &mut Rng| Workers {
+        keeps_delegation,
+        hanging,
+        rng: Mutex::new(rng.split("workers")),
+        claims: Mutex::default(),
+    };
+    // A suspend stops the clock by which a worker's time is given.
+    (Simulation::new(make).clients(0)).without(&[FaultKind::Suspend])
+}
+
+/// Each ends an ownership before its lease does.
+const EARLY_ENDS: [&str; 5] = [
+    "2s drain node=2 on=true leave=false",
+    "2s restart node=2 older=false lasts=0.05s",
+    "2s crash node=2 unsynced=kept operation=0 lasts=0.01s",
+    "2s lose-copy node=2 partition=0",
+    "2s remove node=2 force=true",
+];
+
+#[test]
+fn no_two_workers_overlap_under_drawn_faults() {
+    simulation(500, true).check(1..=3).unwrap();
+}
+
+#[test]
+fn a_worker_has_its_time_when_its_node_gives_up_early() {
+    for faults in EARLY_ENDS {
+        let simulation = simulation(1_000, true)
+            .nodes(3)
+            .faults(faults.parse().unwrap());
+        assert_eq!(simulation.run(1).outcome.violation, None, "{faults}");
+    }
+}
+
+#[test]
+fn a_delegation_that_is_dropped_too_early_lets_workers_overlap() {
+    let faults = EARLY_ENDS[0].parse().unwrap();
+    let report = simulation(1_000, false).nodes(3).faults(faults).run(1);
+    assert_eq!(report.outcome.violation.unwrap().rule, "tokens-overlap");
+}
