@@ -1,84 +1,78 @@
-//! Compares this agent's flags with those of other agents. With another `--key`, two nodes would serve one key.
-//! Without `--hooks`, a node would count as in sync although it has copied nothing.
+//! Compares this agent's flags with those that its cluster has recorded.
+//!
+//! With another `--key`, two nodes would serve one key. With other `--hooks`, a node would count as in sync although it
+//! has copied nothing.
 
 use std::time::Duration;
 
-use anyhow::bail;
-use axum::body::Bytes;
-use clusterkit::{Answerer, ClusterKit, RaftId};
-use futures_util::future::join_all;
+use anyhow::{Context, ensure};
+use clusterkit::{Cas, ClusterKit};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
-use crate::key::Routes;
+use crate::key::{KeySource, Routes};
 
-pub(crate) const PROTOCOL: &str = "agent-flags";
+/// The key of the record in the custom data.
+const RECORD: &str = "clusterkit:agent";
 
-/// How many other agents are asked, and how long each may take.
-const ASKED_MAX: usize = 8;
-const TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct Flags {
-    key: String,
+    keys: Vec<String>,
     hooks: Option<String>,
 }
 
 impl Flags {
     pub(crate) fn of(routes: &Routes) -> Self {
         Self {
-            key: routes.describe_keys(),
+            keys: routes.keys.iter().map(KeySource::as_flag).collect(),
             hooks: routes.hooks.clone(),
         }
     }
 
-    /// Fails if this agent must stop: others have responded, and all of them contradict it.
-    pub(crate) async fn compare(&self, node: &ClusterKit) -> anyhow::Result<()> {
-        while node.wait_ready(Duration::from_secs(3_600)).await.is_err() {}
-        let mut others = node.nodes();
-        others.retain(|it| it.id != *node.node_id() && it.status.is_live());
-        let asking = others.iter().take(ASKED_MAX).map(async |other| {
-            let flags = node
-                .ask(other.raft_id, PROTOCOL, Bytes::new(), TIMEOUT)
-                .await;
-            Some((
-                &other.id,
-                serde_json::from_slice::<Self>(&flags.ok()?).ok()?,
-            ))
-        });
-        let known = Vec::from_iter(join_all(asking).await.into_iter().flatten());
-        let Some((id, theirs)) = known.first() else {
-            return Ok(());
-        };
-        if known.iter().all(|(_, it)| it.key != self.key) {
-            let (ours, theirs) = (&self.key, &theirs.key);
-            bail!(
-                "--key is {ours}, must be as on {id}: {theirs}. To change it, stop all agents first"
-            );
+    /// Waits for a quorum. Fails if the cluster has other flags; records these if it has none, or only lacks hooks.
+    pub(crate) async fn agree(&self, node: &ClusterKit) -> anyhow::Result<()> {
+        let remedy = format!(
+            "To change the flags, run `clusterkit data delete {RECORD}`, and stop all agents before you start one"
+        );
+        loop {
+            if node.read_barrier().await.is_ok() {
+                let found = node.get_data(RECORD);
+                if let Some(found) = &found {
+                    let recorded = serde_json::from_slice(&found.value).with_context(|| {
+                        format!("the custom data `{RECORD}` is not an agent's. {remedy}")
+                    })?;
+                    if *self == recorded {
+                        return Ok(());
+                    }
+                    self.check(&recorded, &remedy)?;
+                    tracing::warn!(
+                        "--hooks is new in this cluster: a node without it counts as in sync without any data, so restart all"
+                    );
+                }
+                let (version, value) = (found.map(|it| it.version), serde_json::to_vec(self)?);
+                match node.compare_and_set(RECORD, version, value).await {
+                    Ok(Cas::Written(_)) => return Ok(()),
+                    Ok(Cas::Mismatch(_)) => {}
+                    Err(error) => tracing::warn!(%error, "could not record the flags; retrying"),
+                }
+            }
+            sleep(RETRY_BACKOFF).await;
         }
-        if let (None, Some(theirs)) = (&self.hooks, &theirs.hooks)
-            && known.iter().all(|(_, it)| it.hooks.is_some())
-        {
-            bail!(
-                "--hooks is not set, must be as on {id}: {theirs}. To remove it, stop all agents first"
-            );
-        }
-        // A rolling restart may be adding them.
-        if let Some((id, theirs)) = known.iter().find(|(_, it)| it.hooks != self.hooks) {
-            let [ours, theirs] =
-                [&self.hooks, &theirs.hooks].map(|it| it.as_deref().unwrap_or("not set"));
-            tracing::warn!(
-                "--hooks is {ours} here, but {theirs} on {id}: a node without hooks counts as in sync without any data"
-            );
-        }
-        Ok(())
     }
-}
 
-#[async_trait::async_trait]
-impl Answerer for Flags {
-    async fn answer(&self, _from: RaftId, _message: Bytes) -> Result<Bytes, String> {
-        serde_json::to_vec(self)
-            .map(Bytes::from)
-            .map_err(|it| it.to_string())
+    fn check(&self, recorded: &Self, remedy: &str) -> anyhow::Result<()> {
+        let [ours, theirs] = [self, recorded].map(|it| it.keys.join(", "));
+        ensure!(
+            self.keys == recorded.keys,
+            "--key is {ours}, must be as in its cluster: {theirs}. {remedy}"
+        );
+        let [ours, theirs] = [self, recorded].map(|it| it.hooks.as_deref().unwrap_or("not set"));
+        ensure!(
+            recorded.hooks.is_none(),
+            "--hooks is {ours}, must be as in its cluster: {theirs}. {remedy}"
+        );
+        Ok(())
     }
 }

@@ -47,14 +47,10 @@ impl Routes {
                 return Ok(Some(key));
             }
         }
-        let sources = self.describe_keys();
+        let sources = Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ");
         Err(Problem::invalid(format!(
             "the request has no key in {sources}, and `{path}` is not listed with --local"
         )))
-    }
-
-    pub(crate) fn describe_keys(&self) -> String {
-        Vec::from_iter(self.keys.iter().map(KeySource::to_string)).join(" or ")
     }
 
     /// Refuses a path that a server could take for that of a hook, or of another key.
@@ -126,6 +122,16 @@ pub(crate) enum KeySource {
 }
 
 impl KeySource {
+    /// Returns the value of `--key`. Clusters have stored it.
+    pub(crate) fn as_flag(&self) -> String {
+        match self {
+            Self::Segment(index) => format!("segment:{index}"),
+            Self::Query(name) => format!("query:{name}"),
+            Self::Header(name) => format!("header:{name}"),
+            Self::Cookie(name) => format!("cookie:{name}"),
+        }
+    }
+
     /// Returns every value that the request has here, decoded.
     pub(crate) fn values(&self, head: &Parts) -> Vec<Vec<u8>> {
         match self {

@@ -33,8 +33,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Parser;
-use clusterkit::{ChangeStage, ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
-use futures_util::TryFutureExt;
+use clusterkit::{ClusterKit, Hooks, Options, Settings, StopCause, Volatile};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::SetOnce;
@@ -96,10 +96,10 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut stopped = Ok(StopCause::Signal);
     if let Some(node) = node {
         let flags = Flags::of(&agent.args.routes());
-        let comparing = flags.compare(&node).map_ok(|()| agent.agreed.cancel());
+        let agreeing = flags.agree(&node).map_ok(|()| agent.agreed.cancel());
         stopped = tokio::select! {
             stopped = node.run_until_signal() => stopped.context("the node has failed"),
-            Err(error) = comparing => {
+            Err(error) = agreeing => {
                 node.shutdown().await;
                 Err(error)
             }
@@ -132,7 +132,8 @@ struct Agent {
     proxy: Server,
     /// The local API, and its token.
     api: Option<(Server, String)>,
-    /// Cancelled when the flags have been compared with those of other agents.
+    /// Cancelled when the flags are known to be those of the cluster. Until then, the node confirms no copy and
+    /// acquires no partition.
     agreed: CancellationToken,
     tasks: JoinSet<()>,
 }
@@ -198,14 +199,11 @@ impl Agent {
         let hooks = Hooks::new().on_partition_change(move |change| {
             let (started, agreed) = (Arc::clone(&hooked), agreed.clone());
             async move {
-                if has_hooks {
-                    return started.wait().await.on_change(change).await;
+                agreed.cancelled().await;
+                match has_hooks {
+                    true => started.wait().await.on_change(change).await,
+                    false => Ok(()),
                 }
-                // If `--hooks` was forgotten, an empty replica must not replace one with data.
-                if change.local && change.stage == ChangeStage::Syncing {
-                    agreed.cancelled().await;
-                }
-                Ok(())
             }
         });
         let options = options
@@ -213,7 +211,6 @@ impl Agent {
             .delegates_ownership()
             .hooks(hooks)
             .service("app", self.proxy.address().to_string())
-            .answer(agreement::PROTOCOL, Flags::of(&args.routes()))
             .answer(peers::PROTOCOL, peers::Receiver(Arc::clone(&started)));
         let node = ClusterKit::start(options).await?;
 
@@ -221,7 +218,9 @@ impl Agent {
         let partitions = Arc::new(Partitions::new(&node, application, hooks));
         let _ = started.set(Arc::clone(&partitions));
         let is_sidecar = args.command.is_empty();
-        self.tasks.spawn(Arc::clone(&partitions).run(is_sidecar));
+        let following = Arc::clone(&partitions).run(is_sidecar);
+        let agreed = self.agreed.clone().cancelled_owned();
+        self.tasks.spawn(agreed.then(|()| following));
         let is_volatile = args.store.is_none();
         let watching = health::watch(node.clone(), Arc::clone(application), is_volatile);
         self.tasks.spawn(watching);

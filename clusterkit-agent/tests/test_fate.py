@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import AGENT, LIMIT, PARTITIONS, Node, eventually, free_port, is_alive, recorder, request, send
+from cluster import AGENT, CLI, LIMIT, PARTITIONS, Node, eventually, free_port, is_alive, recorder, request, send
 
 
 def run(node, arguments):
@@ -49,26 +49,49 @@ def test_an_agent_with_another_key_or_a_store_in_use_does_not_stay(cluster):
     eventually(lambda: len(cluster.records("start")) == 3)
     code, log = run(second, second.arguments())
     assert (code, "store`, which another agent uses" in log) == (1, True), log
-    cluster.flags = ["--key", "segment:1"]
+    cluster.flags = ["--key", "segment:1", "--hooks", "/hooks"]
     second.start()
     cluster.settle()
 
     second.stop()
     cluster.flags = ["--key", "header:user"]
     code, log = run(second, second.arguments())
-    message = "--key is the header `user`, must be as on node-1: segment 1 of the path"
-    assert (code, message in log) == (1, True), log
+    assert (code, "--key is header:user, must be as in its cluster: segment:1" in log) == (1, True), log
 
 
-def test_an_agent_without_the_hooks_of_the_others_takes_no_replica_from_them(cluster):
+@pytest.mark.parametrize(("flags", "shown"), [([], "not set"), (["--hooks", "/other"], "/other")])
+def test_an_agent_without_the_hooks_of_its_cluster_takes_no_replica(cluster, flags, shown):
     cluster.variables["CLUSTERKIT_REPLICATION_FACTOR"] = "1"
     (first,) = cluster.start(recorder("hooks"))
-    forgetful = Node(cluster, 2, recorder("hooks"))
-    forgetful.environment |= {"JOIN_ADDR": first.environment["HTTP_ADDR"], **cluster.variables}
-    cluster.flags = ["--key", "segment:1"]
-    code, log = run(forgetful, forgetful.arguments())
-    assert (code, "--hooks is not set, must be as on node-1: /hooks" in log) == (1, True), log
-    assert (primaries(first, first), cluster.records("delete")) == (PARTITIONS, [])
+    wrong = Node(cluster, 2, recorder("hooks"))
+    wrong.environment |= {"JOIN_ADDR": first.environment["HTTP_ADDR"], **cluster.variables}
+    cluster.flags = ["--key", "segment:1", *flags]
+    code, log = run(wrong, wrong.arguments())
+    assert (code, f"--hooks is {shown}, must be as in its cluster: /hooks" in log) == (1, True), log
+    assert (primaries(first, first), cluster.records("copy", "delete")) == (PARTITIONS, [])
+
+
+def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
+    with_hooks = cluster.flags
+    without = cluster.flags = ["--key", "segment:1"]
+    (node,) = cluster.start(recorder("hooks"))
+
+    def restart(flags):
+        node.stop()
+        cluster.flags = flags
+        node.start()
+        eventually(lambda: request(node.listen, "/keys/a")[0] == 200)
+
+    restart(with_hooks)
+    assert node.admin("/v1/data/clusterkit:agent") == (200, {"keys": ["segment:1"], "hooks": "/hooks"})
+    node.stop()
+    cluster.flags = without
+    code, log = run(node, node.arguments())
+    assert (code, "`clusterkit data delete clusterkit:agent`" in log) == (1, True), log
+
+    restart(with_hooks)
+    subprocess.check_call([CLI, "--connect", f"127.0.0.1:{node.port}", "data", "delete", "clusterkit:agent"])
+    restart(without)
 
 
 def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
