@@ -33,6 +33,9 @@ const PREFIX: &str = "/app";
 /// How long a request waits for the hook `acquired`.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How often a request that waits for the application looks at the owner. Longer than the timer of `workers`.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// What the layer and the application need of a request, whose target has [`PREFIX`] in between.
@@ -143,18 +146,23 @@ impl Proxy {
         head.uri = routed.expect("invariant: `prepare` has seen it").target;
         let client = head.extensions.remove::<OnUpgrade>();
         remove_hop_by_hop(&mut head.headers, client.is_some());
-        let run = match head.extensions.get::<OwnedKey>() {
+        let key = head.extensions.get::<OwnedKey>().copied();
+        let run = match key {
             Some(key) => {
                 head.headers.insert(PARTITION, key.partition().0.into());
                 head.headers.insert(FENCING_TOKEN, key.epoch().0.into());
                 match self.partitions.owner(key.partition(), key.epoch()) {
                     Some(run) => run,
-                    None => Box::pin(self.wait_for_owner(*key)).await?,
+                    None => Box::pin(self.wait_for_owner(key)).await?,
                 }
             }
             None => self.partitions.application.current()?,
         };
-        let mut response = run.send(Request::from_parts(head, body)).await?;
+        let mut response = tokio::select! {
+            biased;
+            response = run.send(Request::from_parts(head, body)) => response?,
+            Some(problem) = self.superseded(key) => return Err(problem),
+        };
         let is_upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         remove_hop_by_hop(response.headers_mut(), is_upgraded);
         *response.version_mut() = Version::default();
@@ -168,6 +176,19 @@ impl Proxy {
             });
         }
         Ok(response)
+    }
+
+    /// Waits until another node is the primary of `key`, so that a response would be refused.
+    async fn superseded(&self, key: Option<OwnedKey>) -> Option<Problem> {
+        let partition = key?.partition();
+        loop {
+            sleep(OWNER_CHECK_INTERVAL).await;
+            if !self.partitions.node.topology().is_primary(partition) {
+                return Some(Problem::unknown(format!(
+                    "this node lost partition {partition} before its application responded"
+                )));
+            }
+        }
     }
 
     /// Waits until the application has acquired the partition of `key`.

@@ -44,10 +44,10 @@ pub(crate) fn start() -> io::Result<Vec<Handle>> {
     (1..=count()).map(start).collect()
 }
 
-/// A new timer costs a system call if it is the earliest of its runtime, and each request starts one.
+/// A new timer costs a system call if it is the earliest of its runtime, and each request starts two.
 async fn keep_a_timer() {
     loop {
-        sleep(Duration::from_secs(10)).await;
+        sleep(Duration::from_millis(500)).await;
     }
 }
 

@@ -94,6 +94,17 @@ def test_hooks_can_be_added_but_are_removed_only_on_purpose(cluster):
     restart(without)
 
 
+def test_a_request_to_a_paused_application_ends_with_the_ownership(cluster):
+    cluster.flags += ["--health-timeout", "1s"]
+    node, *_ = cluster.start(*[recorder("hooks")] * 3)
+    (key,) = node.keys()
+    assert request(node.listen, f"/keys/{key}")[1]["node"] == node.id
+    send(node.app_pid(), "STOP")
+    cluster.callback(send, node.app_pid(), "CONT")
+    status, problem = request(node.listen, f"/keys/{key}")
+    assert (status, problem["code"]) == (504, "outcome_unknown")
+
+
 def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
     node, other = cluster.start(*[recorder("hooks")] * 2)
     node.agent.send_signal(signal.SIGHUP)
