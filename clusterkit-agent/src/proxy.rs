@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{CONNECTION, Entry, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use axum::http::header::{CONNECTION, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version};
 use axum::response::Response;
@@ -105,7 +105,7 @@ impl Proxy {
     /// comes from another node.
     fn prepare(&self, head: &mut Parts, client: Option<&Client>) -> Result<(), Problem> {
         match client {
-            Some(client) => client.record(head)?,
+            Some(client) => client.adapt(head)?,
             None => head.uri = without_prefix(&head.uri)?,
         }
         // HTTP/2 has the host in the target.
@@ -213,22 +213,26 @@ impl Proxy {
 }
 
 impl Client {
-    fn record(&self, head: &mut Parts) -> Result<(), Problem> {
+    /// Names this client in its request, and makes that fit for HTTP/1.1.
+    fn adapt(&self, head: &mut Parts) -> Result<(), Problem> {
         head.extensions.insert(ConnectInfo(self.address));
         // Servers trust this header from a loopback address, so its last element must be ours.
-        match head.headers.entry(FORWARDED_FOR) {
-            Entry::Vacant(first) => drop(first.insert(self.name.clone())),
-            Entry::Occupied(mut earlier) => {
-                let chain = earlier
-                    .iter()
-                    .chain([&self.name])
-                    .map(HeaderValue::as_bytes);
-                let chain = Vec::from_iter(chain).join(b", ".as_slice());
-                earlier.insert(chain.try_into().map_err(Problem::invalid)?);
-            }
+        if head.headers.append(FORWARDED_FOR, self.name.clone()) {
+            join_lines(&mut head.headers, FORWARDED_FOR, b", ")?;
+        }
+        // HTTP/1.1 allows only one line (RFC 9113, section 8.2.3).
+        if head.version == Version::HTTP_2 && head.headers.contains_key(COOKIE) {
+            join_lines(&mut head.headers, COOKIE, b"; ")?;
         }
         Ok(())
     }
+}
+
+fn join_lines(headers: &mut HeaderMap, name: HeaderName, separator: &[u8]) -> Result<(), Problem> {
+    let lines = headers.get_all(&name).iter().map(HeaderValue::as_bytes);
+    let joined = Vec::from_iter(lines).join(separator);
+    headers.insert(name, joined.try_into().map_err(Problem::invalid)?);
+    Ok(())
 }
 
 fn unbox(
@@ -278,5 +282,23 @@ fn remove_hop_by_hop(headers: &mut HeaderMap, keeps_upgrade: bool) {
     if let Some(upgrade) = upgrade {
         headers.insert(UPGRADE, upgrade);
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cookies_of_http2_become_one_line() {
+        let client = Client {
+            address: ([127, 0, 0, 1], 1).into(),
+            name: HeaderValue::from_static("127.0.0.1"),
+        };
+        let request = Request::get("/").version(Version::HTTP_2);
+        let request = request.header(COOKIE, "a=1").header(COOKIE, "b=2");
+        let (mut head, ()) = request.body(()).unwrap().into_parts();
+        client.adapt(&mut head).unwrap();
+        assert_eq!(Vec::from_iter(head.headers.get_all(COOKIE)), ["a=1; b=2"]);
     }
 }
