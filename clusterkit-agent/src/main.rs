@@ -144,7 +144,7 @@ impl Agent {
         // A request takes two files, and the node needs some, too.
         let files = settings.network().open_file_limit();
         let connections = files.map_or(1 << 14, |it| it / 4);
-        let workers = workers::start().context("cannot start the worker threads")?;
+        let workers = workers::start(connections).context("cannot start the worker threads")?;
         let proxy = Server::bind("--listen", &args.listen, connections, workers).await?;
         let api = match args.local_api()? {
             Some((address, token)) => {

@@ -12,16 +12,14 @@ use std::{io, thread};
 use tokio::runtime::{Builder, Handle};
 use tokio::time::sleep;
 
-/// Each takes a few files, and all share the node's table of guarded work.
-const WORKERS_MAX: usize = 8;
+/// All share the node's table of guarded work, so more would gain little.
+pub(crate) const WORKERS_MAX: usize = 8;
+
+/// A worker takes four files, which a small `ulimit -n` cannot spare.
+const CONNECTIONS_PER_WORKER_MIN: usize = 64;
 
 thread_local! {
     static NUMBER: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Returns how many workers there are. It must be called on the main runtime, which has a thread for each core.
-pub(crate) fn count() -> usize {
-    Handle::current().metrics().num_workers().min(WORKERS_MAX)
 }
 
 /// Returns the number of this worker, from 1. Other threads have 0.
@@ -29,8 +27,8 @@ pub(crate) fn current() -> usize {
     NUMBER.get()
 }
 
-/// Starts the workers. They end with the process.
-pub(crate) fn start() -> io::Result<Vec<Handle>> {
+/// Starts a worker for each thread of the main runtime, to serve up to `connections`. They end with the process.
+pub(crate) fn start(connections: usize) -> io::Result<Vec<Handle>> {
     let start = |number| {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -41,7 +39,9 @@ pub(crate) fn start() -> io::Result<Vec<Handle>> {
         })?;
         Ok(handle)
     };
-    (1..=count()).map(start).collect()
+    let threads = Handle::current().metrics().num_workers();
+    let count = threads.min(connections / CONNECTIONS_PER_WORKER_MIN);
+    (1..=count.clamp(1, WORKERS_MAX)).map(start).collect()
 }
 
 /// A new timer costs a system call if it is the earliest of its runtime, and each request starts two.

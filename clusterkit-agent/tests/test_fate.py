@@ -105,6 +105,12 @@ def test_a_request_to_a_paused_application_ends_with_the_ownership(cluster):
     assert (status, problem["code"]) == (504, "outcome_unknown")
 
 
+def test_many_cores_do_not_use_up_a_small_limit_of_files(cluster):
+    node = Node(cluster, 1, recorder("hooks"))
+    cluster.spawn(["prlimit", "--nofile=64", *node.arguments()], node.environment | {"TOKIO_WORKER_THREADS": "8"})
+    assert eventually(lambda: request(node.listen, "/keys/a")[0] == 200)
+
+
 def test_signals_and_the_exit_code_pass_through_and_sigterm_follows_the_handover(cluster):
     node, other = cluster.start(*[recorder("hooks")] * 2)
     node.agent.send_signal(signal.SIGHUP)

@@ -21,13 +21,14 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use crate::clock;
-use crate::workers::{self, batch_writes};
+use crate::workers::{self, WORKERS_MAX, batch_writes};
 
 /// Below the keep-alive of common servers: a request on a connection that they close has an unknown outcome.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// By [`workers::current`].
-pub(super) struct Pools(Vec<Arc<Pool>>);
+#[derive(Default)]
+pub(super) struct Pools([Arc<Pool>; WORKERS_MAX + 1]);
 
 /// The idle connections, oldest first, each with the time of its last use. One that is in use has a reference.
 #[derive(Default)]
@@ -42,12 +43,6 @@ struct Connection {
 pub(super) struct Checkout(Connection, Arc<Pool>);
 
 impl Pools {
-    pub(super) fn new() -> Self {
-        Self(Vec::from_iter(
-            (0..=workers::count()).map(|_| Arc::default()),
-        ))
-    }
-
     /// Returns an idle connection that is still open.
     pub(super) fn take(&self) -> Option<Checkout> {
         // A server may serve one connection at a time, so requests that follow each other must need only one.

@@ -57,7 +57,7 @@ impl Run {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_idle_timeout(IDLE_TIMEOUT);
         Self {
-            http1: Pools::new(),
+            http1: Pools::default(),
             http2: builder.http2_only(true).build(process.clone()),
             process,
             instance: OnceLock::new(),
