@@ -211,7 +211,7 @@ async fn lock_alone(directory: &dyn Directory, upstream: &str) -> anyhow::Result
         };
         obstacle = match lock.try_lock() {
             Err(TryLockError::WouldBlock) => format!(
-                "the application of another agent still runs on this data directory: stop it (`fuser {path}` finds it)"
+                "the application of another agent still runs on this data directory (`fuser {path}` finds it): give each node its own directory, or stop the application if its agent is gone"
             ),
             Err(TryLockError::Error(error)) => bail!("cannot lock {path}: {error}"),
             Ok(()) if is_taken().await => format!(
