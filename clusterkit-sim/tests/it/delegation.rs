@@ -11,10 +11,11 @@ use clusterkit_sim::check::owners::{PrimaryClaim, check_tokens};
 use clusterkit_sim::{FaultKind, Process, Program, ProgramError, Rng};
 use clusterkit_sim::{SimClient, Simulation, Violation};
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::interval;
 
 const PARTITIONS: u32 = 6;
 const RENEW_INTERVAL: Duration = Duration::from_millis(20);
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 
 struct Workers {
     /// Whether a node keeps the delegation of a worker that hangs.
@@ -27,6 +28,13 @@ struct Workers {
 }
 
 impl Workers {
+    /// Returns how many partitions have a worker at `now`.
+    fn served(&self, now: Duration) -> usize {
+        let claims = self.claims.lock().unwrap();
+        let current = claims.iter().filter(|it| it.until > now);
+        BTreeSet::from_iter(current.map(|it| it.partition)).len()
+    }
+
     async fn follow(&self, process: &Process, node: &ClusterKit, partition: PartitionId) {
         while let Some(delegation) = node.delegate(partition).await {
             self.lend(process, node, delegation).await;
@@ -42,11 +50,12 @@ impl Workers {
             from: now,
             until: now,
         });
+        let mut ticks = interval(RENEW_INTERVAL);
         let renewing = async {
             while let Some(until) = delegation.valid_until() {
                 let until = process.true_time() + until.saturating_since(node.now());
                 self.claims.lock().unwrap()[index].until = until;
-                sleep(RENEW_INTERVAL).await;
+                ticks.tick().await;
             }
         };
         tokio::select! {
@@ -60,7 +69,7 @@ impl Workers {
             self.claims.lock().unwrap()[index].until = until.min(process.true_time());
         } else if self.keeps_delegation {
             while process.true_time() < until {
-                sleep(RENEW_INTERVAL).await;
+                ticks.tick().await;
             }
         }
     }
@@ -85,20 +94,23 @@ impl Program for Workers {
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
-        sleep(Duration::from_secs(1)).await;
-        let (claims, now) = (self.claims.lock().unwrap(), client.true_time());
+        let (until, mut ticks) = (
+            client.true_time() + RECOVERY_LIMIT,
+            interval(RENEW_INTERVAL),
+        );
+        while self.served(client.true_time()) < PARTITIONS as usize && !client.may_have_lost_data()
+        {
+            if client.true_time() > until {
+                return Err(Violation::new("no-worker", "a partition has none", until));
+            }
+            ticks.tick().await;
+        }
         if !client.clocks_are_kept() {
             let check = format_args!("one worker: a clock drifts too far");
             client.observer().skipped(check);
             return Ok(());
         }
-        check_tokens(&claims)?;
-        let current = claims.iter().filter(|it| it.until > now);
-        let served = BTreeSet::from_iter(current.map(|it| it.partition));
-        match served.len() == PARTITIONS as usize || client.may_have_lost_data() {
-            true => Ok(()),
-            false => Err(Violation::new("no-worker", format!("{served:?}"), now)),
-        }
+        check_tokens(&self.claims.lock().unwrap())
     }
 }
 
