@@ -195,15 +195,11 @@ impl Agent {
         // Hooks and messages can arrive before the start returns.
         let started = Arc::new(SetOnce::<Arc<Partitions>>::new());
         let (hooked, agreed) = (Arc::clone(&started), self.agreed.clone());
-        let has_hooks = args.hooks.is_some();
         let hooks = Hooks::new().on_partition_change(move |change| {
             let (started, agreed) = (Arc::clone(&hooked), agreed.clone());
             async move {
                 agreed.cancelled().await;
-                match has_hooks {
-                    true => started.wait().await.on_change(change).await,
-                    false => Ok(()),
-                }
+                started.wait().await.on_change(change).await
             }
         });
         let options = options

@@ -190,7 +190,7 @@ impl Partitions {
     pub(crate) async fn on_change(&self, change: PartitionChange) -> HookResult {
         let partition = change.partition;
         let (name, body) = match change.stage {
-            _ if !change.local => return Ok(()),
+            _ if !change.local || self.hooks.prefix.is_none() => return Ok(()),
             ChangeStage::Syncing => {
                 let sources = Vec::from_iter(change.sources.iter().map(|it| describe(it)));
                 let body = json!({ "partition": partition, "sources": sources, "behind_since": change.behind_since });
