@@ -48,8 +48,8 @@ struct Routed {
 /// The client of a connection to `--listen`.
 struct Client {
     address: SocketAddr,
-    /// Its IP address.
-    name: HeaderValue,
+    /// The IP address of `address`, formatted once.
+    ip: HeaderValue,
 }
 
 struct Proxy {
@@ -94,9 +94,9 @@ pub(crate) fn start(
     let from_node = move |request: Request<StreamedBody>| from_node(request.map(Body::new));
     partitions.node.serve_streaming(service_fn(from_node));
     move |address| {
-        let name = HeaderValue::try_from(address.ip().to_canonical().to_string());
-        let name = name.expect("invariant: an IP address has no control characters");
-        make_handler(Some(Client { address, name }))
+        let ip = HeaderValue::try_from(address.ip().to_canonical().to_string());
+        let ip = ip.expect("invariant: an IP address has no control characters");
+        make_handler(Some(Client { address, ip }))
     }
 }
 
@@ -217,7 +217,7 @@ impl Client {
     fn adapt(&self, head: &mut Parts) -> Result<(), Problem> {
         head.extensions.insert(ConnectInfo(self.address));
         // Servers trust this header from a loopback address, so its last element must be ours.
-        if head.headers.append(FORWARDED_FOR, self.name.clone()) {
+        if head.headers.append(FORWARDED_FOR, self.ip.clone()) {
             join_lines(&mut head.headers, FORWARDED_FOR, b", ")?;
         }
         // HTTP/1.1 allows only one line (RFC 9113, section 8.2.3).
@@ -293,7 +293,7 @@ mod tests {
     fn the_cookies_of_http2_become_one_line() {
         let client = Client {
             address: ([127, 0, 0, 1], 1).into(),
-            name: HeaderValue::from_static("127.0.0.1"),
+            ip: HeaderValue::from_static("127.0.0.1"),
         };
         let request = Request::get("/").version(Version::HTTP_2);
         let request = request.header(COOKIE, "a=1").header(COOKIE, "b=2");
