@@ -35,7 +35,6 @@ use crate::log::writer::Writer;
 use crate::member::grace::Grace;
 use crate::member::shared::{Local, Raft};
 use crate::member::supervise::supervise;
-use crate::member::timers;
 use crate::member::view::{Role, ViewCell};
 use crate::membership;
 use crate::observer::follow;
@@ -270,7 +269,6 @@ impl RaftControlPlane {
         // One task for both, because they wake for each change of openraft's metrics.
         let supervising = supervise(Arc::clone(&node), writer.clone());
         tasks.spawn(join(supervising, compaction::compact(Arc::clone(&node))).map(drop));
-        tasks.spawn(timers::run(Arc::clone(&node)));
         tasks.spawn(Arc::clone(writer.monitor()).detect_stalls(storage));
         tasks.spawn(divergence::audit(Arc::clone(&node)));
         tasks.spawn(membership::reconcile(Arc::clone(&node)));

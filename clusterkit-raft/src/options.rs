@@ -199,7 +199,7 @@ impl RaftOptions {
             enable_leader_restore: Some(false),
             removed_leader_step_down: openraft::StepDownPolicy::After(millis(self.heartbeat)),
             // At most 500 ms between attempts: the leader reaches a member that returns within this time.
-            backoff: String::from("20ms 40ms ...500ms"),
+            backoff: Some(String::from("20ms 40ms ...500ms")),
             ..openraft::Config::default()
         }
     }

@@ -15,8 +15,8 @@ use openraft::EntryPayload;
 use openraft::impls::BasicNode;
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,7 +29,8 @@ use self::v1::{
 };
 use crate::codec::{self, CodecError};
 use crate::rpc::messages::{
-    FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
+    AppendResponse, FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
+    VoteMessage,
 };
 use crate::types::{
     CommandBytes, Entry, LogId, Membership, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
@@ -259,7 +260,7 @@ impl Framed for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Framed for AppendEntriesResponse<TypeConfig> {
+impl Framed for AppendResponse {
     type Frame = AppendAnswerV1;
 
     fn to_frame(&self) -> AppendAnswerV1 {
@@ -281,14 +282,14 @@ impl Framed for AppendEntriesResponse<TypeConfig> {
     }
 }
 
-impl Framed for VoteRequest<TypeConfig> {
+impl Framed for VoteMessage {
     type Frame = VoteRequestV1;
 
     fn to_frame(&self) -> VoteRequestV1 {
         VoteRequestV1 {
             vote: self.vote.to_frame(),
             last: self.last_log_id.to_frame(),
-            handed_over: self.leadership_transfer,
+            handed_over: self.is_transfer,
         }
     }
 
@@ -296,7 +297,7 @@ impl Framed for VoteRequest<TypeConfig> {
         Ok(Self {
             vote: Framed::from_frame(frame.vote)?,
             last_log_id: Framed::from_frame(frame.last)?,
-            leadership_transfer: frame.handed_over,
+            is_transfer: frame.handed_over,
         })
     }
 }

@@ -93,8 +93,11 @@ fn requests_between_members_stay_readable() {
             leader_commit: None,
         },
     );
-    let mut request = VoteRequest::<TypeConfig>::new(vote, last);
-    request.leadership_transfer = true;
+    let request = VoteMessage {
+        vote,
+        last_log_id: last,
+        is_transfer: true,
+    };
     check("vote-request", &request);
     let snapshot = snapshot();
     check("send-snapshot", &SnapshotMessage { vote, snapshot });
@@ -113,15 +116,14 @@ fn requests_between_members_stay_readable() {
 
 #[test]
 fn answers_between_members_stay_readable() {
-    type Append = AppendEntriesResponse<TypeConfig>;
     let (last, vote) = (Some(log_id(299)), vote(true));
     check(
         "append-answer",
         &vec![
-            Append::Success,
-            Append::PartialSuccess(last),
-            Append::Conflict,
-            Append::HigherVote(vote),
+            AppendResponse::Success,
+            AppendResponse::PartialSuccess(last),
+            AppendResponse::Conflict,
+            AppendResponse::HigherVote(vote),
         ],
     );
     check(

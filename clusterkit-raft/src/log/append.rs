@@ -4,9 +4,10 @@
 
 use clusterkit_core::id::RaftId;
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 
 use crate::member::shared::Local;
+use crate::rpc::messages::AppendResponse;
 use crate::transport::PeerError;
 use crate::types::TypeConfig;
 
@@ -22,8 +23,8 @@ impl Local {
     pub(crate) async fn append(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, PeerError> {
-        let (vote, prev) = (request.vote, request.prev_log_id);
+    ) -> Result<AppendResponse, PeerError> {
+        let (vote, prev, last) = (request.vote, request.prev_log_id, request.last_log_id());
         let entries = request.entries.iter().map(RaftEntry::log_id);
         self.check_leader(vote, prev.into_iter().chain(entries))?;
         self.schedule_audit(vote);
@@ -37,12 +38,13 @@ impl Local {
         let is_settled = is_heartbeat && !fsyncs.is_stalled() && self.log.is_durable(vote, prev);
         let response = tokio::select! {
             biased;
-            response = self.raft.append_entries(request) => {
-                response.map_err(|error| PeerError::Unavailable { detail: error.to_string() })?
+            result = self.raft.append_entries(request) => {
+                let result = result.map_err(|error| PeerError::Unavailable { detail: error.to_string() })?;
+                AppendResponse::new(&result, last)
             }
-            () = waited, if is_settled => AppendEntriesResponse::Success,
+            () = waited, if is_settled => AppendResponse::Success,
         };
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, AppendResponse::HigherVote(_)) {
             self.hear();
         }
         Ok(response)

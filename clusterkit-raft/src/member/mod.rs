@@ -7,5 +7,4 @@ pub(crate) mod pre_vote;
 pub(crate) mod propose;
 pub(crate) mod shared;
 pub(crate) mod supervise;
-pub(crate) mod timers;
 pub(crate) mod view;

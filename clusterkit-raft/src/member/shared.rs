@@ -70,7 +70,7 @@ impl Local {
     }
 
     /// Returns the time of the last message from a leader.
-    pub(crate) fn heard(&self) -> Option<Instant> {
+    fn heard(&self) -> Option<Instant> {
         *self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

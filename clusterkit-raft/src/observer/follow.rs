@@ -16,7 +16,7 @@ use std::time::Duration;
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError};
 use tokio::time::Instant;
 
 use crate::frames::Framed;
@@ -288,11 +288,11 @@ impl Follower {
         };
         let appended = self.local.raft.append_entries(request).await;
         match appended.map_err(|_| FollowError::Stopped)? {
-            AppendEntriesResponse::Success => {}
-            AppendEntriesResponse::HigherVote(ours) => {
+            Ok(matched) if matched == last => {}
+            Err(AppendError::HigherVote(ours)) => {
                 return Err(FollowError::LaterVote { theirs, ours });
             }
-            AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => {
+            Ok(_) | Err(AppendError::Conflict { .. }) => {
                 return Err(FollowError::LogMismatch);
             }
         }

@@ -5,11 +5,11 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::planted;
 use clusterkit_core::security::Proof;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use crate::member::shared::Local;
 use crate::options::REQUEST_TIMEOUT;
-use crate::rpc::messages::{FollowRequest, SnapshotMessage};
+use crate::rpc::messages::{FollowRequest, SnapshotMessage, VoteMessage};
 use crate::rpc::peers::Peers;
 use crate::transport::{PeerError, RpcKind};
 use crate::types::{CommandBytes, LogId, TypeConfig};
@@ -64,13 +64,17 @@ impl Local {
                 Peers::respond(kind, &())
             }
             RpcKind::Vote => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
+                let (_, message): (_, VoteMessage) = peers.receive(kind, message, takes_part)?;
+                // The vote in the metrics lags behind until it is durable.
+                let ours = raft.with_raft_state(|state| *state.vote_ref()).await;
+                let request = message.request(ours.map_err(unavailable)?);
                 let answer = raft.vote(request).await.map_err(unavailable)?;
                 Peers::respond(kind, &answer)
             }
             RpcKind::PreVote => {
-                let (_, request) = peers.receive(kind, message, takes_part)?;
+                let (_, message): (_, VoteMessage) = peers.receive(kind, message, takes_part)?;
                 self.check_pre_vote()?;
+                let request = VoteRequest::new(message.vote, message.last_log_id);
                 let answer = raft.pre_vote(request).await.map_err(unavailable)?;
                 Peers::respond(kind, &answer)
             }

@@ -17,7 +17,6 @@ use clusterkit_core::planted;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use openraft::entry::RaftEntry;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
@@ -25,8 +24,8 @@ use openraft::impls::BasicNode;
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::time::Instant;
 
@@ -34,7 +33,7 @@ use crate::frames::Framed;
 use crate::log::store::LogStore;
 use crate::member::grace::Grace;
 use crate::options::{DURABLE_TIMEOUT, REQUEST_TIMEOUT, SNAPSHOT_TIMEOUT};
-use crate::rpc::messages::SnapshotMessage;
+use crate::rpc::messages::{AppendResponse, SnapshotMessage, VoteMessage};
 use crate::rpc::peers::{CallError, Peers};
 use crate::rpc::piggyback::Piggyback;
 use crate::rpc::terms::Terms;
@@ -134,10 +133,7 @@ pub(crate) struct Link {
 impl Link {
     /// Sends entries. Waits longer than [`REQUEST_TIMEOUT`] only while the member acknowledges heartbeats: then its
     /// disk is slow, and the connection is not lost.
-    async fn replicate(
-        &self,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    async fn replicate(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendResponse> {
         let silent = async {
             loop {
                 let since = clock::now();
@@ -184,7 +180,8 @@ impl Link {
         match error {
             CallError::Timeout { after, .. } => RPCError::Timeout(Timeout {
                 action: match kind {
-                    RpcKind::Vote | RpcKind::PreVote => RPCTypes::Vote,
+                    RpcKind::Vote => RPCTypes::Vote,
+                    RpcKind::PreVote => RPCTypes::PreVote,
                     RpcKind::Snapshot => RPCTypes::InstallSnapshot,
                     RpcKind::TransferLeader => RPCTypes::TransferLeader,
                     _ => RPCTypes::AppendEntries,
@@ -225,8 +222,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let (term, prev) = (rpc.vote.leader_id.term, rpc.prev_log_id);
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let (term, prev, last) = (rpc.vote.leader_id.term, rpc.prev_log_id, rpc.last_log_id());
         let acked = self.network.last_ack(term, self.target);
         let acked = acked.and_then(|(end, _)| end);
         let response = match self.sends_heartbeats {
@@ -236,28 +233,27 @@ impl RaftNetworkV2<TypeConfig> for Link {
             }
             false => self.replicate(&rpc).await,
         };
-        planted!(QuorumOffByOne if response.is_err() => return Ok(AppendEntriesResponse::Success));
+        planted!(QuorumOffByOne if response.is_err() => return Ok(Ok(last)));
+        let response = response?;
         match (&response, acked) {
-            (Ok(AppendEntriesResponse::Success), _) => {
-                let end = rpc.entries.last().map(RaftEntry::log_id).or(prev);
-                self.network.record_ack(term, self.target, end);
-            }
+            (AppendResponse::Success, _) => self.network.record_ack(term, self.target, last),
             // The member must not catch up as if nothing had happened: it may have lost votes and data, too.
-            (Ok(AppendEntriesResponse::Conflict), Some(acked)) if prev <= Some(acked) => {
+            (AppendResponse::Conflict, Some(acked)) if prev <= Some(acked) => {
                 self.call::<_, ()>(RpcKind::Reverted, &acked, REQUEST_TIMEOUT)
                     .await?;
                 return Err(withheld("the member has lost acknowledged entries"));
             }
             _ => {}
         }
-        response
+        let result = response.result(prev, last);
+        result.ok_or_else(|| withheld("the response does not match the request"))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
@@ -270,7 +266,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        self.call(RpcKind::Vote, &rpc, DURABLE_TIMEOUT).await
+        self.call(RpcKind::Vote, &VoteMessage::new(&rpc), DURABLE_TIMEOUT)
+            .await
     }
 
     async fn pre_vote(
@@ -283,7 +280,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             return Err(withheld("elections back off"));
         }
         let timeout = grace.extend(option.hard_ttl());
-        self.call(RpcKind::PreVote, &rpc, timeout).await
+        self.call(RpcKind::PreVote, &VoteMessage::new(&rpc), timeout)
+            .await
     }
 
     async fn full_snapshot(

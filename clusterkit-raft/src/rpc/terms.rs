@@ -7,12 +7,13 @@
 
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    VoteResponse,
 };
 
 use crate::rpc::messages::{
-    FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
+    AppendResponse, FollowAnswer, FollowRequest, News, ProposeAnswer, ReadAnswer, SnapshotMessage,
+    VoteMessage,
 };
 use crate::types::{CommandBytes, LogId, TypeConfig, Vote};
 
@@ -75,7 +76,7 @@ impl Terms for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Terms for AppendEntriesResponse<TypeConfig> {
+impl Terms for AppendResponse {
     fn highest(&self) -> u64 {
         match self {
             Self::Success | Self::Conflict => 0,
@@ -85,7 +86,7 @@ impl Terms for AppendEntriesResponse<TypeConfig> {
     }
 }
 
-impl Terms for VoteRequest<TypeConfig> {
+impl Terms for VoteMessage {
     fn highest(&self) -> u64 {
         highest_of(&[&self.vote, &self.last_log_id])
     }
@@ -253,7 +254,11 @@ mod tests {
         let view = ViewCell::new(RaftId(2), Arc::default(), Arc::new(SystemWallClock));
         let transport = Arc::new(network.transport("n2:1"));
         let forger = Peers::new(&options(2, "n2"), transport, Arc::new(view));
-        let vote = VoteRequest::<TypeConfig>::new(FORGED, None);
+        let vote = VoteMessage {
+            vote: FORGED,
+            last_log_id: None,
+            is_transfer: false,
+        };
         refused(&forger, RpcKind::Vote, &vote).await;
         refused(&forger, RpcKind::PreVote, &vote).await;
         let append = AppendEntriesRequest::<TypeConfig> {
@@ -290,7 +295,7 @@ mod tests {
     impl PeerHandler for Forger {
         async fn handle(&self, _: &Proof, kind: RpcKind, _: Bytes) -> Result<Bytes, PeerError> {
             self.0.send_modify(|answers| *answers += 1);
-            let higher = AppendEntriesResponse::<TypeConfig>::HigherVote(FORGED);
+            let higher = AppendResponse::HigherVote(FORGED);
             Peers::respond(kind, &higher)
         }
     }

@@ -3,8 +3,8 @@
 //! openraft randomises the election timeout. The numbers need not be secret, so they come from the thread's
 //! `fastrand` generator, which a simulation can seed.
 //!
-//! openraft limits a vote request to the election timeout, which is too short for a slow disk. So its timeouts are
-//! raised here, and `rpc/network.rs` sets the timeout of each request.
+//! openraft counts a heartbeat as failed after one heartbeat interval, which is too short on a busy machine. So its
+//! timeouts are raised here, and `rpc/network.rs` sets the timeout of each request.
 
 use std::convert::Infallible;
 use std::future::Future;
