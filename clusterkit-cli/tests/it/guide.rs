@@ -70,7 +70,7 @@ fn compare(page_name: &str) {
 
 /// Fails if `actual` has not the shape of the sample in `docs/cli.md` that begins with `first`.
 pub(crate) fn check_sample(first: &str, actual: &str) {
-    let page = include_str!("../../../docs/cli.md");
+    let page = std::fs::read_to_string("../docs/cli.md").unwrap();
     let from = page.find(first).unwrap();
     let sample = page[from..].split("```").next().unwrap();
     let printed: Vec<&str> = sample.lines().filter(|it| !it.starts_with("$ ")).collect();
@@ -79,10 +79,8 @@ pub(crate) fn check_sample(first: &str, actual: &str) {
 
 #[test]
 fn the_guide_has_every_command() {
-    let page = concat!(
-        include_str!("../../../docs/cli.md"),
-        include_str!("../../../docs/security.md")
-    );
+    let page = std::fs::read_to_string("../docs/cli.md").unwrap()
+        + &std::fs::read_to_string("../docs/security.md").unwrap();
     let help = Command::new(program()).arg("-h").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
     let commands = help.split("Commands:\n").nth(1).unwrap().lines();

@@ -234,11 +234,10 @@ mod tests {
         assert!(!READ.allows(removed));
     }
 
-    const DOCUMENT: &str = include_str!("../../../docs/security.md");
-
     #[test]
     fn the_document_says_what_each_request_needs() {
-        let rows = DOCUMENT.lines().filter_map(|line| {
+        let document = std::fs::read_to_string("../docs/security.md").unwrap();
+        let rows = document.lines().filter_map(|line| {
             let (request, required) = line.strip_prefix("| `")?.split_once("` | ")?;
             let (method, path) = request.split_once(" /")?;
             Some((method, format!("/{path}"), required.trim_end_matches(" |")))

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use clusterkit_http::api::ProblemCode;
 
-const FORMATS: &str = include_str!("../../../docs/formats.md");
-const HTTP_API: &str = include_str!("../../../docs/http-api.md");
-const HTTP_OPERATIONS: &str = include_str!("../../../docs/http-operations.md");
-const HTTP_PLACEMENT: &str = include_str!("../../../docs/http-placement.md");
+const FORMATS: &str = "../docs/formats.md";
+const HTTP_API: &str = "../docs/http-api.md";
+const HTTP_OPERATIONS: &str = "../docs/http-operations.md";
+const HTTP_PLACEMENT: &str = "../docs/http-placement.md";
 const PROBLEM: &str = include_str!("../../src/api/problem.rs");
 const REASON: &str = include_str!("../../../clusterkit-core/src/explain/reason.rs");
 const BLOCKER: &str = include_str!("../../../clusterkit-core/src/operation/blocker.rs");
@@ -15,8 +15,9 @@ const OPERATION: &str = include_str!("../../../clusterkit-core/src/operation/mod
 const MAY_STOP: &str = include_str!("../../../clusterkit-core/src/adjust/risk.rs");
 const PREVIEW: &str = include_str!("../../../clusterkit-core/src/explain/preview.rs");
 
-/// Returns the cells of each row of the table in `page` whose first column has the title `name`.
+/// Returns the cells of each row of the table in the file `page` whose first column has the title `name`.
 fn table(page: &str, name: &str) -> Vec<Vec<String>> {
+    let page = std::fs::read_to_string(page).unwrap();
     let head = format!("| {name} |");
     let lines = page.lines().skip_while(|line| !line.starts_with(&head));
     let body = lines.skip(2).take_while(|line| line.starts_with('|'));
@@ -62,7 +63,7 @@ fn named(rows: &[Vec<String>]) -> BTreeSet<String> {
 #[test]
 fn the_limits_are_those_of_the_source() {
     use clusterkit_core::config;
-    let page = include_str!("../../../docs/limits.md");
+    let page = std::fs::read_to_string("../docs/limits.md").unwrap();
     let row = |what: &str| {
         let line = page
             .lines()

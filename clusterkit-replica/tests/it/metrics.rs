@@ -47,7 +47,8 @@ async fn the_documented_metrics_count_writes_refusals_and_lag() {
     }
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let served = types.filter_map(|line| line.split(' ').next()?.strip_prefix(PREFIX));
-    let words = include_str!("../../../docs/metrics.md").split(['`', '{']);
+    let page = std::fs::read_to_string("../docs/metrics.md").unwrap();
+    let words = page.split(['`', '{']);
     let documented = words.filter_map(|word| word.strip_prefix(PREFIX));
     let documented = documented.map(|name| name.trim_end_matches("_total"));
     assert_eq!(served.collect::<BTreeSet<_>>(), documented.collect());

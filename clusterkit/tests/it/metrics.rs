@@ -10,16 +10,10 @@ use tokio::time::{interval, timeout};
 
 use crate::support::{LIMIT, steady_cluster};
 
-const TEXTS: [(&str, &str); 3] = [
-    ("docs/metrics.md", include_str!("../../../docs/metrics.md")),
-    (
-        "deploy/prometheus/clusterkit.rules.yml",
-        include_str!("../../../deploy/prometheus/clusterkit.rules.yml"),
-    ),
-    (
-        "deploy/grafana/clusterkit.json",
-        include_str!("../../../deploy/grafana/clusterkit.json"),
-    ),
+const TEXTS: [&str; 3] = [
+    "../docs/metrics.md",
+    "../deploy/prometheus/clusterkit.rules.yml",
+    "../deploy/grafana/clusterkit.json",
 ];
 
 /// Returns the names of metrics in `text`.
@@ -92,7 +86,8 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
     let mut served = names(&text);
     // Only secured nodes have this one: see `rotation.rs`.
     served.insert("clusterkit_certificate_ends_timestamp_seconds");
-    for (file, document) in TEXTS {
+    let documents = TEXTS.map(|file| std::fs::read_to_string(file).unwrap());
+    for (file, document) in TEXTS.iter().zip(&documents) {
         let mut used = names(document);
         // The tests of `clusterkit-replica` check these.
         used.retain(|name| !name.starts_with("clusterkit_replica_"));
@@ -102,7 +97,7 @@ async fn the_documented_metrics_exist_and_a_failover_is_measured() {
             "{file} names {unknown:?}, which no node serves"
         );
     }
-    let documented = names(TEXTS[0].1);
+    let documented = names(&documents[0]);
     let families = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     for family in families.filter_map(|line| line.split(' ').next()) {
         let is_documented = documented.iter().any(|name| name.starts_with(family));

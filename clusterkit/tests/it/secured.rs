@@ -506,8 +506,8 @@ async fn one_curl_without_a_token_does_no_harm() {
 async fn without_encryption_a_node_tells_only_its_health() {
     const HEALTH: [&str; 4] = ["/health", "/ready", "/v1/live", "/v1/ready"];
     let (cluster, _) = form(1).await;
-    let document = include_str!("../../../docs/openapi.json");
-    let document: serde_json::Value = serde_json::from_str(document).unwrap();
+    let document = std::fs::read_to_string("../docs/openapi.json").unwrap();
+    let document: serde_json::Value = serde_json::from_str(&document).unwrap();
     let (http, mut refused) = (HttpClient::default(), 0);
     for (path, item) in document["paths"].as_object().unwrap() {
         let target = path

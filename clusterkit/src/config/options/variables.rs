@@ -386,7 +386,7 @@ mod tests {
                 )
             })
             .collect();
-        let document = include_str!("../../../../docs/options.md");
+        let document = std::fs::read_to_string("../docs/options.md").unwrap();
         let listed: Vec<&str> = document
             .lines()
             .filter(|line| line.starts_with("| `"))
