@@ -2,18 +2,19 @@
 //!
 //! `tidy` has the rules that are special to this repository. `cluster-test` runs real clusters.
 
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
 use console::style;
+use xtask_launcher::suite::{self, MIGRATED, OUTSIDE};
+use xtask_launcher::{command, works};
 
 use crate::clock::{Stopwatch, human};
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
 use crate::skipped::Skipped;
-use crate::workspace::{self, AS_IN_TESTS, run_cargo, run_command};
+use crate::workspace::{self, run_command};
 use crate::{compat, dev, packages, tidy};
 
 /// Options of `cargo xtask test`.
@@ -28,6 +29,12 @@ pub(crate) struct TestArgs {
     /// Stop at the first step that fails.
     #[arg(long)]
     fail_fast: bool,
+    /// Run only the tests of this package, on the libraries that are built already.
+    #[arg(short, long, conflicts_with_all = ["steps", "full", "fail_fast"])]
+    package: Option<String>,
+    /// With --package: run only the tests whose names contain one of these.
+    #[arg(requires = "package", value_name = "FILTER")]
+    filters: Vec<String>,
 }
 
 /// A check. Those before [`Self::Clippy`] run by default.
@@ -91,13 +98,6 @@ enum Step {
     Planted,
 }
 
-/// The tests that run cargo belong to steps of their own.
-const OUTSIDE: &str = "outside::";
-const MIGRATED: &str = "after_its_migration";
-/// The tests that need etcd are those of modules with this name, and the integration tests of this package.
-const ETCD_MODULE: &str = "etcd::";
-const ETCD_PACKAGE: &str = "clusterkit-etcd";
-const NGINX_TEST: &str = "nginx::the_dashboard";
 const AGENT: &str = "clusterkit-agent";
 const MYPY: &str = "mypy --strict --cache-dir target/mypy";
 const PYTEST: &str = "python3 -B -m pytest -q -p no:cacheprovider";
@@ -132,9 +132,12 @@ impl Step {
                 run_command(&mut converter_cargo("test")?)?;
                 cargo(&format!("test --workspace --tests --locked {MIGRATED}"))
             }
-            Self::Tests => tests(),
+            Self::Tests => Ok(suite::run(None, &[])?),
             Self::Doctests => cargo("test --workspace --doc --locked"),
-            Self::Docs => docs(),
+            Self::Docs => run_command(
+                command("cargo doc --workspace --no-deps --locked")
+                    .env("RUSTDOCFLAGS", "-D warnings"),
+            ),
             Self::Compat => compat::run(),
             Self::Scenarios => scenarios(&[
                 "form-3",
@@ -211,6 +214,10 @@ impl Step {
 
 /// Runs the chosen steps and prints the duration of each. `cli` is the command line of xtask.
 pub(crate) fn run(args: &TestArgs, cli: &clap::Command) -> anyhow::Result<()> {
+    if let Some(package) = &args.package {
+        let filters: Vec<&str> = args.filters.iter().map(String::as_str).collect();
+        return Ok(suite::run(Some(package), &filters)?);
+    }
     let mut steps = args.steps.clone();
     if steps.is_empty() {
         let all = Step::value_variants().iter();
@@ -276,72 +283,17 @@ fn summarize(results: &[(String, Duration, anyhow::Result<()>)]) -> (String, Vec
     (lines + &totals, failed)
 }
 
-/// Returns the command for `line`, whose words are separated by spaces.
-fn command(line: &str) -> Command {
-    let mut words = line.split(' ');
-    let mut command = match words.next() {
-        Some("cargo") => workspace::cargo(),
-        program => Command::new(program.unwrap_or_default()),
-    };
-    command.args(words);
-    command
-}
-
 /// Skips the step unless the command `probe` succeeds.
 fn needs(probe: &str) -> anyhow::Result<()> {
-    let mut command = command(probe);
-    match command.stdout(Stdio::null()).stderr(Stdio::null()).status() {
-        Ok(status) if status.success() => Ok(()),
-        _ => Err(Skipped(format!("`{probe}` does not work here")).into()),
-    }
+    ensure!(
+        works(probe),
+        Skipped(format!("`{probe}` does not work here"))
+    );
+    Ok(())
 }
 
 fn needs_etcd() -> anyhow::Result<()> {
     Etcd::check_installed().map_err(|missing| Skipped(missing.to_string()).into())
-}
-
-/// Runs the unit and integration tests. Without etcd, it leaves out those that need it.
-fn tests() -> anyhow::Result<()> {
-    let has_etcd = needs_etcd().is_ok();
-    let mut skips = format!("-- --skip {OUTSIDE} --skip {MIGRATED}");
-    if !has_etcd {
-        skips += &format!(" --skip {ETCD_MODULE}");
-    }
-    if let Err(skipped) = needs("nginx -v") {
-        println!("skipping {NGINX_TEST}: {skipped}");
-        skips += &format!(" --skip {NGINX_TEST}");
-    }
-    if needs("cargo nextest --version").is_ok() {
-        // Many tests wait for timeouts, so one test per core would leave cores idle.
-        let threads = std::thread::available_parallelism()?.get() * 3 / 2;
-        let mut run = format!("nextest run --workspace --locked --test-threads {threads}");
-        if !has_etcd {
-            run += &format!(" -E !(package({ETCD_PACKAGE})&binary(it))");
-        }
-        return cargo(&format!("{run} {skips}"));
-    }
-    cargo("build --workspace --examples --locked")?;
-    let mut run = String::from("test --workspace --tests --locked");
-    if !has_etcd {
-        // Also its unit tests: cargo cannot leave out one target, and would compile the package alone with other features.
-        run += &format!(" --exclude {ETCD_PACKAGE}");
-    }
-    cargo(&format!("{run} {skips}"))
-}
-
-/// Documents what `cargo doc --workspace` does, but with the dependencies that clippy has checked already.
-fn docs() -> anyhow::Result<()> {
-    let metadata = workspace::metadata(&workspace::root()?)?;
-    let packages = metadata["packages"].as_array().into_iter().flatten();
-    let targets = packages.filter_map(|package| package["targets"].as_array());
-    let mut args = vec!["doc", "--workspace", "--no-deps", "--locked", "--lib"];
-    for target in targets.flatten() {
-        if target["kind"][0] == "bin" && target["doc"] == true {
-            args.extend(["--bin", target["name"].as_str().unwrap_or_default()]);
-        }
-    }
-    args.extend(AS_IN_TESTS);
-    run_cargo(&args, &[("RUSTDOCFLAGS", "-D warnings")])
 }
 
 fn python() -> anyhow::Result<()> {

@@ -2,6 +2,7 @@
 //!
 //! This file only reads the command line. Each task has its own module. These tasks are not part of
 //! the product: users run `dev`, `demo` and `cluster-test`, and CI runs `.ci/run`, which calls them.
+//! `../launcher` builds and starts this program.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -50,7 +51,7 @@ struct Cli {
 enum Task {
     /// Build and run a local cluster of `kv`, with its dashboard.
     Dev(dev::DevArgs),
-    /// Run every check: format, lints, tests, doctests, docs, repository rules.
+    /// Check the format and the repository's rules, and run the tests and doctests. `--full` runs every check.
     Test(check::TestArgs),
     /// Check the repository's layers, public API, import circles and documentation links.
     Tidy,
@@ -87,7 +88,7 @@ fn main() -> ExitCode {
         Task::ClusterTest(args) => scenarios::run(&args),
         Task::Bench(args) => bench::run(&args),
         Task::Place(args) => place::run(&args),
-        Task::Sim(args) => sim::run(&args),
+        Task::Sim(_) => sim::run(),
         Task::Draw(args) => draw::run(&args),
         Task::Migrate(args) => migrate::run(&args),
         Task::Release => release::run(),

@@ -58,8 +58,8 @@ fn test_new_service(directory: &Path) -> anyhow::Result<()> {
 /// in the place of those on crates.io.
 fn unpack(root: &Path, directory: &Path) -> anyhow::Result<String> {
     // This also builds each package, with its binaries, from its archive.
-    let package = "package --workspace --exclude compat --exclude xtask \
-                   --allow-dirty --locked --quiet --target-dir target/packages";
+    let package =
+        "package --package clusterkit* --allow-dirty --locked --quiet --target-dir target/packages";
     run_cargo(&Vec::from_iter(package.split(' ')), &[])?;
     fs::create_dir_all(directory)?;
     let mut patches = String::from("[patch.crates-io]\n");

@@ -1,12 +1,11 @@
 //! `cargo xtask sim`: builds the simulator with all assertions and starts it.
 //!
-//! The program is `clusterkit-sim`, which has its own `--help`. The options are repeated here so
-//! that `tidy` can check the commands in documents.
+//! The program is `clusterkit-sim`, which has its own `--help`. The options are repeated here for
+//! `cargo xtask sim --help`, and so that `tidy` can check the commands in documents.
 
-use anyhow::{Context, bail};
 use clap::Args;
 
-use crate::workspace;
+use crate::workspace::run_command;
 
 /// Options of `cargo xtask sim`.
 #[derive(Args)]
@@ -64,63 +63,7 @@ pub(crate) struct SimArgs {
     jobs: Option<usize>,
 }
 
-impl SimArgs {
-    fn words(&self) -> Vec<String> {
-        let mut words = Vec::new();
-        let mut option = |name: &str, value: Option<String>| {
-            if let Some(value) = value {
-                words.extend([format!("--{name}"), value]);
-            }
-        };
-        option("seeds", self.seeds.map(|seeds| seeds.to_string()));
-        option("from", self.from.map(|from| from.to_string()));
-        option("level", self.level.clone());
-        option("nodes", self.nodes.map(|nodes| nodes.to_string()));
-        option("partitions", self.partitions.map(|it| it.to_string()));
-        option("hours", self.hours.map(|hours| hours.to_string()));
-        option("seed", self.seed.map(|seed| seed.to_string()));
-        option("plant", self.plant.clone());
-        option("jobs", self.jobs.map(|jobs| jobs.to_string()));
-        for (name, given) in [
-            ("external-log", self.external_log),
-            ("scale", self.scale),
-            ("trace", self.trace),
-            ("faults", self.faults),
-            ("planted", self.planted),
-            ("twice", self.twice),
-            ("hashes", self.hashes),
-        ] {
-            if given {
-                words.push(format!("--{name}"));
-            }
-        }
-        words
-    }
-}
-
-/// Builds and starts the simulator.
-pub(crate) fn run(args: &SimArgs) -> anyhow::Result<()> {
-    let mut cargo = workspace::cargo();
-    cargo.args([
-        "run",
-        "--quiet",
-        "--profile",
-        "sim",
-        "--package",
-        "clusterkit-sim",
-    ]);
-    // The first lets the simulator seed tokio's random choices. The second compiles the planted bugs, which
-    // stay off without `--plant`.
-    let mut flags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    flags.push_str(" --cfg tokio_unstable --cfg clusterkit_planted");
-    let status = cargo
-        .env("RUSTFLAGS", flags.trim())
-        .arg("--")
-        .args(args.words())
-        .status()
-        .context("cannot run cargo")?;
-    if !status.success() {
-        bail!("the simulator ended with {status}");
-    }
-    Ok(())
+/// Builds and starts the simulator, with the options of this process.
+pub(crate) fn run() -> anyhow::Result<()> {
+    run_command(xtask_launcher::simulator().args(std::env::args_os().skip(2)))
 }

@@ -4,26 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use console::style;
 use serde_json::Value;
-
-/// With an example among the targets, cargo resolves features as for the tests, and reuses their build.
-pub(crate) const AS_IN_TESTS: [&str; 2] = ["--example", "service"];
-
-/// Returns a command that runs the cargo that started this program.
-pub(crate) fn cargo() -> Command {
-    let path = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    let mut command = Command::new(path);
-    // Cargo describes the package `xtask` to this program in these variables. The build script of `ring` depends on
-    // them, so another cargo that sees them would compile `ring` and every crate above it again.
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    for name in names {
-        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
+pub(crate) use xtask_launcher::{cargo, root};
 
 /// Runs cargo with these arguments and variables, as [`run_command`] does.
 pub(crate) fn run_cargo(args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<()> {
@@ -32,14 +14,7 @@ pub(crate) fn run_cargo(args: &[&str], env: &[(&str, &str)]) -> anyhow::Result<(
 
 /// Runs `command` in the root of the workspace, with its output on the terminal.
 pub(crate) fn run_command(command: &mut Command) -> anyhow::Result<()> {
-    let program = Path::new(command.get_program()).file_name();
-    let words = program.into_iter().chain(command.get_args());
-    let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
-    println!("{}", style(format!("$ {line}")).dim());
-    let status = command.current_dir(root()?).status();
-    let status = status.with_context(|| format!("cannot run `{line}`"))?;
-    ensure!(status.success(), "`{line}` ended with {status}");
-    Ok(())
+    Ok(xtask_launcher::run_command(command)?)
 }
 
 /// Returns what `cargo metadata` says about the members of the workspace.
@@ -52,14 +27,6 @@ pub(crate) fn metadata(root: &Path) -> anyhow::Result<Value> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "cargo metadata: {}", errors.trim());
     serde_json::from_slice(&output.stdout).context("cargo metadata wrote no JSON")
-}
-
-/// Returns the root directory of the workspace.
-pub(crate) fn root() -> anyhow::Result<PathBuf> {
-    let manifest = std::env::var("CARGO_MANIFEST_DIR")
-        .unwrap_or_else(|_| env!("CARGO_MANIFEST_DIR").to_owned());
-    let root = PathBuf::from(manifest).parent().map(PathBuf::from);
-    root.context("xtask's manifest has no parent directory")
 }
 
 /// The set of files to list.
@@ -120,21 +87,4 @@ fn walk_below(root: &Path, directory: &Path, found: &mut Vec<String>) -> anyhow:
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn another_cargo_does_not_see_the_description_of_this_package() {
-        let removed: Vec<_> = cargo()
-            .get_envs()
-            .filter(|(_, value)| value.is_none())
-            .map(|(name, _)| name.to_owned())
-            .collect();
-        for name in ["CARGO_PKG_NAME", "CARGO_MANIFEST_DIR"] {
-            assert!(removed.iter().any(|it| it == name), "{name}: {removed:?}");
-        }
-    }
 }

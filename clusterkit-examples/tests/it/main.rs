@@ -13,8 +13,6 @@ mod earlier;
 #[path = "../../../tests/etcd_server.rs"]
 mod etcd_server;
 mod load;
-mod outside;
-mod printed;
 mod process;
 mod releases;
 mod services;

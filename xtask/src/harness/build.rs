@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::ui::headline;
-use crate::workspace::{AS_IN_TESTS, cargo, root};
+use crate::workspace::{cargo, root};
 
 /// The binary that the nodes run.
 #[derive(Args)]
@@ -40,11 +40,7 @@ impl ProgramArgs {
                 .with_context(|| format!("cannot find {}", program.display()));
         }
         headline("build");
-        let options: &[&str] = if self.release {
-            &["--release"]
-        } else {
-            &AS_IN_TESTS
-        };
+        let options: &[&str] = if self.release { &["--release"] } else { &[] };
         build(&root()?, name, options)
     }
 

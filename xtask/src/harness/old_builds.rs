@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 use super::build::build;
 use crate::skipped::Skipped;
 use crate::ui::headline;
-use crate::workspace::{AS_IN_TESTS, root};
+use crate::workspace::root;
 
 /// The first commit with the frozen formats: every later build reads its files and its messages.
 pub(crate) const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c526";
@@ -50,7 +50,7 @@ impl Builds {
     /// some minutes, because it compiles all dependencies.
     fn of(program: &str, checkout: &Path) -> anyhow::Result<Self> {
         headline("build");
-        let new = build(&root()?, program, &AS_IN_TESTS)?;
+        let new = build(&root()?, program, &[])?;
         let old = build_in(checkout, program, &[])?;
         Ok(Self { old, new })
     }

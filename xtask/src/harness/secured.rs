@@ -13,11 +13,11 @@ use serde_json::json;
 use super::Cluster;
 use super::build::build;
 use super::observe::REQUEST_TIMEOUT;
-use crate::workspace::{AS_IN_TESTS, root};
+use crate::workspace::root;
 
 /// Builds the tool that deletes the CA key in a data directory, and returns its path.
 pub(crate) fn build_key_eraser() -> anyhow::Result<PathBuf> {
-    build(&root()?, "lose_authority", &AS_IN_TESTS)
+    build(&root()?, "lose_authority", &[])
 }
 
 impl Cluster {

@@ -1,20 +1,18 @@
-//! Checks that xtask builds its dependencies with the features that they have in the tests of the
+//! Checks that `workspace-features` gives its dependencies the features that they have in the tests of the
 //! workspace. With others, cargo compiles them, and every crate above them, a second time.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use xtask_launcher::suite::FEATURES;
 
 use super::finding::Finding;
 use crate::workspace::cargo;
 
-/// Built without the server for xtask, which then needs no Raft library to start.
-const SMALLER: [&str; 2] = ["clusterkit-http ", "clusterkit-client "];
-
 pub(super) fn check(root: &Path) -> anyhow::Result<Vec<Finding>> {
     let tests = tree(root, &["--workspace"])?;
-    Ok(compare(&tree(root, &["--package=xtask"])?, &tests))
+    Ok(compare(&tree(root, &["--package", FEATURES])?, &tests))
 }
 
 /// Returns a line `package|features` for each build of a package.
@@ -28,13 +26,12 @@ fn tree(root: &Path, packages: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8(output.stdout)?.replace(" (*)", ""))
 }
 
-fn compare(xtask: &str, tests: &str) -> Vec<Finding> {
-    let (xtask, tests) = (
-        BTreeSet::from_iter(xtask.lines()),
+fn compare(selected: &str, tests: &str) -> Vec<Finding> {
+    let (selected, tests) = (
+        BTreeSet::from_iter(selected.lines()),
         BTreeSet::from_iter(tests.lines()),
     );
-    let differing = xtask.difference(&tests);
-    let differing = differing.filter(|build| !SMALLER.iter().any(|name| build.starts_with(name)));
+    let differing = selected.difference(&tests);
     let finding = |build: &&str| {
         let (package, own) = build.split_once('|').unwrap_or_default();
         let others = tests
@@ -42,7 +39,7 @@ fn compare(xtask: &str, tests: &str) -> Vec<Finding> {
             .filter_map(|it| it.strip_prefix(package)?.strip_prefix('|'));
         let others = Vec::from_iter(others).join("] or [");
         let message = format!("{package} has the features [{own}], in the tests [{others}]");
-        Finding::error("xtask/Cargo.toml", "features", message)
+        Finding::error("xtask/features/Cargo.toml", "features", message)
     };
     differing.map(finding).collect()
 }

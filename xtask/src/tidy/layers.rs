@@ -92,9 +92,14 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clusterkit-tls",
             "clusterkit-client",
             "clusterkit-sim",
+            "xtask-launcher",
         ],
     ),
+    ("xtask-launcher", &[]),
 ];
+
+/// Unpublished packages above all layers, which may use every crate.
+const LEAVES: [&str; 4] = ["benches", "compat", "manual", "workspace-features"];
 
 /// Foreign crates that only these crates of ours may use.
 const WALLS: &[(&str, &[&str])] = &[
@@ -135,9 +140,11 @@ pub(super) fn check(metadata: &Value) -> Vec<Finding> {
         .as_array()
         .map(Vec::as_slice)
         .unwrap_or_default();
-    // `compat` stands for applications, which may use every crate.
-    for package in packages.iter().filter(|it| it["name"] != "compat") {
+    for package in packages {
         let name = package["name"].as_str().unwrap_or_default();
+        if LEAVES.contains(&name) {
+            continue;
+        }
         let Some((_, may)) = LAYERS.iter().find(|(layer, _)| *layer == name) else {
             findings.push(Finding::error(
                 name,

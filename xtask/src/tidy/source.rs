@@ -139,7 +139,7 @@ fn may_touch_files(path: &str) -> bool {
         "clusterkit-cli/",
         "/bin/",
         "/examples/",
-        "/benches/",
+        "benches/",
     ]
     .iter()
     .any(|part| path.contains(part));

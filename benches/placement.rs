@@ -1,6 +1,6 @@
 //! Measures planning after one event, check included, and plain rendezvous hashing in the same run.
 //!
-//! `cargo bench -p clusterkit-core --bench placement`; a name selects a part, for example
+//! `cargo bench -p benches --bench placement`; a name selects a part, for example
 //! `placement/join/1024x100/3z`. Absolute times depend on the machine, so the run ends with a table
 //! of ratios to rendezvous hashing, measured in turns. The argument `ratios` prints only this
 //! table.

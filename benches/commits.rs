@@ -3,7 +3,7 @@
 //! All nodes share the cores of one machine, so observers slow down the others by applying the log. Compare
 //! the results only with each other. There are always three voters and two standbys.
 //!
-//! `cargo bench -p clusterkit-raft --bench commits`
+//! `cargo bench -p benches --bench commits`
 #![allow(
     missing_docs,
     reason = "a benchmark, and criterion's macro emits undocumented items"

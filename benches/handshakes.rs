@@ -1,7 +1,7 @@
 //! Measures connection setup between two members, with and without TLS. Both sides run on one thread, without sockets:
 //! recently closed sockets would slow down later iterations.
 //!
-//! `cargo bench -p clusterkit-tls`
+//! `cargo bench -p benches --bench handshakes`
 #![allow(
     clippy::unwrap_used,
     missing_docs,

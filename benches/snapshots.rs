@@ -3,7 +3,7 @@
 //! The cluster has 4,096 partitions on 12 nodes. It is measured directly after the first placement, and
 //! again after each node was down once.
 //!
-//! `cargo bench -p clusterkit-raft --bench snapshots`
+//! `cargo bench -p benches --bench snapshots`
 #![allow(
     missing_docs,
     reason = "a benchmark, and criterion's macro emits undocumented items"

@@ -1,6 +1,6 @@
 //! Measures the cost of changing one partition in small and in large tables.
 //!
-//! `cargo bench -p clusterkit-core --bench change`. Absolute times depend on the machine, so the
+//! `cargo bench -p benches --bench change`. Absolute times depend on the machine, so the
 //! run ends with ratios to the smallest table, measured in turns. The argument `ratios` prints only
 //! these.
 #![allow(

@@ -11,7 +11,10 @@ use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let home = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
-    let root = home.parent().ok_or("the crate is in a workspace")?;
+    let root = home
+        .ancestors()
+        .nth(2)
+        .ok_or("the crate is in a workspace")?;
     let mut code = String::new();
     let mut table = String::new();
     for (path, is_front_page) in pages(root)? {

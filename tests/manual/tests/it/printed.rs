@@ -30,9 +30,9 @@ enum Kind {
 
 include!(concat!(env!("OUT_DIR"), "/printed.rs"));
 
-const README: &str = include_str!("../../../README.md");
-const START: &str = include_str!("../../../docs/start.md");
-const REPLICATE: &str = include_str!("../../../docs/replicate.md");
+const README: &str = include_str!("../../../../README.md");
+const START: &str = include_str!("../../../../docs/start.md");
+const REPLICATE: &str = include_str!("../../../../docs/replicate.md");
 /// What the README's `cargo xtask dev` runs after its build. The step `examples` of `cargo xtask test` runs that command itself.
 const DEV: &str = "target/debug/clusterkit dev -- target/debug/kv";
 /// The address of the node of a service.
@@ -172,10 +172,9 @@ fn run_notes() {
     let dir = with_programs(&["examples/notes"]);
     let blocks = shell_blocks(REPLICATE);
     let (shared, nodes) = blocks[0].split_first().unwrap();
-    let run = "cargo run -p clusterkit-replica --example notes";
     let mut running = Vec::new();
     for node in nodes {
-        let node = node.replace(run, "exec target/debug/examples/notes");
+        let node = node.replace("target/", "exec target/");
         let mut shell = Command::new("sh");
         shell.args(["-ec", &format!("{shared}\n{node}")]);
         running.push(ChildProcess::spawn(shell.current_dir(&dir)));
@@ -198,20 +197,13 @@ fn run_notes() {
 /// Returns a directory where `target/debug` has these programs.
 fn with_programs(names: &[&str]) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let built = Path::new(env!("CARGO_BIN_EXE_kv")).parent().unwrap();
+    let this = env::current_exe().unwrap();
+    let built = this.ancestors().nth(2).unwrap();
     for name in names {
-        if !built.join(name).exists() {
-            // Only the tests of this crate were built.
-            let package = match *name {
-                "clusterkit" => ["-p", "clusterkit-cli", "--bins"],
-                _ => ["-p", "clusterkit-replica", "--examples"],
-            };
-            let build = Command::new(env!("CARGO"))
-                .arg("build")
-                .args(package)
-                .status();
-            assert!(build.unwrap().success());
-        }
+        assert!(
+            built.join(name).exists(),
+            "{name} is not built: run `cargo xtask test -p manual`"
+        );
         let link = dir.path().join("target/debug").join(name);
         std::fs::create_dir_all(link.parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(built.join(name), link).unwrap();

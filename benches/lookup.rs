@@ -1,6 +1,6 @@
 //! Compares the cost of a lookup with the cost of hashing the key alone, measured in one run.
 //!
-//! `cargo bench -p clusterkit-core --bench lookup`. Compare `lookup/locate/A` with `lookup/hash/A`
+//! `cargo bench -p benches --bench lookup`. Compare `lookup/locate/A` with `lookup/hash/A`
 //! of one run: absolute times depend on the machine.
 #![allow(
     clippy::unwrap_used,

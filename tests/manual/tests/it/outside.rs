@@ -31,7 +31,7 @@ const BEGINS: &str = "#[allow(clippy::all";
 
 #[test]
 fn a_program_needs_no_other_crate_of_ours_than_the_one_it_names() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let dir = tempfile::tempdir().unwrap();
     let printed = include_str!(concat!(env!("OUT_DIR"), "/printed.rs"));
     let programs: Vec<&str> = printed.split(BEGINS).skip(1).collect();

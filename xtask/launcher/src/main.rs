@@ -1,0 +1,112 @@
+//! What `cargo xtask` starts. It runs the tasks that only call cargo. For all others, it builds and starts `xtask`, which
+//! also has the help of every task.
+#![allow(
+    clippy::print_stderr,
+    reason = "a command-line program talks to its terminal"
+)]
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+
+use xtask_launcher::{cargo, run_command, simulator, suite};
+
+#[derive(Debug, PartialEq, Eq)]
+enum Task<'a> {
+    Dev {
+        options: &'a [&'a str],
+    },
+    Sim {
+        options: &'a [&'a str],
+    },
+    Test {
+        package: &'a str,
+        filters: &'a [&'a str],
+    },
+    Other {
+        args: &'a [&'a str],
+    },
+}
+
+impl<'a> Task<'a> {
+    fn parse(args: &'a [&'a str]) -> Self {
+        let has = |flag: &str| args.iter().any(|arg| arg.split('=').next() == Some(flag));
+        let is_name = |arg: &&str| !arg.starts_with('-');
+        match args {
+            _ if has("--help") || has("-h") || has("--") => Self::Other { args },
+            ["dev", options @ ..] if !has("--load") && !has("--control-plane") => {
+                Self::Dev { options }
+            }
+            ["sim", options @ ..] => Self::Sim { options },
+            ["test", "-p" | "--package", package, filters @ ..] if filters.iter().all(is_name) => {
+                Self::Test { package, filters }
+            }
+            _ => Self::Other { args },
+        }
+    }
+
+    fn run(self) -> io::Result<()> {
+        let launcher = std::env::current_exe()?;
+        let built = |name| launcher.with_file_name(name);
+        // `exec` returns only if it fails.
+        match self {
+            Self::Dev { options } => {
+                build(&["--bin=clusterkit", "--bin=kv"])?;
+                let mut cli = Command::new(built("clusterkit"));
+                Err(cli
+                    .arg("dev")
+                    .args(options)
+                    .arg("--")
+                    .arg(built("kv"))
+                    .exec())
+            }
+            Self::Sim { options } => Err(simulator().args(options).exec()),
+            Self::Test { package, filters } => suite::run(Some(package), filters),
+            Self::Other { args } => {
+                build(&["--bin=xtask"])?;
+                Err(Command::new(built("xtask")).args(args).exec())
+            }
+        }
+    }
+}
+
+fn build(targets: &[&str]) -> io::Result<()> {
+    run_command(cargo().args(["build", "--workspace"]).args(targets))
+}
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    if let Err(error) = Task::parse(&args).run() {
+        eprintln!("error: {error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn xtask_is_built_only_for_the_tasks_that_need_it() {
+        for (line, needs_xtask) in [
+            ("dev", false),
+            ("dev --nodes 5", false),
+            ("dev --nodes 5 --load", true),
+            ("dev --control-plane=etcd", true),
+            ("sim --seeds 3", false),
+            ("sim --help", true),
+            ("test", true),
+            ("test -p clusterkit-core lease", false),
+            ("test -p clusterkit-core --full", true),
+        ] {
+            let args: Vec<&str> = line.split(' ').collect();
+            assert_eq!(
+                Task::parse(&args) == Task::Other { args: &args },
+                needs_xtask,
+                "{line}"
+            );
+        }
+    }
+}
