@@ -237,8 +237,8 @@ fn a_local_cluster_starts_loses_a_node_and_gets_it_back() {
     assert_eq!(dev.ask(0, &["nodes"]).lines().count(), 5);
 
     // A signal ends it while it waits for input.
-    let pid = dev.child.id().to_string();
-    let sent = Command::new("kill").args(["-TERM", &pid]).status();
+    let kill = format!("kill {}", dev.child.id());
+    let sent = Command::new("sh").args(["-c", &kill]).status();
     assert!(sent.unwrap().success());
     dev.hear("stopping");
     assert!(dev.child.wait().unwrap().success());

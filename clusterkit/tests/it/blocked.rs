@@ -158,25 +158,20 @@ fn a_node_stops_with_the_runtime_of_its_program() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_node_whose_timers_are_on_time_says_that_the_threads_of_the_application_are_starved() {
-    use std::process::Command;
-
     use clusterkit_http::client::{HttpClient, HttpRequest};
+    use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
 
     /// Puts the calling thread on the first core that it may use, perhaps with the lowest priority.
     fn pin(is_nice: bool) {
-        let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
-        let number = |field| {
-            let (_, rest) = status.split_once(field).unwrap();
-            rest.split(|it: char| !it.is_ascii_digit()).next().unwrap()
-        };
-        let (thread, core) = (number("\nPid:\t"), number("\nCpus_allowed_list:\t"));
-        let lines = [
-            ["taskset", "-pc", core, thread],
-            ["renice", "19", "-p", thread],
-        ];
-        for line in &lines[..=usize::from(is_nice)] {
-            let output = Command::new(line[0]).args(&line[1..]).output().unwrap();
-            assert!(output.status.success(), "{output:?}");
+        let (allowed, mut first) = (sched_getaffinity(None).unwrap(), CpuSet::new());
+        first.set(
+            (0..CpuSet::MAX_CPU)
+                .find(|&core| allowed.is_set(core))
+                .unwrap(),
+        );
+        sched_setaffinity(None, &first).unwrap();
+        if is_nice {
+            rustix::process::setpriority_process(Some(gettid()), 19).unwrap();
         }
     }
 

@@ -242,9 +242,9 @@ async fn rule_16_the_last_node_does_not_wait_for_a_write_that_waits_for_ownershi
 
 /// Sends `signal` to this process, which must catch it.
 fn signal(signal: &str) {
-    let this = std::process::id().to_string();
-    let sent = std::process::Command::new("kill")
-        .args([signal, &this])
+    let kill = format!("kill {signal} {}", std::process::id());
+    let sent = std::process::Command::new("sh")
+        .args(["-c", &kill])
         .status();
     assert!(sent.unwrap().success());
 }
