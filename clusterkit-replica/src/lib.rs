@@ -25,23 +25,29 @@
 mod ack;
 mod backup;
 mod check;
+mod compaction;
 mod engine;
 mod error;
 pub mod feed;
 #[doc(hidden)]
 pub mod fuzzing;
+mod host;
 pub mod idempotency;
 #[cfg(feature = "axum")]
 pub mod locks;
 mod machine;
+mod metrics;
 mod monitor;
 mod net;
 #[cfg(feature = "redb")]
 mod on_disk;
+mod partitions;
 mod persist;
 mod position;
 mod protocol;
 mod replica;
+mod replication;
+mod rt;
 pub mod states;
 mod store;
 #[cfg(feature = "testing")]

@@ -1,5 +1,6 @@
-//! [`Replica`]: a node of the cluster with replicated partitions.
+//! [`Replica`]: a node of the cluster with replicated partitions. `states` starts it.
 
+mod feed;
 pub(crate) mod jobs;
 
 use std::fmt;
@@ -9,28 +10,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit::{
-    ClusterKit, Epoch, GuardError, Instant, NoToken, Options, OwnershipToken, PartitionId,
-    StopCause,
+    ClusterKit, Epoch, GuardError, Instant, NoToken, OwnershipToken, PartitionId, StopCause,
 };
 use clusterkit_raft::codec;
 use serde::de::DeserializeOwned;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::ack::Ack;
-use crate::engine::requests::FirstAnswer;
-use crate::engine::{Encoded, Engine, HANDLERS_MAX, STORE_CALLS_MAX, WAIT_TIMEOUT};
+use crate::engine::Engine;
+use crate::engine::writes::FirstAnswer;
 use crate::error::Error;
+use crate::host::{Host, WAIT_TIMEOUT};
 use crate::idempotency::IdempotencyKey;
 use crate::machine::AnyAnswer;
 use crate::machine::adapter::{Adapter, AnyStore as _};
 use crate::machine::ids::IdHash;
-use crate::net::envelope::{Request, Response};
+use crate::machine::operation::Encoded;
+use crate::partitions::Partitions;
 use crate::position::{Position, Written};
-use crate::states::ReplicaBuilder;
 use crate::store::Store;
-
-/// The backoff before a request for the read index is retried.
-const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The consistency level of a read: how stale its data may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,39 +119,6 @@ impl<S: Store> fmt::Debug for Replica<S> {
 }
 
 impl<S: Store> Replica<S> {
-    /// Starts a node with `options`, and replicates the data in `store`. **Existing data in `store` is deleted**,
-    /// unless [`Store::kept`] reports it.
-    ///
-    /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but this crate moves the
-    /// data: a hook must not call [`PartitionChange::later`](clusterkit::PartitionChange::later).
-    ///
-    /// The WAL is the file `replica.log` in the data directory of the node. After a restart, `store` is restored from
-    /// it before this returns.
-    ///
-    /// # Errors
-    /// [`Error::Start`] when the node does not start, when a snapshot or an operation that an earlier build of the
-    /// application wrote cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
-    /// Nothing is deleted then. [`Error::Store`] when `store` cannot be emptied.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the node stops.
-    pub async fn start(options: Options, store: S) -> Result<Self, Error> {
-        ReplicaBuilder::new(options, store, None).start().await
-    }
-
-    /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner, and survives as long
-    /// as one of the processes that have it does. `store` is emptied, even if it is durable.
-    ///
-    /// # Errors
-    /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the node stops.
-    pub async fn start_in_memory(options: Options, store: S) -> Result<Self, Error> {
-        let builder = ReplicaBuilder::new(options, store, None);
-        builder.start_in_memory().await
-    }
-
     pub(crate) const fn new(engine: Arc<Engine>, store: Arc<Adapter<S>>, state: usize) -> Self {
         Self(Handle {
             engine,
@@ -162,10 +127,18 @@ impl<S: Store> Replica<S> {
         })
     }
 
+    fn host(&self) -> &Host {
+        self.0.engine.host()
+    }
+
+    fn partitions(&self) -> &Arc<Partitions> {
+        self.0.engine.partitions()
+    }
+
     /// Returns the node.
     #[must_use]
     pub fn cluster(&self) -> &ClusterKit {
-        self.0.engine.running()
+        self.host().node()
     }
 
     /// Returns the partition of `key`.
@@ -196,7 +169,7 @@ impl<S: Store> Replica<S> {
 
     /// Writes `op` as [`Self::write`] does, but only once for each `id` in `partition`. A repetition gets the answer and
     /// the position of the first write, also from another primary, and while the first is still in flight. So it is safe
-    /// to retry after [`Error::Unknown`], within the [window](ReplicaBuilder::request_ids). Without an id, this is
+    /// to retry after [`Error::Unknown`], within the [window](crate::states::ReplicaBuilder::request_ids). Without an id, this is
     /// [`Self::write`].
     ///
     /// A repetition must have the same bytes: `op` must not contain the time, a random number or a `HashMap`.
@@ -271,12 +244,10 @@ impl<S: Store> Replica<S> {
 
     fn encode(&self, op: &S::Op, id: Option<IdHash>) -> Result<Encoded, Error> {
         let record = codec::encode("operation", op).map_err(|error| Error::Encode(error.into()));
-        let encoded = record.and_then(|it| {
-            self.0
-                .engine
-                .encode(self.0.state, id, &it, S::is_delete(op))
-        });
-        encoded.or_else(|error| self.0.engine.record_write(self.0.engine.now(), Err(error)))
+        let (machine, state) = (self.0.engine.machine(), self.0.state);
+        let encoded =
+            record.and_then(|record| machine.encode(state, id, &record, S::is_delete(op)));
+        encoded.or_else(|error| self.0.engine.record_write(self.host().now(), Err(error)))
     }
 
     /// Runs `write` with the epoch in which this node owns `partition`.
@@ -285,7 +256,7 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         write: impl AsyncFnOnce(Epoch) -> Result<Written<A>, Error>,
     ) -> Result<Written<A>, Error> {
-        let (begun, mut result) = (self.0.engine.now(), None);
+        let (begun, mut result) = (self.host().now(), None);
         if let Err(error) = self.0.engine.admit_state(self.0.state).await {
             return self.0.engine.record_write(begun, Err(error));
         }
@@ -324,20 +295,22 @@ impl<S: Store> Replica<S> {
         read: impl FnOnce(&S::View) -> T,
     ) -> Result<T, Error> {
         let view = || self.0.store.view(partition, read);
-        if self.0.engine.is_blocking {
+        if self.0.engine.machine().is_blocking() {
             let view = |_shared| ready(Ok(view()));
             return Box::pin(self.read_shared(partition, fresh, view)).await;
         }
-        let begun = self.0.engine.now();
+        let begun = self.host().now();
         let Some(position) = self.oldest_allowed(partition, fresh).await? else {
             return self.read_latest(partition, async { Ok(view()) }).await;
         };
         let mut view = Some(view);
-        let found = self.0.engine.wait_for(partition, WAIT_TIMEOUT, |local| {
-            // The lock is held, so the replica cannot be deleted between the check and the read.
-            view.take_if(|_| local.is_readable(position))
-                .map(|view| view())
-        });
+        let found = self
+            .partitions()
+            .wait_for(partition, WAIT_TIMEOUT, |local| {
+                // The lock is held, so the replica cannot be deleted between the check and the read.
+                view.take_if(|_| local.is_readable(position))
+                    .map(|view| view())
+            });
         self.count_read(
             partition,
             begun,
@@ -359,7 +332,7 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if !self.0.engine.is_blocking {
+        if !self.0.engine.machine().is_blocking() {
             return self.read(partition, fresh, read).await;
         }
         let view = |shared| self.view_on_pool(partition, shared, read);
@@ -382,10 +355,8 @@ impl<S: Store> Replica<S> {
     ) -> Result<(Position, T), Error> {
         let store = Arc::clone(&self.0.store);
         let view = async |shared| {
-            let viewing = self.0.engine.call_store(move |engine| {
-                let (_shared, view) = (shared, |it| (it, store.view(partition, read)));
-                Ok(engine.between_operations(partition, |it| it.replica.applied(), view))
-            });
+            let view = move |_: &_, applied| (applied, store.view(partition, read));
+            let viewing = self.partitions().with_data(partition, shared, view);
             let viewed = viewing.await.map_err(Error::Store)?;
             viewed.ok_or(Error::NoCopy { partition })
         };
@@ -399,7 +370,7 @@ impl<S: Store> Replica<S> {
         read: impl FnOnce(&S::View) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let store = Arc::clone(&self.0.store);
-        let viewing = self.0.engine.call_store(move |_| {
+        let viewing = self.0.engine.machine().call_store(move |_| {
             let _shared = shared;
             Ok(store.view(partition, read))
         });
@@ -413,12 +384,11 @@ impl<S: Store> Replica<S> {
         fresh: Fresh,
         view: impl FnOnce(OwnedRwLockReadGuard<()>) -> F,
     ) -> Result<T, Error> {
-        let begun = self.0.engine.now();
+        let begun = self.host().now();
         let oldest = self.oldest_allowed(partition, fresh).await?;
         let reading = async {
             let shared = self
-                .0
-                .engine
+                .partitions()
                 .share_data(partition, oldest.unwrap_or_default())
                 .await?;
             view(shared).await
@@ -436,7 +406,7 @@ impl<S: Store> Replica<S> {
         begun: Instant,
         read: Result<T, Error>,
     ) -> Result<T, Error> {
-        let latency = self.0.engine.now().saturating_since(begun);
+        let latency = self.host().now().saturating_since(begun);
         self.cluster()
             .load()
             .add_read(partition, latency, read.is_err());
@@ -449,15 +419,16 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         fresh: Fresh,
     ) -> Result<Option<Position>, Error> {
-        self.0.engine.pass_fence().await?;
+        self.host().pass_fence().await?;
+        let replication = self.0.engine.replication();
         let position = match fresh {
             Fresh::Latest => return Ok(None),
-            _ if self.0.engine.is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
+            _ if self.host().is_elsewhere(partition) => return Err(Error::NoCopy { partition }),
             Fresh::After(position) => position,
-            Fresh::Within(age) => self.read_index(partition, age).await?,
+            Fresh::Within(age) => replication.read_index(partition, age).await?,
         };
         // The replica may not have seen its assignment yet.
-        self.0.engine.update(partition, |_| ());
+        self.partitions().update(partition, |_| ());
         Ok(Some(position))
     }
 
@@ -470,7 +441,11 @@ impl<S: Store> Replica<S> {
         let mut result = None;
         // `guard` checks the ownership again after the read: a node that was paused must not return stale data.
         let read = async |token: OwnershipToken| {
-            let read = match self.0.engine.read_barrier(partition, token.epoch()).await {
+            let read = match self
+                .partitions()
+                .read_barrier(partition, token.epoch())
+                .await
+            {
                 Ok(_) => reading.await,
                 Err(error) => Err(error),
             };
@@ -486,41 +461,6 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the primary unless the
-    /// cached one is recent enough.
-    async fn read_index(&self, partition: PartitionId, age: Duration) -> Result<Position, Error> {
-        let begun = self.0.engine.now();
-        let known = self
-            .0
-            .engine
-            .peek(partition, |local| local.cached_read_index)
-            .flatten();
-        if let Some((requested_at, position)) = known
-            && begun.saturating_since(requested_at) <= age
-        {
-            return Ok(position);
-        }
-        let requesting = async {
-            loop {
-                if let Some(primary) = self.0.engine.primary(partition) {
-                    let request = Request::Newest(partition);
-                    if let Ok(Response::Newest(position)) =
-                        self.0.engine.request(primary, &request, WAIT_TIMEOUT).await
-                    {
-                        return position;
-                    }
-                }
-                tokio::time::sleep(RETRY_BACKOFF).await;
-            }
-        };
-        let newest = tokio::time::timeout(WAIT_TIMEOUT, requesting).await;
-        let newest = newest.map_err(|_| Error::TooOld { partition })?;
-        self.0.engine.peek(partition, |local| {
-            local.cached_read_index = Some((begun, newest));
-        });
-        Ok(newest)
-    }
-
     /// Waits for a signal to stop, and stops the node: see [`ClusterKit::run_until_signal`].
     ///
     /// # Errors
@@ -534,13 +474,7 @@ impl<S: Store> Replica<S> {
             return Ok(());
         }
         self.shutdown().await;
-        if let Some(error) = self.0.engine.store_failure.get() {
-            return Err(io::Error::other(format!("the store has failed: {error}")));
-        }
-        match self.0.engine.disk.as_ref().and_then(|disk| disk.failure()) {
-            Some(error) => Err(io::Error::other(format!("cannot write the WAL: {error}"))),
-            None => Ok(()),
-        }
+        self.0.engine.check_storage()
     }
 
     /// Shuts the node down gracefully: see [`ClusterKit::shutdown`]. Writes in flight may finish first. Afterwards, the
@@ -549,23 +483,7 @@ impl<S: Store> Replica<S> {
     /// # Cancel safety
     /// Dropping the future does not cancel the stop of the node.
     pub async fn shutdown(&self) {
-        self.cluster().shutdown().await;
-        let flushing = async {
-            drop(self.0.engine.handlers.acquire_many(HANDLERS_MAX).await);
-            self.0.engine.write_checkpoints();
-            self.0.engine.disk.iter().for_each(|it| it.flush_answers());
-            self.0.engine.flushed().await
-        };
-        let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;
-        if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
-            tracing::warn!(%error, "could not flush the WAL at shutdown");
-        }
-        self.0.engine.tasks.end().await;
-        let calls = self.0.engine.store_calls.acquire_many(STORE_CALLS_MAX);
-        drop(tokio::time::timeout(WAIT_TIMEOUT, calls).await);
-        if let Some(disk) = &self.0.engine.disk {
-            disk.close();
-        }
+        self.0.engine.shutdown().await;
     }
 }
 

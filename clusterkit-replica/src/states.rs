@@ -12,15 +12,13 @@ use serde::de::DeserializeOwned;
 
 use crate::engine::Engine;
 use crate::error::Error;
-use crate::feed::history::History;
 use crate::machine::adapter::{Adapter, EncodeAnswer};
+use crate::machine::history::History;
 use crate::machine::ids::IdLimits;
-use crate::machine::{DEFAULT, Machine, NamedState};
-use crate::monitor::calls::Calls;
+use crate::machine::{DEFAULT, Machine, NamedState, check_name};
 use crate::replica::Replica;
+use crate::rt::calls::Calls;
 use crate::store::Store;
-
-const NAME_MAX_BYTES: usize = 32;
 
 /// Twice the time for which the clients retry.
 const WINDOW_MIN: Duration = Duration::from_secs(60);
@@ -46,18 +44,8 @@ fn encode_answer<A: Serialize>() -> Option<EncodeAnswer<A>> {
     Some(|answer| codec::encode("answer", answer))
 }
 
-/// Checks the name of a state, which is also part of a file name.
-pub(crate) fn check_name(name: &str) -> Result<(), StartError> {
-    let is_allowed = |it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
-    if (1..=NAME_MAX_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
-        return Ok(());
-    }
-    let limit = format_args!("1 to {NAME_MAX_BYTES} of the characters a-z, 0-9, `-` and `_`");
-    Err(StartError::Config(ConfigError::new("state", name, limit)))
-}
-
 impl<S: Store> ReplicaBuilder<S> {
-    pub(crate) fn new(options: Options, store: S, encode: Option<EncodeAnswer<S::Answer>>) -> Self {
+    fn new(options: Options, store: S, encode: Option<EncodeAnswer<S::Answer>>) -> Self {
         let calls = Arc::default();
         let first = Adapter::new(store, &calls, encode);
         Self {
@@ -147,6 +135,39 @@ impl<S: Store> ReplicaBuilder<S> {
 }
 
 impl<S: Store> Replica<S> {
+    /// Starts a node with `options`, and replicates the data in `store`. **Existing data in `store` is deleted**,
+    /// unless [`Store::kept`] reports it.
+    ///
+    /// This function sets [`Options::store`] itself. The hooks in `options` are still called, but this crate moves the
+    /// data: a hook must not call [`PartitionChange::later`](clusterkit::PartitionChange::later).
+    ///
+    /// The WAL is the file `replica.log` in the data directory of the node. After a restart, `store` is restored from
+    /// it before this returns.
+    ///
+    /// # Errors
+    /// [`Error::Start`] when the node does not start, when a snapshot or an operation that an earlier build of the
+    /// application wrote cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
+    /// Nothing is deleted then. [`Error::Store`] when `store` cannot be emptied.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node stops.
+    pub async fn start(options: Options, store: S) -> Result<Self, Error> {
+        ReplicaBuilder::new(options, store, None).start().await
+    }
+
+    /// Starts a node as [`Self::start`] does, but without a WAL. A write is acknowledged sooner, and survives as long
+    /// as one of the processes that have it does. `store` is emptied, even if it is durable.
+    ///
+    /// # Errors
+    /// [`Error::Start`] when the node does not start. [`Error::Store`] when `store` cannot be emptied.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node stops.
+    pub async fn start_in_memory(options: Options, store: S) -> Result<Self, Error> {
+        let builder = ReplicaBuilder::new(options, store, None);
+        builder.start_in_memory().await
+    }
+
     /// Prepares a node like that of [`Self::start`], which can also have [request ids](Self::write_once),
     /// [change feeds](crate::feed) and further states. Its answers are stored, so they must be serializable.
     ///
@@ -163,7 +184,7 @@ impl<S: Store> Replica<S> {
     /// # Errors
     /// [`Error::NotConfigured`] when the builder was given no state of this name and type.
     pub fn state<T: Store>(&self, name: &str) -> Result<Replica<T>, Error> {
-        let machine = &self.0.engine.machine;
+        let machine = self.0.engine.machine();
         let found = machine.index_of(name).ok().and_then(|index| {
             let store = Arc::clone(&machine.states[index].store) as Arc<dyn Any + Send + Sync>;
             let engine = Arc::clone(&self.0.engine);

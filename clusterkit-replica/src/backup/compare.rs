@@ -16,35 +16,35 @@ use futures_util::future::try_join_all;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::transfers::Digest;
-use super::{Request, Response, try_again, unexpected};
-use crate::engine::{Engine, Hold, LocalPartition};
+use super::{Backups, Request, Response, try_again, unexpected};
+use crate::partitions::local::Hold;
 use crate::position::Position;
 use crate::store::{PAGE_BYTES, Snapshot};
 
 /// A follower ends a hold by itself after this time: its primary may have failed.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Engine {
+impl Backups {
     /// Starts the comparison `transfer` as the primary, or waits a moment for its result.
     pub(super) async fn compare(
         self: &Arc<Self>,
         partition: PartitionId,
         transfer: u64,
     ) -> Result<Option<Comparison>, Problem> {
-        let (comparisons, engine) = (&self.backups.comparisons, Arc::clone(self));
-        let comparing = async move { engine.compare_replicas(partition, transfer).await };
+        let (comparisons, backups) = (&self.comparisons, Arc::clone(self));
+        let comparing = async move { backups.compare_replicas(partition, transfer).await };
         self.poll_job(comparisons, (partition, transfer), comparing)
             .await
     }
 
     async fn compare_replicas(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         transfer: u64,
     ) -> Result<Comparison, Problem> {
         self.refuse_during_restore()?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
-        let (me, view) = (self.running().node_id(), self.running().log_view());
+        let (me, view) = (self.host.node().node_id(), self.host.node().log_view());
         let record = view.state.partition(partition);
         let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
         let others = record.members().filter_map(|it| view.state.node(it));
@@ -114,7 +114,7 @@ impl Engine {
         partition: PartitionId,
         transfer: u64,
     ) -> Result<Position, Problem> {
-        let held = self.update(partition, |local| {
+        let held = self.partitions.update(partition, |local| {
             let applied = local.replica.applied();
             let hold = local.hold.get_or_insert(Hold {
                 transfer,
@@ -125,17 +125,17 @@ impl Engine {
         let applied = held
             .flatten()
             .ok_or_else(|| try_again(partition, "another comparison is starting"))?;
-        let engine = Arc::clone(self);
-        self.tasks.spawn(async move {
+        let backups = Arc::clone(self);
+        self.host.tasks.spawn(async move {
             tokio::time::sleep(HOLD_TIMEOUT).await;
-            engine.move_hold(partition, transfer, None);
+            backups.move_hold(partition, transfer, None);
         });
         Ok(applied)
     }
 
     /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
-    fn move_hold(self: &Arc<Self>, partition: PartitionId, transfer: u64, seq: Option<u64>) {
-        self.update(partition, |local| {
+    fn move_hold(&self, partition: PartitionId, transfer: u64, seq: Option<u64>) {
+        self.partitions.update(partition, |local| {
             if local.hold.is_some_and(|it| it.transfer == transfer) {
                 local.hold = seq.map(|seq| Hold { transfer, seq });
             }
@@ -149,58 +149,55 @@ impl Engine {
         transfer: u64,
         position: Position,
     ) -> Result<Option<Digest>, Problem> {
-        let engine = Arc::clone(self);
+        let backups = Arc::clone(self);
         let hashing = async move {
-            if engine.is_damaged(partition) {
-                engine.move_hold(partition, transfer, None);
+            if backups.machine.is_damaged(partition) {
+                backups.move_hold(partition, transfer, None);
                 return Ok(None);
             }
-            engine.move_hold(partition, transfer, Some(position.seq));
-            let opened = engine.open_canonical(partition, position).await;
-            engine.move_hold(partition, transfer, None);
+            backups.move_hold(partition, transfer, Some(position.seq));
+            let opened = backups.open_canonical(partition, position).await;
+            backups.move_hold(partition, transfer, None);
             match opened? {
-                (found, snapshot) if found == position => engine.hash(partition, snapshot).await,
+                (found, snapshot) if found == position => backups.hash(partition, snapshot).await,
                 _ => Err(try_again(partition, "a replica has passed the position")),
             }
         };
-        self.poll_job(&self.backups.digests, (partition, transfer), hashing)
+        self.poll_job(&self.digests, (partition, transfer), hashing)
             .await
     }
 
     /// Takes a canonical snapshot as soon as `oldest` is applied, and returns it with its position.
     async fn open_canonical(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         oldest: Position,
     ) -> Result<(Position, Box<dyn Snapshot>), Problem> {
-        let shared = self.share_data(partition, oldest).await;
+        let shared = self.partitions.share_data(partition, oldest).await;
         let shared = shared.map_err(|error| try_again(partition, error))?;
-        let taking = self.call_store(move |engine| {
-            let _shared = shared;
-            let applied = |local: &mut LocalPartition| local.replica.applied();
-            let take = |position| Some((position, engine.machine.canonical_snapshot(partition)?));
-            Ok(engine
-                .between_operations(partition, applied, take)
-                .flatten())
-        });
+        let taking = self
+            .partitions
+            .with_data(partition, shared, move |machine, position| {
+                Some((position, machine.canonical_snapshot(partition)?))
+            });
         let taken = taking
             .await
             .map_err(|it| try_again(partition, describe(&*it)))?;
-        taken.ok_or_else(|| {
+        taken.flatten().ok_or_else(|| {
             let message = "the application's data cannot be compared: implement `State::canonical` or `Store::canonical_snapshot`";
             Problem::new(ProblemCode::Rejected, message)
         })
     }
 
     async fn hash(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         mut snapshot: Box<dyn Snapshot>,
     ) -> Result<Digest, Problem> {
         let mut hasher = Box::new(Xxh3::new());
         // One call for each page, so that neither a shutdown nor the watchdog waits for all of them.
         loop {
-            let reading = self.call_store(move |_| {
+            let reading = self.machine.call_store(move |_| {
                 let page = snapshot.next_page(PAGE_BYTES)?;
                 page.iter().for_each(|it| hasher.update(it));
                 Ok((hasher, page.map(|_| snapshot)))
@@ -208,7 +205,7 @@ impl Engine {
             match reading.await {
                 Ok((hashed, Some(rest))) => (hasher, snapshot) = (hashed, rest),
                 Ok((hashed, None)) => return Ok(Some(format!("{:032x}", hashed.digest128()))),
-                Err(_) if self.is_damaged(partition) => return Ok(None),
+                Err(_) if self.machine.is_damaged(partition) => return Ok(None),
                 Err(error) => return Err(self.store_problem(partition, &error)),
             }
         }

@@ -1,17 +1,14 @@
 //! Reads a partition on its primary: its snapshot for a backup, or whether a restore would replace any data.
 
-use std::sync::Arc;
-
 use bytes::{Bytes, BytesMut};
 use clusterkit::{Epoch, PartitionId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::format::{encode_chunk, encode_header};
 use super::transfers::Download;
-use super::try_again;
-use crate::engine::Engine;
+use super::{Backups, try_again};
+use crate::machine::chunks::Chunks;
 use crate::machine::pages::Purpose;
-use crate::net::outgoing::Chunks;
 use crate::position::Position;
 use crate::protocol::NotFollowed;
 use crate::store::StoreError;
@@ -19,10 +16,10 @@ use crate::store::StoreError;
 /// How many snapshots this node keeps open for backups.
 const DOWNLOADS_MAX: usize = 32;
 
-impl Engine {
+impl Backups {
     pub(super) fn store_problem(&self, partition: PartitionId, error: &StoreError) -> Problem {
         // Another replica takes over from a damaged one.
-        if error.is::<NotFollowed>() || self.is_damaged(partition) {
+        if error.is::<NotFollowed>() || self.machine.is_damaged(partition) {
             return try_again(partition, error);
         }
         let error = describe(&**error);
@@ -32,29 +29,28 @@ impl Engine {
 
     /// Waits until this node, as the owner of `partition`, has applied every write that was acknowledged so far.
     pub(super) async fn catch_up_as_owner(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
     ) -> Result<(Epoch, Position), Problem> {
-        let token = self.running().ownership(partition);
+        let token = self.host.node().ownership(partition);
         let epoch = token
             .map_err(|reason| try_again(partition, reason))?
             .epoch();
-        let applied = self.read_barrier(partition, epoch).await;
+        let applied = self.partitions.read_barrier(partition, epoch).await;
         Ok((epoch, applied.map_err(|error| try_again(partition, error))?))
     }
 
-    pub(super) async fn is_empty(
-        self: &Arc<Self>,
-        partition: PartitionId,
-    ) -> Result<bool, Problem> {
+    pub(super) async fn is_empty(&self, partition: PartitionId) -> Result<bool, Problem> {
+        let partitions = &self.partitions;
         // If a restore has begun, this primary accepts no write after this.
-        self.running()
+        self.host
+            .node()
             .read_barrier()
             .await
             .map_err(|error| try_again(partition, error))?;
         let (_, applied) = self.catch_up_as_owner(partition).await?;
-        let known = self.update(partition, |local| match &local.replica {
-            _ if self.is_damaged(partition) => Some(false),
+        let known = partitions.update(partition, |local| match &local.replica {
+            _ if self.machine.is_damaged(partition) => Some(false),
             replica if replica.was_never_written() => Some(true),
             replica if replica.has_operation_after(applied.seq) => Some(false),
             _ => None,
@@ -63,26 +59,24 @@ impl Engine {
             return Ok(is_empty);
         }
         // Includes the operations that the log has dropped since the barrier.
-        let shared = self.share_data(partition, applied).await;
+        let shared = partitions.share_data(partition, applied).await;
         let shared = shared.map_err(|error| try_again(partition, error))?;
-        let asking = self.call_store(move |engine| {
-            let _shared = shared;
-            let ask = |()| engine.machine.is_partition_empty(partition);
-            let is_empty = engine.between_operations(partition, |_| (), ask);
-            is_empty.ok_or(NotFollowed::NotPrimary)?
+        let asking = partitions.with_data(partition, shared, move |machine, _| {
+            machine.is_partition_empty(partition)
         });
         asking
             .await
+            .and_then(|is_empty| is_empty.ok_or(NotFollowed::NotPrimary)?)
             .map_err(|error| self.store_problem(partition, &error))
     }
 
     pub(super) async fn download(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         transfer: u64,
         offset: u64,
     ) -> Result<Bytes, Problem> {
-        let downloads = &self.backups.downloads;
+        let downloads = &self.downloads;
         let (mut encoded, chunks) = match downloads.take(partition, transfer) {
             _ if offset == 0 => self.begin_download(partition).await?,
             Some(download) if download.offset == offset => (BytesMut::new(), download.chunks),
@@ -96,7 +90,7 @@ impl Engine {
         let Some(mut chunks) = chunks else {
             return Ok(Bytes::new());
         };
-        let reading = self.call_store(move |_| {
+        let reading = self.machine.call_store(move |_| {
             let chunk = chunks.next_chunk()?;
             encode_chunk(&chunk, &mut encoded);
             Ok((encoded, (!chunk.is_last).then_some(chunks)))
@@ -105,26 +99,33 @@ impl Engine {
             .await
             .map_err(|error| self.store_problem(partition, &error))?;
         let offset = offset + encoded.len() as u64;
-        downloads.keep(partition, transfer, Download { offset, chunks }, self.now());
+        downloads.keep(
+            partition,
+            transfer,
+            Download { offset, chunks },
+            self.host.now(),
+        );
         Ok(encoded.freeze())
     }
 
     /// Takes a snapshot. Returns its header, and its chunks.
     async fn begin_download(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
     ) -> Result<(BytesMut, Option<Chunks>), Problem> {
-        if self.backups.downloads.len() >= DOWNLOADS_MAX {
+        if self.downloads.len() >= DOWNLOADS_MAX {
             let message =
                 format_args!("a node sends {DOWNLOADS_MAX} snapshots for backups already");
             return Err(Problem::new(ProblemCode::TooMany, message));
         }
         let (epoch, _) = self.catch_up_as_owner(partition).await?;
         self.refuse_during_restore()?;
-        let opening = self.open_snapshot((partition, Purpose::Backup), (), move |replica| {
-            let is_current = replica.is_primary_in(epoch) && replica.is_established();
-            is_current.then_some(()).ok_or(NotFollowed::NotPrimary)
-        });
+        let opening =
+            self.partitions
+                .open_snapshot((partition, Purpose::Backup), (), move |replica| {
+                    let is_current = replica.is_primary_in(epoch) && replica.is_established();
+                    is_current.then_some(()).ok_or(NotFollowed::NotPrimary)
+                });
         let snapshot = opening
             .await
             .map_err(|error| self.store_problem(partition, &error))?;

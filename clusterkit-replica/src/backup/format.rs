@@ -4,7 +4,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use clusterkit::{Epoch, UnixMillis};
 
-use crate::net::outgoing::Chunk;
+use crate::machine::chunks::Chunk;
 use crate::position::Position;
 use crate::store::PAGE_BYTES;
 

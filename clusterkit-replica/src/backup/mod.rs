@@ -4,6 +4,9 @@
 //! receives them, both in the encoding of `format`. `split` divides one among more partitions, and `replace` installs
 //! one on the ISR. `transfers` keeps the state
 //! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas.
+//!
+//! [`Backups`] owns the transfers and jobs in progress, and has messages of its own. It reads and replaces replicas
+//! through `Partitions`, and uses `Replication` only to fetch a snapshot.
 
 mod compare;
 mod download;
@@ -11,7 +14,7 @@ mod fence;
 mod format;
 mod replace;
 mod split;
-pub(crate) mod transfers;
+mod transfers;
 mod upload;
 
 use std::sync::{Arc, Weak};
@@ -25,12 +28,16 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use clusterkit_http::backend::Snapshots;
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
+use self::format::{PageDecoder, Split};
 use self::replace::Replacement;
-use self::transfers::{Digest, Job, Transfers, stopped};
-use crate::engine::Engine;
+use self::transfers::{Digest, Download, Job, Transfers, Upload, stopped};
+use crate::host::Host;
+use crate::machine::Machine;
+use crate::partitions::Partitions;
 use crate::position::Position;
+use crate::replication::Replication;
 
 /// The name under which members exchange these messages. Builds without backups refuse it.
 pub(crate) const PROTOCOL: &str = "replica-backup-1";
@@ -94,13 +101,54 @@ fn unexpected(response: &Response) -> Problem {
     Problem::new(ProblemCode::Internal, message)
 }
 
-impl Engine {
+pub(crate) struct Backups {
+    machine: Arc<Machine>,
+    host: Arc<Host>,
+    partitions: Arc<Partitions>,
+    replication: Arc<Replication>,
+    downloads: Transfers<u64, Download>,
+    uploads: Transfers<u64, Upload>,
+    /// The snapshots that this node installs as a follower.
+    installations: Transfers<Position, Job<()>>,
+    /// The snapshots whose first page is to be checked, each with the number of bytes that have arrived.
+    checks: Transfers<u64, (u64, Option<Split>, PageDecoder)>,
+    /// The comparisons that this node makes as a primary, and its parts in them as a follower.
+    comparisons: Transfers<u64, Job<Comparison>>,
+    digests: Transfers<u64, Job<Digest>>,
+    /// Notifies running jobs of an unfinished restore.
+    restore_seen: Notify,
+}
+
+impl Backups {
+    pub(crate) fn new(
+        machine: &Arc<Machine>,
+        host: &Arc<Host>,
+        partitions: &Arc<Partitions>,
+        replication: &Arc<Replication>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            machine: Arc::clone(machine),
+            host: Arc::clone(host),
+            partitions: Arc::clone(partitions),
+            replication: Arc::clone(replication),
+            downloads: Transfers::default(),
+            uploads: Transfers::default(),
+            installations: Transfers::default(),
+            checks: Transfers::default(),
+            comparisons: Transfers::default(),
+            digests: Transfers::default(),
+            restore_seen: Notify::default(),
+        })
+    }
+
     fn spawn_job<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, Problem>> + Send + 'static,
     ) -> Job<T> {
         let (done, result) = oneshot::channel();
-        self.tasks.spawn(async move { drop(done.send(work.await)) });
+        self.host
+            .tasks
+            .spawn(async move { drop(done.send(work.await)) });
         Job(result)
     }
 
@@ -115,20 +163,21 @@ impl Engine {
         let mut job = known.unwrap_or_else(|| self.spawn_job(work));
         let result = job.poll().await?;
         if result.is_none() {
-            jobs.keep(partition, id, job, self.now());
+            jobs.keep(partition, id, job, self.host.now());
         }
         Ok(result)
     }
 
     /// Ends the transfers that were given up.
-    pub(crate) async fn drop_idle_backups(self: &Arc<Self>) {
-        let (backups, now) = (&self.backups, self.now());
-        self.drop_blocking(backups.downloads.take_idle(now)).await;
-        self.drop_blocking(backups.uploads.take_idle(now)).await;
-        drop(backups.installations.take_idle(now));
-        drop(backups.checks.take_idle(now));
-        drop(backups.comparisons.take_idle(now));
-        drop(backups.digests.take_idle(now));
+    pub(crate) async fn drop_idle_backups(&self) {
+        let machine = &self.machine;
+        let now = self.host.now();
+        machine.drop_blocking(self.downloads.take_idle(now)).await;
+        machine.drop_blocking(self.uploads.take_idle(now)).await;
+        drop(self.installations.take_idle(now));
+        drop(self.checks.take_idle(now));
+        drop(self.comparisons.take_idle(now));
+        drop(self.digests.take_idle(now));
     }
 
     /// Sends `request` about `partition` to the member `to`.
@@ -140,7 +189,7 @@ impl Engine {
     ) -> Result<Response, Problem> {
         let internal = |error| Problem::new(ProblemCode::Internal, error);
         let message = codec::encode(PROTOCOL, &(partition, request)).map_err(internal)?;
-        let node = self.running();
+        let node = self.host.node();
         let response = node
             .ask(to, PROTOCOL, message.into(), REQUEST_TIMEOUT)
             .await;
@@ -158,12 +207,12 @@ impl Engine {
         partition: PartitionId,
         request: Request,
     ) -> Result<Response, Problem> {
-        let engine = Arc::clone(self);
+        let backups = Arc::clone(self);
         let handling = async move {
             match request {
-                Request::IsEmpty => engine.is_empty(partition).await.map(Response::Empty),
+                Request::IsEmpty => backups.is_empty(partition).await.map(Response::Empty),
                 Request::Download { transfer, offset } => {
-                    let chunk = engine.download(partition, transfer, offset);
+                    let chunk = backups.download(partition, transfer, offset);
                     chunk.await.map(Response::Chunk)
                 }
                 Request::Upload {
@@ -172,11 +221,11 @@ impl Engine {
                     offset,
                     chunk,
                 } => {
-                    let is_done = engine.upload(partition, run, transfer, offset, chunk);
+                    let is_done = backups.upload(partition, run, transfer, offset, chunk);
                     is_done.await.map(Response::Done)
                 }
                 Request::Replace(replacement) => {
-                    let is_done = engine.follow_replacement(from, partition, replacement);
+                    let is_done = backups.follow_replacement(from, partition, replacement);
                     is_done.await.map(Response::Done)
                 }
                 Request::Check {
@@ -184,16 +233,16 @@ impl Engine {
                     offset,
                     chunk,
                 } => {
-                    let is_done = engine.check_first_page(partition, transfer, offset, chunk);
+                    let is_done = backups.check_first_page(partition, transfer, offset, chunk);
                     is_done.await.map(Response::Done)
                 }
-                Request::Compare { transfer } => engine
+                Request::Compare { transfer } => backups
                     .compare(partition, transfer)
                     .await
                     .map(Response::Compared),
-                Request::Hold { transfer } => engine.hold(partition, transfer).map(Response::Held),
+                Request::Hold { transfer } => backups.hold(partition, transfer).map(Response::Held),
                 Request::Digest { transfer, position } => {
-                    let digest = engine.digest(partition, transfer, position).await?;
+                    let digest = backups.digest(partition, transfer, position).await?;
                     Ok(digest.map_or(Response::Done(false), Response::Digest))
                 }
             }
@@ -203,24 +252,31 @@ impl Engine {
 }
 
 /// Receives the requests of this node's endpoints, and those of other nodes.
-pub(crate) struct BackupHandler(pub(crate) Weak<Engine>);
+pub(crate) struct BackupHandler(pub(crate) Weak<Backups>);
 
 impl BackupHandler {
+    /// Waits for the start of the node. Also returns its id, if the cluster knows this process.
+    async fn started(&self) -> Result<(Arc<Backups>, Option<RaftId>), Problem> {
+        let backups = self.0.upgrade().ok_or_else(stopped)?;
+        let view = backups.host.started().await.log_view();
+        let me = backups.host.member_in(&view);
+        Ok((backups, me))
+    }
+
     async fn on_primary(
         &self,
         partition: PartitionId,
         request: Request,
     ) -> Result<Response, Problem> {
-        let engine = self.0.upgrade().ok_or_else(stopped)?;
-        let me = engine.member_in(&engine.node().await.log_view());
-        match engine.primary(partition) {
+        let (backups, me) = self.started().await?;
+        match backups.host.primary(partition) {
             None => Err(try_again(partition, "it has no primary")),
             Some(primary) if Some(primary) == me => {
-                let handling = engine.handle_backup_request(primary, partition, request);
+                let handling = backups.handle_backup_request(primary, partition, request);
                 handling.await
             }
             Some(primary) => {
-                let sending = engine.send_backup_request(primary, partition, request);
+                let sending = backups.send_backup_request(primary, partition, request);
                 sending.await
             }
         }
@@ -276,15 +332,17 @@ impl Snapshots for BackupHandler {
         offset: u64,
         chunk: Bytes,
     ) -> Result<bool, Problem> {
-        let engine = self.0.upgrade().ok_or_else(stopped)?;
-        let me = engine.member_in(&engine.node().await.log_view());
+        let (backups, me) = self.started().await?;
         let me = me.ok_or_else(|| try_again(partition, "this node is starting"))?;
         let request = Request::Check {
             transfer,
             offset,
             chunk,
         };
-        match engine.handle_backup_request(me, partition, request).await? {
+        match backups
+            .handle_backup_request(me, partition, request)
+            .await?
+        {
             Response::Done(is_done) => Ok(is_done),
             other => Err(unexpected(&other)),
         }
@@ -308,11 +366,13 @@ impl Snapshots for BackupHandler {
 #[async_trait]
 impl Answerer for BackupHandler {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
-        let engine = self.0.upgrade().ok_or_else(|| stopped().message)?;
-        engine.node().await;
+        let backups = self.0.upgrade().ok_or_else(|| stopped().message)?;
+        backups.host.started().await;
         let (partition, request) =
             codec::decode_own(PROTOCOL, &message).map_err(|error| error.to_string())?;
-        let response = engine.handle_backup_request(from, partition, request).await;
+        let response = backups
+            .handle_backup_request(from, partition, request)
+            .await;
         let encoded = codec::encode(PROTOCOL, &response);
         encoded.map(Bytes::from).map_err(|error| error.to_string())
     }

@@ -12,10 +12,10 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::transfers::Receiving;
-use super::{Request, Response, try_again};
-use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::{Engine, LocalPartition};
+use super::{Backups, Request, Response, try_again};
 use crate::machine::pages::Purpose;
+use crate::partitions::fetched::FetchedSnapshot;
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::store::StoreError;
@@ -25,7 +25,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(30);
 
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
-/// After so many failed requests, the primary leaves a follower to `engine::repair` and catch-up.
+/// After so many failed requests, the primary leaves a follower to `monitor::repair` and catch-up.
 const FAILURES_MAX: u32 = 3;
 
 /// What the primary tells its followers about its snapshot.
@@ -39,10 +39,10 @@ pub(super) fn no_space(partition: PartitionId) -> Problem {
     try_again(partition, "the disk of its primary has no space for it")
 }
 
-impl Engine {
+impl Backups {
     /// Returns the problem of a partition that cannot take a snapshot now, and what its members report.
     pub(super) fn not_ready(&self, partition: PartitionId) -> Problem {
-        let state = &self.running().log_view().state;
+        let state = &self.host.node().log_view().state;
         let record = state.partition(partition).into_iter();
         let mut causes = record
             .flat_map(|it| it.members().map(move |node| (it, node)))
@@ -65,7 +65,7 @@ impl Engine {
 
     /// Returns whether every live member of `partition` is in sync, and these are enough for a write.
     pub(super) fn is_whole(&self, partition: PartitionId, local: &LocalPartition) -> bool {
-        let view = self.running().log_view();
+        let view = self.host.node().log_view();
         let behind = view.state.partition(partition).into_iter();
         let mut behind = behind.flat_map(|record| &record.behind);
         local.has_min_in_sync() && !behind.any(|it| view.state.is_live(it.node))
@@ -73,12 +73,13 @@ impl Engine {
 
     /// Replaces `partition` by the complete `upload`, as its primary.
     pub(super) async fn replace_on_isr(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         run: u64,
         upload: Receiving,
     ) -> Result<(), Problem> {
-        let data = self.finish_pages(upload.data).await;
+        let partitions = &self.partitions;
+        let data = partitions.finish_pages(upload.data).await;
         let data = data.map_err(|error| try_again(partition, describe(&*error)))?;
         let (position, bytes) = (data.position, upload.offset);
         // The followers still have the old log, whose positions this primary must not use again.
@@ -87,14 +88,14 @@ impl Engine {
             ..position
         };
         let (mut previous, mut copied_at) = (FetchedSnapshot::empty_at(fallback, data.time), None);
-        if !upload.is_checked && !self.is_damaged(partition) {
+        if !upload.is_checked && !self.machine.is_damaged(partition) {
             let copied = self.copy_replica(partition, fallback).await;
             let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
             (previous, copied_at) = (copy, Some(at));
         }
         // The restore may have been given up or taken over during the upload, or a move may have begun.
-        self.update(partition, |_| ());
-        let suspended = self.wait_for(partition, REPLICA_TIMEOUT, |local| {
+        partitions.update(partition, |_| ());
+        let suspended = partitions.wait_for(partition, REPLICA_TIMEOUT, |local| {
             let has_changed =
                 copied_at.is_some_and(|it: Position| local.replica.has_operation_after(it.seq));
             if has_changed
@@ -111,7 +112,7 @@ impl Engine {
             return Err(self.not_ready(partition));
         }
         let installed = self.install_replacement(partition, data, previous).await;
-        let found = self.peek(partition, |local| {
+        let found = partitions.peek(partition, |local| {
             (local.replica.last(), local.replica.promotable().to_vec())
         });
         if let Some((last, followers)) = found.filter(|it| it.0 == position || it.0 == fallback) {
@@ -124,7 +125,7 @@ impl Engine {
         }
         self.resume(partition);
         installed?;
-        let committed = self.wait_for(partition, REPLICA_TIMEOUT, |local| {
+        let committed = partitions.wait_for(partition, REPLICA_TIMEOUT, |local| {
             if !local.replica.is_primary_in(position.epoch) {
                 return Some(false);
             }
@@ -138,11 +139,12 @@ impl Engine {
 
     /// Returns the data of this replica as a snapshot that has `position`, and the position at which it was taken.
     async fn copy_replica(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         position: Position,
     ) -> Result<(FetchedSnapshot, Position), StoreError> {
-        let snapshot = self
+        let partitions = &self.partitions;
+        let snapshot = partitions
             .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
             .await?;
         let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
@@ -150,15 +152,17 @@ impl Engine {
         loop {
             let chunk;
             (chunk, chunks) = self
+                .machine
                 .call_store(move |_| Ok((chunks.next_chunk()?, chunks)))
                 .await?;
             page.extend_from_slice(&chunk.bytes);
             if chunk.ends_page {
-                self.add_page(partition, &mut copy, page.split().freeze())
+                partitions
+                    .add_page(partition, &mut copy, page.split().freeze())
                     .await?;
             }
             if chunk.is_last {
-                return Ok((self.finish_pages(copy).await?, snapshot.position));
+                return Ok((partitions.finish_pages(copy).await?, snapshot.position));
             }
         }
     }
@@ -175,7 +179,7 @@ impl Engine {
                 && local.replica.promotable().contains(&follower)
         };
         let mut failures = 0;
-        while failures < FAILURES_MAX && self.peek(partition, is_needed) == Some(true) {
+        while failures < FAILURES_MAX && self.partitions.peek(partition, is_needed) == Some(true) {
             let request = Request::Replace(replacement);
             match self.send_backup_request(follower, partition, request).await {
                 Ok(Response::Done(false)) => {}
@@ -196,13 +200,13 @@ impl Engine {
         partition: PartitionId,
         replacement: Replacement,
     ) -> Result<bool, Problem> {
-        let (engine, position) = (Arc::clone(self), replacement.position);
+        let (backups, position) = (Arc::clone(self), replacement.position);
         let installing = async move {
-            let data = engine
+            let data = backups
                 .fetch_replacement(primary, partition, replacement)
                 .await;
             let data = data.map_err(|it| try_again(partition, describe(&*it)))?;
-            let suspended = engine.update(partition, |local| {
+            let suspended = backups.partitions.update(partition, |local| {
                 let replica = &mut local.replica;
                 replica
                     .accepts_replacement(position)
@@ -210,36 +214,44 @@ impl Engine {
             });
             suspended
                 .flatten()
-                .ok_or_else(|| engine.not_ready(partition))?;
-            let installed = engine.install_replacement(partition, data, FetchedSnapshot::default());
+                .ok_or_else(|| backups.not_ready(partition))?;
+            let installed =
+                backups.install_replacement(partition, data, FetchedSnapshot::default());
             let installed = installed.await;
-            engine.resume(partition);
+            backups.resume(partition);
             installed
         };
-        let polling = self.poll_job(
-            &self.backups.installations,
-            (partition, position),
-            installing,
-        );
+        let polling = self.poll_job(&self.installations, (partition, position), installing);
         Ok(polling.await?.is_some())
     }
 
     async fn fetch_replacement(
-        self: &Arc<Self>,
+        &self,
         primary: RaftId,
         partition: PartitionId,
         Replacement { position, bytes }: Replacement,
     ) -> Result<FetchedSnapshot, StoreError> {
-        if !self.has_space_for_snapshot(partition, usize::try_from(bytes)?) {
+        if !self
+            .partitions
+            .has_space_for_snapshot(partition, usize::try_from(bytes)?)
+        {
             return Err("the disk has no space for the snapshot".into());
         }
-        let _slot = self.fetch_slots.acquire().await?;
-        let deadline = self.now() + REPLICA_TIMEOUT;
-        while self.update(partition, |it| it.replica.accepts_replacement(position)) == Some(true) {
-            match self.fetch_snapshot(primary, partition, None).await {
+        let _slot = self.replication.fetch_slot().await?;
+        let deadline = self.host.now() + REPLICA_TIMEOUT;
+        while self
+            .partitions
+            .update(partition, |it| it.replica.accepts_replacement(position))
+            == Some(true)
+        {
+            match self
+                .replication
+                .fetch_snapshot(primary, partition, None)
+                .await
+            {
                 Ok(data) if data.position == position => return Ok(data),
                 Ok(_) => break,
-                Err(error) if self.now() >= deadline => return Err(error),
+                Err(error) if self.host.now() >= deadline => return Err(error),
                 Err(_) => {}
             }
             tokio::time::sleep(RETRY_BACKOFF).await;
@@ -250,14 +262,15 @@ impl Engine {
     /// Installs `data` on this suspended replica. If the store rejects it, installs `previous`. If the epoch has changed,
     /// the replica is left empty instead.
     async fn install_replacement(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         data: FetchedSnapshot,
         previous: FetchedSnapshot,
     ) -> Result<(), Problem> {
+        let partitions = &self.partitions;
         let (position, time, fallback) = (data.position, data.time, previous.position);
         let is_due = |replica: &ReplicaState| replica.accepts_replacement(position);
-        let Err(error) = self.install_snapshot(partition, data, is_due).await else {
+        let Err(error) = partitions.install_snapshot(partition, data, is_due).await else {
             return Ok(());
         };
         let is_reset = |replica: &ReplicaState| replica.last() == Position::START;
@@ -266,14 +279,14 @@ impl Engine {
             let position = if accepts { fallback } else { Position::START };
             (local.is_restoring && is_reset(&local.replica)).then_some(position)
         };
-        if self.peek(partition, next_attempt).flatten().is_none() {
+        if partitions.peek(partition, next_attempt).flatten().is_none() {
             return Err(self.not_ready(partition));
         }
         let mut previous = Some(previous);
-        while let Some(position) = self.peek(partition, next_attempt).flatten() {
+        while let Some(position) = partitions.peek(partition, next_attempt).flatten() {
             let next = previous.take().filter(|it| it.position == position);
             let next = next.unwrap_or_else(|| FetchedSnapshot::empty_at(position, time));
-            if self
+            if partitions
                 .install_snapshot(partition, next, is_reset)
                 .await
                 .is_ok()
@@ -286,8 +299,9 @@ impl Engine {
         Err(Problem::new(ProblemCode::Rejected, message))
     }
 
-    fn resume(self: &Arc<Self>, partition: PartitionId) {
-        let wall = self.running().wall();
-        self.update(partition, |local| local.replica.resume(wall));
+    fn resume(&self, partition: PartitionId) {
+        let wall = self.host.node().wall();
+        self.partitions
+            .update(partition, |local| local.replica.resume(wall));
     }
 }

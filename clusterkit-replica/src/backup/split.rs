@@ -4,7 +4,6 @@
 //! or a store, so the rest of a restore does not know of it.
 
 use std::cell::Cell;
-use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 use clusterkit::{PartitionId, describe};
@@ -12,10 +11,10 @@ use clusterkit_core::planted;
 use clusterkit_http::api::backup::SPLIT_PREFIX;
 use clusterkit_http::api::{Problem, ProblemCode};
 
+use super::Backups;
 use super::format::Split;
-use crate::engine::Engine;
 
-impl Engine {
+impl Backups {
     /// Takes the prefix from the first bytes of an upload, if it has one.
     pub(super) fn take_split(&self, chunk: &mut Bytes) -> Result<Option<Split>, String> {
         let Some(mut rest) = chunk.strip_prefix(&[SPLIT_PREFIX]) else {
@@ -23,7 +22,7 @@ impl Engine {
         };
         let (before, count) = (
             rest.try_get_u32().unwrap_or(0),
-            self.running().topology().partition_count(),
+            self.host.node().topology().partition_count(),
         );
         if !count.is_multiple_of(before) {
             return Err(format!(
@@ -36,21 +35,22 @@ impl Engine {
 
     /// Returns `page` with only the keys of `partition`.
     pub(super) async fn split_page(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         Split(before): Split,
         page: Bytes,
     ) -> Result<Bytes, Problem> {
-        let topology = self.running().topology();
+        let topology = self.host.node().topology();
         let reduction = self
-            .running()
+            .host
+            .node()
             .log_view()
             .state
             .config()
             .hash
             .algorithm
             .reduction();
-        let splitting = self.call_store(move |engine| {
+        let splitting = self.machine.call_store(move |machine| {
             let parent = |child| reduction.parent(child, before, topology.partition_count());
             let has_stray = Cell::new(false);
             let belongs = |key: &[u8]| {
@@ -59,7 +59,7 @@ impl Engine {
                 planted!(SplitKeepsWrongKeys => let own = PartitionId(own.value() + 1));
                 own == partition
             };
-            let page = engine.machine.retain_keys(&page, &belongs)?;
+            let page = machine.retain_keys(&page, &belongs)?;
             match has_stray.get() {
                 // No partition that gets this snapshot would keep the key.
                 true => Err(format!(

@@ -1,4 +1,4 @@
-//! [`Backups`]: the state of downloads, uploads and jobs between two requests.
+//! [`Transfers`]: the state of downloads, uploads and jobs between two requests.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use clusterkit::PartitionId;
 use clusterkit_core::time::Instant;
-use clusterkit_http::api::verify::Comparison;
 use clusterkit_http::api::{Problem, ProblemCode};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::format::{PageDecoder, Split};
-use crate::engine::fetched::FetchedSnapshot;
-use crate::net::outgoing::Chunks;
-use crate::position::Position;
+use crate::machine::chunks::Chunks;
+use crate::partitions::fetched::FetchedSnapshot;
 
 /// How long the other side may take to send its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,22 +21,6 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The hash of a replica, or `None` if it is damaged.
 pub(super) type Digest = Option<String>;
-
-/// What backups and restores have in progress on this node.
-#[derive(Default)]
-pub(crate) struct Backups {
-    pub(super) downloads: Transfers<u64, Download>,
-    pub(super) uploads: Transfers<u64, Upload>,
-    /// The snapshots that this node installs as a follower.
-    pub(super) installations: Transfers<Position, Job<()>>,
-    /// The snapshots whose first page is to be checked, each with the number of bytes that have arrived.
-    pub(super) checks: Transfers<u64, (u64, Option<Split>, PageDecoder)>,
-    /// The comparisons that this node makes as a primary, and its parts in them as a follower.
-    pub(super) comparisons: Transfers<u64, Job<Comparison>>,
-    pub(super) digests: Transfers<u64, Job<Digest>>,
-    /// Notifies running jobs of an unfinished restore.
-    pub(super) restore_seen: Notify,
-}
 
 pub(super) struct Download {
     /// The number of bytes that were sent.

@@ -9,17 +9,16 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use super::format::{PageDecoder, decode_header};
 use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
-use super::try_again;
-use crate::engine::Engine;
-use crate::engine::fetched::FetchedSnapshot;
+use super::{Backups, try_again};
 use crate::machine::pages::{is_tagged, lists_names};
+use crate::partitions::fetched::FetchedSnapshot;
 
 fn malformed(partition: PartitionId, reason: &str) -> Problem {
     let message = format_args!("the snapshot of partition {partition} is malformed: {reason}");
     Problem::new(ProblemCode::InvalidArgument, message)
 }
 
-impl Engine {
+impl Backups {
     /// Takes the next chunk. An empty one installs the snapshot. Returns whether that is committed.
     pub(super) async fn upload(
         self: &Arc<Self>,
@@ -29,7 +28,7 @@ impl Engine {
         offset: u64,
         mut chunk: Bytes,
     ) -> Result<bool, Problem> {
-        let (uploads, length) = (&self.backups.uploads, chunk.len() as u64);
+        let (uploads, length) = (&self.uploads, chunk.len() as u64);
         let upload = match offset {
             0 => Some(self.begin_upload(partition, run, &mut chunk).await?),
             _ => uploads.take(partition, transfer),
@@ -38,15 +37,20 @@ impl Engine {
             Some(Upload::Receiving(mut upload)) if upload.offset == offset && length > 0 => {
                 upload.offset += length;
                 self.receive(partition, &mut upload, &chunk).await?;
-                uploads.keep(partition, transfer, Upload::Receiving(upload), self.now());
+                uploads.keep(
+                    partition,
+                    transfer,
+                    Upload::Receiving(upload),
+                    self.host.now(),
+                );
                 return Ok(false);
             }
             Some(Upload::Receiving(upload)) if upload.offset == offset => {
                 if !upload.decoder.is_complete() {
                     return Err(malformed(partition, "it is truncated"));
                 }
-                let engine = Arc::clone(self);
-                self.spawn_job(async move { engine.replace_on_isr(partition, run, *upload).await })
+                let backups = Arc::clone(self);
+                self.spawn_job(async move { backups.replace_on_isr(partition, run, *upload).await })
             }
             Some(Upload::Installing(installation)) if length == 0 => installation,
             _ => {
@@ -62,7 +66,7 @@ impl Engine {
                 partition,
                 transfer,
                 Upload::Installing(installation),
-                self.now(),
+                self.host.now(),
             );
         }
         Ok(is_done)
@@ -70,7 +74,7 @@ impl Engine {
 
     /// Takes the header from `chunk`, and chooses the position of the snapshot.
     async fn begin_upload(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         run: u64,
         chunk: &mut Bytes,
@@ -79,7 +83,8 @@ impl Engine {
             .take_split(chunk)
             .map_err(|it| malformed(partition, &it))?;
         let (original, time) = decode_header(chunk).map_err(|it| malformed(partition, &it))?;
-        self.running()
+        self.host
+            .node()
             .read_barrier()
             .await
             .map_err(|error| try_again(partition, error))?;
@@ -89,9 +94,10 @@ impl Engine {
         }
         self.cancel_jobs_for_restore();
         // The uploads of an interrupted restore occupy spool files.
-        self.drop_blocking(self.backups.uploads.take_all(partition))
+        self.machine
+            .drop_blocking(self.uploads.take_all(partition))
             .await;
-        let position = self.update(partition, |local| {
+        let position = self.partitions.update(partition, |local| {
             let position = local.replica.replacement_position(original.seq);
             position.filter(|_| self.is_whole(partition, local))
         });
@@ -110,13 +116,13 @@ impl Engine {
     /// Takes the next chunk. Returns whether the store has found no fault with the first page, or there is none. Of a
     /// snapshot that is split, it checks all pages.
     pub(super) async fn check_first_page(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         transfer: u64,
         offset: u64,
         mut chunk: Bytes,
     ) -> Result<bool, Problem> {
-        let (checks, end) = (&self.backups.checks, offset + chunk.len() as u64);
+        let (checks, end) = (&self.checks, offset + chunk.len() as u64);
         let (split, mut decoder) = match checks.take(partition, transfer) {
             _ if offset == 0 => {
                 let split = self
@@ -143,21 +149,21 @@ impl Engine {
         }
         let is_complete = decoder.is_complete();
         if !is_complete {
-            checks.keep(partition, transfer, (end, split, decoder), self.now());
+            checks.keep(partition, transfer, (end, split, decoder), self.host.now());
         }
         Ok(is_complete)
     }
 
-    async fn check_page(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        page: Bytes,
-    ) -> Result<bool, Problem> {
+    async fn check_page(&self, partition: PartitionId, page: Bytes) -> Result<bool, Problem> {
         if is_tagged(&page) {
-            let allowed = self.require_level("a backup with request ids or named states");
+            let allowed = self
+                .host
+                .require_level("a backup with request ids or named states");
             allowed.map_err(|error| Problem::new(ProblemCode::Rejected, error))?;
         }
-        let checked = self.call_store(move |engine| engine.machine.check_page(&page));
+        let checked = self
+            .machine
+            .call_store(move |machine| machine.check_page(&page));
         checked.await.map_err(|error| {
             let error = describe(&*error);
             let message = format_args!(
@@ -168,13 +174,13 @@ impl Engine {
     }
 
     async fn receive(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         upload: &mut Receiving,
         chunk: &[u8],
     ) -> Result<(), Problem> {
         let bytes = usize::try_from(upload.offset).unwrap_or(usize::MAX);
-        if !self.has_space_for_snapshot(partition, bytes) {
+        if !self.partitions.has_space_for_snapshot(partition, bytes) {
             return Err(no_space(partition));
         }
         upload.decoder.push(chunk);
@@ -188,7 +194,10 @@ impl Engine {
                 Some(split) => self.split_page(partition, split, page).await?,
                 None => page,
             };
-            let added = self.add_page(partition, &mut upload.data, page).await;
+            let added = self
+                .partitions
+                .add_page(partition, &mut upload.data, page)
+                .await;
             added.map_err(|error| try_again(partition, describe(&*error)))?;
         }
         Ok(())

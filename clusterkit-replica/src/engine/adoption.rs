@@ -2,11 +2,10 @@
 //! and further states by a rolling upgrade.
 //!
 //! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets the data of that
-//! state: see `apply` and `install`.
+//! state: see `partitions::apply` and `partitions::install`.
 
 use std::time::Duration;
 
-use clusterkit_core::level::REPLICA_STATES;
 use futures_util::future::join_all;
 
 use crate::engine::Engine;
@@ -17,21 +16,9 @@ use crate::net::queries::{Query, QueryReply};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
-    /// Returns whether all members read what feature level 7 has added.
-    pub(crate) fn has_level(&self) -> bool {
-        self.running().log_view().state.feature_level() >= REPLICA_STATES
-    }
-
-    pub(crate) fn require_level(&self, what: &str) -> Result<(), Error> {
-        self.has_level().then_some(()).ok_or_else(|| {
-            let needs = format!("{what} needs feature level {REPLICA_STATES} on every member");
-            Error::NotUpgraded { needs }
-        })
-    }
-
     /// Lets a write to `state` pass.
     pub(crate) async fn admit_state(&self, state: usize) -> Result<(), Error> {
-        self.pass_fence().await?;
+        self.host.pass_fence().await?;
         self.adopt(state).await
     }
 
@@ -44,19 +31,22 @@ impl Engine {
     }
 
     async fn ask_members(&self, state: &NamedState) -> Result<(), Error> {
-        self.require_level("a named state")?;
+        self.host.require_level("a named state")?;
         // One write at a time asks, and the others need not if it succeeds.
         let alone = tokio::time::timeout(QUERY_TIMEOUT, self.adopting.lock()).await;
         let _alone = alone.ok();
         if state.is_used() {
             return Ok(());
         }
-        let (view, query) = (self.running().log_view(), Query::State(state.name.clone()));
-        let me = self.running().node_id();
+        let (view, query) = (
+            self.host.node().log_view(),
+            Query::State(state.name.clone()),
+        );
+        let me = self.host.node().node_id();
         let others = view.state.nodes();
         let others = others.filter(|it| it.status.is_live() && it.id != *me);
         let replies = join_all(others.map(async |node| {
-            let reply = self.query(node.raft_id, &query, QUERY_TIMEOUT).await;
+            let reply = self.peers.query(node.raft_id, &query, QUERY_TIMEOUT).await;
             (&node.id, reply)
         }));
         let (mut is_used, mut obstacle) = (false, None);

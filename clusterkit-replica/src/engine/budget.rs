@@ -15,7 +15,7 @@ const BUDGET_BYTES: usize = 64 << 20;
 
 /// One permit for each byte.
 #[derive(Debug)]
-pub(crate) struct WriteBudget(Arc<Semaphore>);
+pub(super) struct WriteBudget(Arc<Semaphore>);
 
 impl Default for WriteBudget {
     fn default() -> Self {
@@ -25,7 +25,7 @@ impl Default for WriteBudget {
 
 impl WriteBudget {
     /// Returns a permit for `op` if there is one at once: `offered`, if it belongs to this budget.
-    pub(crate) fn try_acquire(
+    pub(super) fn try_acquire(
         &self,
         op: &Bytes,
         offered: Option<OwnedSemaphorePermit>,
@@ -35,12 +35,12 @@ impl WriteBudget {
     }
 
     /// Waits for a permit for `op`.
-    pub(crate) async fn acquire(&self, op: &Bytes) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire(&self, op: &Bytes) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).acquire_many_owned(cost(op)).await.ok()
     }
 
     /// Replaces a `permit` of another budget by one of this budget, if it has enough left. Returns the former permit.
-    pub(crate) fn adopt(&self, permit: &mut OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn adopt(&self, permit: &mut OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
         if self.owns(permit) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! Starts the node with hooks that turn its partition changes into catch-up, deletion and handover.
+//! Passes the changes of the cluster to the parts: new assignments, and the hooks for catch-up, deletion and handover.
 
 use std::sync::{Arc, Weak};
 
@@ -8,17 +8,20 @@ use clusterkit::{
     NodeLeft, NodeRejoined, Options, PartitionChange, PartitionLost, RebalanceCompleted,
     RebalanceStarted, StartError, Subscriber,
 };
+use clusterkit_http::api::backup::RESTORE_KEY;
 
 use crate::backup::{self, BackupHandler};
-use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::handlers::RequestHandler;
-use crate::engine::{Engine, STOPPED, WAIT_TIMEOUT};
+use crate::engine::Engine;
+use crate::engine::queries::QueryHandler;
+use crate::host::{STOPPED, WAIT_TIMEOUT, awaits_restore};
 use crate::net::envelope::PROTOCOL;
-use crate::net::queries::{self, QueryHandler};
+use crate::net::queries;
+use crate::partitions::fetched::FetchedSnapshot;
+use crate::replication::handlers::RequestHandler;
 
 impl Engine {
     /// Starts the node on which this engine runs.
-    pub(crate) async fn start_node(
+    pub(super) async fn start_node(
         self: &Arc<Self>,
         options: Options,
     ) -> Result<ClusterKit, StartError> {
@@ -30,11 +33,30 @@ impl Engine {
                 engine,
                 application,
             })
-            .answer(PROTOCOL, RequestHandler(Arc::downgrade(self)))
-            .answer(backup::PROTOCOL, BackupHandler(Arc::downgrade(self)))
+            .answer(PROTOCOL, RequestHandler(Arc::downgrade(&self.replication)))
+            .answer(
+                backup::PROTOCOL,
+                BackupHandler(Arc::downgrade(&self.backups)),
+            )
             .answer(queries::PROTOCOL, QueryHandler(Arc::downgrade(self)))
-            .snapshots(BackupHandler(Arc::downgrade(self)));
+            .snapshots(BackupHandler(Arc::downgrade(&self.backups)));
         ClusterKit::start(options).await
+    }
+
+    /// Updates each replica whose record in the cluster state has changed.
+    pub(super) async fn watch_assignments(self: Arc<Self>) {
+        let node = self.host.node().clone();
+        let mut view = node.log_view();
+        self.partitions.update_all();
+        self.backups.report_restore(false, awaits_restore(&view));
+        loop {
+            let next = node.log_changed_for(view.version, Some(RESTORE_KEY)).await;
+            self.backups.cancel_jobs_for_restore();
+            self.backups
+                .report_restore(awaits_restore(&view), awaits_restore(&next));
+            self.partitions.update_changed(&view, &next);
+            view = next;
+        }
     }
 }
 
@@ -47,20 +69,25 @@ struct ReplicationHooks {
 impl ReplicationHooks {
     async fn handle_change(&self, change: &PartitionChange) -> HookResult {
         let engine = &self.engine.upgrade().ok_or(STOPPED)?;
-        engine.node().await;
+        engine.host.started().await;
+        let partitions = &engine.partitions;
         match change.stage {
             ChangeStage::Syncing => {
                 let copying = change.later()?;
-                engine.tasks.spawn(Arc::clone(engine).catch_up(copying));
+                let catching_up = Arc::clone(&engine.replication).catch_up(copying);
+                engine.host.tasks.spawn(catching_up);
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
-                let emptied =
-                    engine.install_snapshot(change.partition, FetchedSnapshot::default(), |_| true);
+                let emptied = partitions.install_snapshot(
+                    change.partition,
+                    FetchedSnapshot::default(),
+                    |_| true,
+                );
                 emptied.await?;
             }
             // Writes have ended before this call, but the followers may still lack those with `Ack::Primary`.
             ChangeStage::Releasing => {
-                let replicated = engine.wait_for(change.partition, WAIT_TIMEOUT, |local| {
+                let replicated = partitions.wait_for(change.partition, WAIT_TIMEOUT, |local| {
                     local.replica.is_fully_replicated().then_some(())
                 });
                 replicated.await.ok_or("the followers still lack entries")?;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::detector::LocalHealth;
-use clusterkit_core::time::Instant;
 
 use crate::engine::Engine;
 
@@ -15,39 +14,25 @@ use crate::engine::Engine;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 impl Engine {
-    /// Sleeps for `period`, and returns the time up to which the silence of a peer counts: the current time, less the
-    /// grace for the scheduling delay of the node, or of the calling task, which `health` tracks.
-    pub(crate) async fn sleep_with_grace(
-        &self,
-        period: Duration,
-        health: &mut LocalHealth,
-    ) -> Instant {
-        health.sleep_until(self.now() + period);
-        tokio::time::sleep(period).await;
-        let now = self.now();
-        health.wake(now);
-        now - health.grace(now).max(self.running().grace())
-    }
-
     /// Moves partitions between the write budgets, and measures the lag of each peer.
-    pub(crate) async fn watch_peers(self: Arc<Self>) {
+    pub(super) async fn watch_peers(self: Arc<Self>) {
         let (mut published, mut health) = (BTreeMap::new(), LocalHealth::default());
         loop {
-            let counts_until = self.sleep_with_grace(INTERVAL, &mut health).await;
-            let view = self.running().log_view();
-            let mut unresponsive = self.unresponsive_since();
+            let counts_until = self.host.sleep_with_grace(INTERVAL, &mut health).await;
+            let view = self.host.node().log_view();
+            let mut unresponsive = self.peers.unresponsive_since();
             unresponsive.retain(|_, since| counts_until.saturating_since(*since) >= INTERVAL);
             // Dropped at the end: writes that they wake must not take the second budget before all operations have
             // moved.
             let mut released = Vec::new();
             let mut lags = BTreeMap::new();
-            for (partition, record) in self.partitions().zip(view.state.partitions().iter()) {
+            for (partition, record) in self.partitions.ids().zip(view.state.partitions().iter()) {
                 let joining = record.joining().iter().map(|it| it.node);
                 let mut required = record.in_sync().chain(joining);
                 // Below `min_in_sync`, the operations in flight wait for a replica that has left the ISR.
                 let is_stalled = required.any(|node| unresponsive.contains_key(&node))
                     || view.state.is_below_min_in_sync(record);
-                self.try_peek(partition, |local| {
+                self.partitions.try_peek(partition, |local| {
                     local.is_stalled = is_stalled;
                     if is_stalled {
                         released.extend(local.permits().filter_map(|it| self.stalled.adopt(it)));
@@ -59,11 +44,11 @@ impl Engine {
             }
             let named = |(node, lag)| Some((view.state.node(node)?.id.clone(), lag));
             let lags = lags.into_iter().filter_map(named).collect();
-            self.metrics.set_lags(&lags, &published);
+            self.host.metrics.set_lags(&lags, &published);
             published = lags;
             drop(released);
-            self.drop_idle_transfers().await;
-            self.drop_idle_backups().await;
+            self.replication.drop_idle_transfers().await;
+            self.backups.drop_idle_backups().await;
         }
     }
 }

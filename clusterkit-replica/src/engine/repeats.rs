@@ -11,12 +11,14 @@ use clusterkit::{Epoch, PartitionId};
 use clusterkit_core::planted;
 use futures_util::future::join_all;
 
-use crate::engine::{Encoded, Engine, LocalPartition, WAIT_TIMEOUT};
+use crate::engine::Engine;
 use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
 use crate::machine::fingerprint;
 use crate::machine::ids::IdHash;
-use crate::machine::operation::Operation;
+use crate::machine::operation::{Encoded, Operation};
 use crate::net::queries::{Query, QueryReply};
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
 /// How soon after its window an id is forgotten, if no later write does that.
@@ -33,7 +35,7 @@ impl Engine {
         op: &Encoded,
     ) -> Result<Option<Position>, Error> {
         let Some(id) = op.id else { return Ok(None) };
-        self.require_level("a request id")?;
+        self.host.require_level("a request id")?;
         // The ids come with the snapshot.
         if local.is_restoring {
             return Err(Error::TooOld { partition });
@@ -61,13 +63,13 @@ impl Engine {
 
     /// Waits until the write with `id` at `position` is acknowledged, and returns its answer as a record.
     pub(super) async fn first_answer(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         epoch: Epoch,
         (id, position): (IdHash, Position),
     ) -> Option<Bytes> {
-        self.metrics.record_repeat();
-        let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+        self.host.metrics.record_repeat();
+        let applied = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             if !local.replica.is_primary_in(epoch) || local.is_restoring {
                 return Some(None);
             }
@@ -79,11 +81,11 @@ impl Engine {
             return Some(answer);
         }
         // The store has kept the operation, and this node crashed before its WAL had the answer.
-        let (view, query) = (self.running().log_view(), Query::Write(partition, id));
-        let me = self.member_in(&view);
+        let (view, query) = (self.host.node().log_view(), Query::Write(partition, id));
+        let me = self.host.member_in(&view);
         let others = view.state.partition(partition)?.members();
         let others = others.filter(|it| Some(*it) != me);
-        let replies = join_all(others.map(|it| self.query(it, &query, QUERY_TIMEOUT))).await;
+        let replies = join_all(others.map(|it| self.peers.query(it, &query, QUERY_TIMEOUT))).await;
         replies.into_iter().find_map(|reply| match reply? {
             QueryReply::Write(write) if write.at == position => write.answer,
             _ => None,
@@ -91,11 +93,11 @@ impl Engine {
     }
 
     /// Frees the memory of the ids whose window has ended.
-    pub(crate) async fn expire_ids(self: Arc<Self>) {
+    pub(super) async fn expire_ids(self: Arc<Self>) {
         loop {
             self.machine.ids.filled().await;
             tokio::time::sleep(EXPIRY_INTERVAL).await;
-            self.machine.ids.expire(self.running().wall());
+            self.machine.ids.expire(self.host.node().wall());
         }
     }
 }

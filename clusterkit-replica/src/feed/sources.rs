@@ -11,8 +11,8 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 
-use super::history::{Found, History, Record, Wanted};
-use crate::engine::Engine;
+use super::Feeds;
+use crate::machine::history::{Found, History, Record, Wanted};
 use crate::net::queries::{Query, QueryReply};
 use crate::position::Position;
 
@@ -55,7 +55,7 @@ fn sources(view: &View, me: Option<RaftId>, wanted: Wanted) -> impl Iterator<Ite
     })
 }
 
-impl Engine {
+impl Feeds {
     fn own_history(&self, state: usize) -> &History {
         let history = self.machine.states[state].history.as_ref();
         history.expect("invariant: a feed is opened only for a state with a history")
@@ -63,8 +63,8 @@ impl Engine {
 
     /// Asks for each partition, until a replica serves it or all have been asked.
     pub(super) async fn fetch_round(&self, state: usize, wanted: Vec<Wanted>) -> Round {
-        let view = self.running().log_view();
-        let (me, mut round) = (self.member_in(&view), Round::default());
+        let view = self.host.node().log_view();
+        let (me, mut round) = (self.host.member_in(&view), Round::default());
         (round.seen.view, round.seen.local) = (view.version, self.own_history(state).version());
         // The partitions that are left, each with the number of replicas that have evicted its position.
         let mut left: Vec<(Wanted, usize)> = wanted.into_iter().map(|it| (it, 0)).collect();
@@ -81,7 +81,7 @@ impl Engine {
                 break;
             }
             for &node in by_node.keys().filter(|it| Some(**it) != me) {
-                let changes = self.watches.of(node, state).changes.load(Ordering::Acquire);
+                let changes = self.watch(node, state).changes.load(Ordering::Acquire);
                 round.seen.remote.entry(node).or_insert(changes);
             }
             let fetches = by_node.iter().map(|(node, asked)| {
@@ -122,8 +122,8 @@ impl Engine {
             return Some(self.find_changes(self.own_history(state), &wanted));
         };
         let query = Query::Changes(self.machine.states[state].name.clone(), wanted);
-        let _slot = self.watches.fetches.acquire().await;
-        match self.query(node, &query, FETCH_TIMEOUT).await? {
+        let _slot = self.fetches.acquire().await;
+        match self.peers.query(node, &query, FETCH_TIMEOUT).await? {
             QueryReply::Changes(found, has_more) => Some((found, has_more)),
             _ => None,
         }
@@ -140,7 +140,7 @@ impl Engine {
         // Below `min_in_sync`, no-op entries are committed on one disk. Its loss must not invalidate a cursor.
         let is_replicated = |partition| {
             let mut is_replicated = false;
-            self.try_peek(partition, |it| {
+            self.partitions.try_peek(partition, |it| {
                 is_replicated = !it.replica.is_below_minimum()
             });
             is_replicated
@@ -160,7 +160,7 @@ impl Engine {
             }
             // Only the owner knows where the log ends.
             let mut ends = None;
-            self.try_peek(partition, |local| {
+            self.partitions.try_peek(partition, |local| {
                 ends = local
                     .read_index()
                     .map(|_| match local.replica.is_below_minimum() {
@@ -168,7 +168,7 @@ impl Engine {
                         false => local.replica.applied_and_last(),
                     });
             });
-            let ends = ends.filter(|_| self.running().ownership(partition).is_ok());
+            let ends = ends.filter(|_| self.host.node().ownership(partition).is_ok());
             let verdict = match (after, ends) {
                 (None, Some((applied, _))) => Found::Changes(applied, Vec::new()),
                 (Some(after), Some((_, last))) if after > last => Found::Foreign,
@@ -188,11 +188,12 @@ impl Engine {
     /// Waits until another round may find more than the one that has `seen` this.
     pub(super) async fn await_news(&self, state: usize, seen: &Seen) {
         let remote = seen.remote.iter().map(async |(node, changes)| {
-            let watch = self.watches.of(*node, state);
+            let watch = self.watch(*node, state);
             let mut version = watch.version.lock().await;
             while watch.changes.load(Ordering::Acquire) == *changes {
                 let query = Query::Version(self.machine.states[state].name.clone(), *version);
                 match self
+                    .peers
                     .query(*node, &query, WATCH_TIMEOUT + FETCH_TIMEOUT)
                     .await
                 {
@@ -207,7 +208,7 @@ impl Engine {
         tokio::select! {
             biased;
             () = self.own_history(state).changed(seen.local) => {}
-            _ = self.running().log_changed(seen.view) => {}
+            _ = self.host.node().log_changed(seen.view) => {}
             Some(()) = remote.next() => {}
         }
     }

@@ -3,6 +3,8 @@
 //!
 //! [`ReplicaBuilder::locks`] adds their state to a node, and [`routes`] serves it.
 
+// This folder owns only its state. It reads and writes through `Replica`, and uses the engine only to wait.
+
 mod state;
 
 use std::ops::RangeInclusive;
@@ -17,8 +19,8 @@ use clusterkit::{OwnedKey, OwnerLayer, PartitionId};
 use clusterkit_http::query::Query;
 
 use self::state::{Action, Locks};
-use crate::engine::LocalPartition;
 use crate::error::Error;
+use crate::partitions::local::LocalPartition;
 use crate::replica::{Fresh, Replica};
 use crate::states::ReplicaBuilder;
 use crate::store::{InMemory, Store};
@@ -64,7 +66,7 @@ async fn acquire(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Re
     let (name, holder) = (text(&uri, "name")?, text(&uri, "holder")?);
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     let wait = Duration::from_millis(number(&uri, "wait_ms", WAIT_MS, Some(0))?);
-    let (partition, deadline) = (key.partition(), node.0.engine.now() + wait);
+    let (partition, deadline) = (key.partition(), node.0.engine.host().now() + wait);
     loop {
         let lock = (name.clone(), holder.clone());
         let is_free = move |locks: &Locks| locks.is_free_for(&lock.0, &lock.1);
@@ -78,7 +80,7 @@ async fn acquire(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Re
                 return Ok(response);
             }
         }
-        let left = deadline.saturating_since(node.0.engine.now());
+        let left = deadline.saturating_since(node.0.engine.host().now());
         let has_changed =
             |local: &mut LocalPartition| (local.replica.applied() > seen).then_some(());
         let has_changed = !left.is_zero()
@@ -86,7 +88,7 @@ async fn acquire(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Re
                 biased;
                 // A handover waits for this request.
                 () = key.releasing() => false,
-                changed = node.0.engine.wait_for(partition, left, has_changed) => changed.is_some(),
+                changed = node.0.engine.partitions().wait_for(partition, left, has_changed) => changed.is_some(),
             };
         if !has_changed {
             return Ok((StatusCode::CONFLICT, "the lock has another holder\n").into_response());

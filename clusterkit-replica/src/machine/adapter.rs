@@ -11,8 +11,8 @@ use clusterkit::{PartitionId, UnixMillis};
 use clusterkit_raft::codec::{self, CodecError};
 
 use super::due::Due;
-use crate::monitor::calls::Calls;
 use crate::position::{Position, Write};
+use crate::rt::calls::Calls;
 use crate::store::{Snapshot, Store, StoreError, catch_apply};
 
 /// A [`Store`] without its types. Most methods are those of that trait.

@@ -1,38 +1,60 @@
 //! [`Machine`]: the state machine that the log of a partition drives. It consists of the application's states, the
-//! request ids (`ids`) and the histories of the change feeds (`feed::history`).
+//! request ids (`ids`) and the histories of the change feeds (`history`).
 //!
 //! All states of a partition share its log. `operation` says to which one an entry belongs, and `pages` the same for
 //! the pages of a snapshot. `adapter` hides the application's types.
+//!
+//! This folder owns the stores, and the pool on which they may block. It knows nothing of the cluster or the WAL, and
+//! does not order the calls of a store: `partitions` does.
 
 pub(crate) mod adapter;
+pub(crate) mod chunks;
 mod due;
+pub(crate) mod history;
 pub(crate) mod ids;
 pub(crate) mod operation;
 pub(crate) mod pages;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use clusterkit::PartitionId;
+use clusterkit::{ConfigError, Execution, PartitionId, StartError};
+use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::adapter::AnyStore;
 pub(crate) use self::due::{AnyAnswer, Due};
-use self::ids::{IdLimits, Ids, Remembered};
+use self::history::{History, Record};
+use self::ids::{IdHash, IdLimits, Ids, Remembered};
 pub(crate) use self::operation::DEFAULT;
-use self::operation::Operation;
-use crate::feed::history::{History, Record};
-use crate::monitor::calls::Calls;
+use self::operation::{Encoded, Operation};
+use crate::error::Error;
 use crate::position::Position;
 use crate::protocol::log::Entry;
+use crate::rt::calls::Calls;
 use crate::store::StoreError;
+
+/// The largest operation, in bytes: a value of 8 MiB, with room for its key and its encoding.
+const OPERATION_MAX_BYTES: usize = (8 << 20) + (64 << 10);
+
+/// How many calls of the store run on the pool for blocking work at the same time.
+const STORE_CALLS_MAX: u32 = 64;
+
+const NAME_MAX_BYTES: usize = 32;
 
 pub(crate) struct Machine {
     /// The default state comes first. Other code names a state by its index.
     pub(crate) states: Vec<NamedState>,
     pub(crate) ids: Ids,
     pub(crate) calls: Arc<Calls>,
+    is_blocking: bool,
+    execution: Execution,
+    /// Why the store cannot apply operations any more.
+    store_failure: OnceLock<String>,
+    /// Notifies that `store_failure` is set.
+    store_has_failed: Notify,
+    store_calls: Arc<Semaphore>,
 }
 
 pub(crate) struct NamedState {
@@ -65,6 +87,16 @@ impl NamedState {
     }
 }
 
+/// Checks the name of a state, which is also part of a file name.
+pub(crate) fn check_name(name: &str) -> Result<(), StartError> {
+    let is_allowed = |it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_');
+    if (1..=NAME_MAX_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
+    }
+    let limit = format_args!("1 to {NAME_MAX_BYTES} of the characters a-z, 0-9, `-` and `_`");
+    Err(StartError::Config(ConfigError::new("state", name, limit)))
+}
+
 /// Returns what tells the operations of two writes with the same id apart.
 pub(crate) fn fingerprint(entry: &[u8]) -> u64 {
     xxh3_64(entry)
@@ -79,8 +111,26 @@ pub(crate) struct MissingState(String);
 
 impl Machine {
     pub(crate) fn new(states: Vec<NamedState>, limits: IdLimits, calls: Arc<Calls>) -> Self {
-        let ids = Ids::new(limits);
-        Self { states, ids, calls }
+        Self {
+            is_blocking: states.iter().any(|state| state.store.is_blocking()),
+            states,
+            ids: Ids::new(limits),
+            calls,
+            execution: Execution::Inline,
+            store_failure: OnceLock::new(),
+            store_has_failed: Notify::new(),
+            store_calls: Arc::new(Semaphore::new(STORE_CALLS_MAX as usize)),
+        }
+    }
+
+    /// Returns the machine for a node whose blocking work runs as `execution` says.
+    pub(crate) fn run_on(self, execution: Execution) -> Arc<Self> {
+        Arc::new(Self { execution, ..self })
+    }
+
+    /// Returns whether any of the stores [may block](crate::Store::is_blocking).
+    pub(crate) const fn is_blocking(&self) -> bool {
+        self.is_blocking
     }
 
     pub(crate) fn stores(&self) -> impl Iterator<Item = &dyn AnyStore> {
@@ -234,5 +284,77 @@ impl Machine {
 
     pub(crate) fn damaged(&self) -> BTreeSet<PartitionId> {
         self.stores().flat_map(AnyStore::damaged).collect()
+    }
+
+    pub(crate) fn is_damaged(&self, partition: PartitionId) -> bool {
+        self.damaged().contains(&partition)
+    }
+
+    /// Returns the entry for `record`, an operation of `state`.
+    pub(crate) fn encode(
+        &self,
+        state: usize,
+        id: Option<IdHash>,
+        record: &[u8],
+        is_delete: bool,
+    ) -> Result<Encoded, Error> {
+        let (bytes, limit) = (record.len(), OPERATION_MAX_BYTES);
+        if bytes > limit {
+            return Err(Error::TooLarge { bytes, limit });
+        }
+        let state = &self.states[state].name;
+        Ok(Encoded {
+            bytes: Operation { state, id, record }.encode(),
+            id,
+            is_delete,
+        })
+    }
+
+    /// Runs `call` on the pool for blocking work. Dropping the future does not stop a call that has begun. A panic is an
+    /// error.
+    pub(crate) async fn call_store<T: Send + 'static>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let permit = Arc::clone(&self.store_calls).acquire_owned().await?;
+        // In this order, because a shutdown waits for the permit before it lets go of the store.
+        let held = (Arc::clone(self), permit);
+        let calling = self.execution.run(move || {
+            let held = held;
+            call(&held.0)
+        });
+        calling.await?
+    }
+
+    /// Drops `ended` on the pool for blocking work: that closes snapshots of the store, and deletes files.
+    pub(crate) async fn drop_blocking<T: Send + 'static>(self: &Arc<Self>, ended: Vec<T>) {
+        if !ended.is_empty() {
+            let closing = self.call_store(|_| {
+                drop(ended);
+                Ok(())
+            });
+            drop(closing.await);
+        }
+    }
+
+    /// Waits until no call runs on the pool.
+    pub(crate) async fn calls_ended(&self) {
+        drop(self.store_calls.acquire_many(STORE_CALLS_MAX).await);
+    }
+
+    /// Records that no further operation can be applied, which stops the node.
+    pub(crate) fn fail(&self, error: String) {
+        if self.store_failure.set(error).is_ok() {
+            self.store_has_failed.notify_one();
+        }
+    }
+
+    pub(crate) fn failure(&self) -> Option<&String> {
+        self.store_failure.get()
+    }
+
+    /// Waits for [`Self::fail`]. Only one task may wait.
+    pub(crate) async fn failed(&self) {
+        self.store_has_failed.notified().await;
     }
 }

@@ -5,19 +5,20 @@ use std::sync::Arc;
 
 use clusterkit::PartitionId;
 
-use crate::engine::Engine;
+use crate::machine::Machine;
+use crate::monitor::Monitor;
 use crate::position::Position;
 
 /// What the stores have said of each replica, and at which position.
 type Known = BTreeMap<PartitionId, (Position, Option<u64>)>;
 
-impl Engine {
+impl Monitor {
     /// Reports the sizes once in each load interval. Never returns.
     pub(crate) async fn report_sizes(self: Arc<Self>) {
-        let (load, mut known) = (self.running().load(), Known::new());
+        let (load, mut known) = (self.host.node().load(), Known::new());
         loop {
-            let view = self.running().log_view();
-            let me = self.member_in(&view);
+            let view = self.host.node().log_view();
+            let me = self.host.member_in(&view);
             let held = view
                 .state
                 .partitions_by_id()
@@ -25,6 +26,7 @@ impl Engine {
             let mut current = Known::new();
             for partition in held.map(|it| it.0).collect::<Vec<_>>() {
                 let applied = self
+                    .partitions
                     .peek(partition, |it| it.replica.applied())
                     .unwrap_or_default();
                 let size = match known.get(&partition) {
@@ -51,17 +53,16 @@ impl Engine {
         }
     }
 
-    async fn size_in_stores(self: &Arc<Self>, partition: PartitionId) -> Option<u64> {
-        let size = move |engine: &Arc<Self>| {
-            let sizes = engine
-                .machine
+    async fn size_in_stores(&self, partition: PartitionId) -> Option<u64> {
+        let size = move |machine: &Machine| {
+            let sizes = machine
                 .used()
                 .filter_map(|it| it.1.store.partition_size(partition));
             Ok(sizes.reduce(u64::saturating_add))
         };
-        match self.is_blocking {
-            true => self.call_store(size).await.ok()?,
-            false => size(self).ok()?,
+        match self.machine.is_blocking() {
+            true => self.machine.call_store(size).await.ok()?,
+            false => size(&self.machine).ok()?,
         }
     }
 }

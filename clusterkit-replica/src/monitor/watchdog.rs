@@ -1,5 +1,5 @@
-//! Reports to the cluster when the WAL or the application's store hangs (`calls`), when the store is damaged
-//! (`engine::repair`), and when the disk is full (`persist::space`). Stops the node when the store has failed.
+//! Reports to the cluster when the WAL or the application's store hangs (`rt::calls`), when the store is damaged
+//! (`repair`), and when the disk is full (`persist::space`). Stops the node when the store has failed.
 //!
 //! The watchdog has a thread of its own, and takes no lock that is held during such a call.
 
@@ -7,66 +7,72 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::Engine;
-use crate::engine::tasks::repeat;
+use crate::monitor::Monitor;
 use crate::persist::space::FULL_REASON;
+use crate::rt::tasks::repeat;
 
 const TICK: Duration = Duration::from_millis(250);
 
 /// A call that lasts this long hangs. A write to the WAL has at most two fsyncs, so one second for each is only slow.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Engine {
+impl Monitor {
     /// Starts the watchdog. It runs until the tasks of the engine end.
     pub(crate) fn start_watchdog(self: &Arc<Self>) -> io::Result<()> {
-        let engine = Arc::clone(self);
+        let monitor = Arc::clone(self);
         let (mut reported, mut was_full) = (None, false);
-        let watchdog = repeat(self.execution, "clusterkit-watchdog", TICK, move || {
-            let oldest = engine.machine.calls.tick();
-            let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
-            let damaged = engine.machine.damaged();
-            let reason = match hung {
-                Some((what, _)) => Some(format!("{what} has hung for more than {STALL_TIMEOUT:?}")),
-                None => damaged.first().map(|first| match damaged.len() {
-                    1 => format!("the replica of partition {first} is damaged"),
-                    count => format!("{count} replicas are damaged, among them partition {first}"),
-                }),
-            };
-            if reason != reported {
-                match &reason {
-                    Some(reason) => tracing::error!("{reason}: this node gives up its primaries"),
-                    None => tracing::info!("the WAL and the store work again"),
+        let watchdog = repeat(
+            self.host.execution,
+            "clusterkit-watchdog",
+            TICK,
+            move || {
+                let oldest = monitor.machine.calls.tick();
+                let hung = oldest.filter(|(_, ticks)| TICK * *ticks >= STALL_TIMEOUT);
+                let damaged = monitor.machine.damaged();
+                let reason = match hung {
+                    Some((what, _)) => {
+                        Some(format!("{what} has hung for more than {STALL_TIMEOUT:?}"))
+                    }
+                    None => damaged.first().map(|first| match damaged.len() {
+                        1 => format!("the replica of partition {first} is damaged"),
+                        count => {
+                            format!("{count} replicas are damaged, among them partition {first}")
+                        }
+                    }),
+                };
+                if reason != reported {
+                    match &reason {
+                        Some(reason) => {
+                            tracing::error!("{reason}: this node gives up its primaries")
+                        }
+                        None => tracing::info!("the WAL and the store work again"),
+                    }
+                    monitor.host.node().set_storage_fault(reason.as_deref());
+                    reported = reason;
                 }
-                engine.running().set_storage_fault(reason.as_deref());
-                reported = reason;
-            }
-            engine.metrics.set_damaged(damaged.len());
-            engine.damaged.add(damaged);
-            engine.metrics.sample(&engine.machine);
-            if let Some(error) = engine.machine.stores().find_map(|it| it.failure()) {
-                engine.fail(error);
-            }
-            let Some(disk) = &engine.disk else { return };
-            disk.space().tick();
-            // Other processes may have changed the available space.
-            disk.wake();
-            let is_full = disk.space().is_full();
-            if is_full {
-                disk.space_needed.notify_one();
-            }
-            if is_full != was_full {
-                was_full = is_full;
-                match is_full {
-                    true => tracing::error!("{FULL_REASON}"),
-                    false => tracing::info!("the disk has space again: writes are accepted"),
+                monitor.host.metrics.set_damaged(damaged.len());
+                monitor.damaged.add(damaged);
+                monitor.host.metrics.sample(&monitor.machine);
+                if let Some(error) = monitor.machine.stores().find_map(|it| it.failure()) {
+                    monitor.machine.fail(error);
                 }
-                engine.metrics.set_full(is_full);
-                engine
-                    .running()
-                    .set_storage_full(is_full.then_some(FULL_REASON));
-            }
-        });
-        self.tasks.spawn(watchdog?);
+                let Some(disk) = &monitor.disk else { return };
+                let is_full = disk.tick();
+                if is_full != was_full {
+                    was_full = is_full;
+                    match is_full {
+                        true => tracing::error!("{FULL_REASON}"),
+                        false => tracing::info!("the disk has space again: writes are accepted"),
+                    }
+                    monitor.host.metrics.set_full(is_full);
+                    monitor
+                        .host
+                        .node()
+                        .set_storage_full(is_full.then_some(FULL_REASON));
+                }
+            },
+        );
+        self.host.tasks.spawn(watchdog?);
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Batches the requests with which replicas ask to follow their primaries: one request in flight for each peer.
 //!
-//! A node that restarts asks once for each of its partitions. `engine/catch_up.rs` makes the requests.
+//! A node that restarts asks once for each of its partitions. `replication::catch_up` makes the requests.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -8,9 +8,8 @@ use std::time::Duration;
 use clusterkit::RaftId;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::engine::Engine;
 use crate::net::envelope::{Follow, Request, Response};
-use crate::net::outgoing::QueuedFollow;
+use crate::net::{Peers, QueuedFollow};
 
 /// The most partitions in one request, and in the queue for the next one.
 const BATCH_PARTITIONS: usize = 512;
@@ -18,7 +17,7 @@ const BATCH_PARTITIONS: usize = 512;
 /// The timeout of a batch. The next one waits for it.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Engine {
+impl Peers {
     /// Asks `primary` to replicate to this node. If the batch fails, the request is sent alone: an older build reads
     /// no batch, and a repeated request does no harm.
     pub(crate) async fn request_follow(
@@ -51,10 +50,10 @@ impl Engine {
         let mut queues = queues.unwrap_or_else(PoisonError::into_inner);
         let queue = queues.entry(primary).or_insert_with(|| {
             let (queue, queued) = mpsc::channel(BATCH_PARTITIONS);
-            let engine = Arc::clone(self);
-            self.tasks.spawn(send_batches(queued, move |request| {
-                let engine = Arc::clone(&engine);
-                async move { engine.request(primary, &request, BATCH_TIMEOUT).await }
+            let peers = Arc::clone(self);
+            self.host.tasks.spawn(send_batches(queued, move |request| {
+                let peers = Arc::clone(&peers);
+                async move { peers.request(primary, &request, BATCH_TIMEOUT).await }
             }));
             queue
         });

@@ -1,8 +1,95 @@
-//! Replication traffic between nodes.
+//! [`Peers`]: the messages between nodes, and the ways to send them.
+//!
+//! This folder owns the route, the outbox and the queue of requests to follow for each peer. It uses only the `Host`,
+//! and touches no replica: `replication` decides what is sent, and handles what arrives.
 
 pub(crate) mod envelope;
-pub(crate) mod follows;
-pub(crate) mod outgoing;
+mod follows;
+pub(crate) mod outbox;
 pub(crate) mod queries;
 pub(crate) mod relay;
-pub(crate) mod sender;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use clusterkit::{Epoch, RaftId};
+use clusterkit_core::time::Instant;
+use tokio::sync::{mpsc, oneshot};
+
+use self::envelope::{Follow, Request, Response};
+use self::outbox::Outbox;
+use self::relay::Routes;
+use crate::host::Host;
+use crate::protocol::NotFollowed;
+
+/// A request to follow a primary that waits for the next batch, and the channel for its result: see `follows`.
+type QueuedFollow = (Follow, oneshot::Sender<Result<Epoch, NotFollowed>>);
+
+type StartSender = Box<dyn Fn(RaftId, Arc<Outbox>) + Send + Sync>;
+
+pub(crate) struct Peers {
+    host: Arc<Host>,
+    start_sender: OnceLock<StartSender>,
+    routes: Routes,
+    outboxes: Mutex<BTreeMap<RaftId, Arc<Outbox>>>,
+    follow_queues: Mutex<BTreeMap<RaftId, mpsc::Sender<QueuedFollow>>>,
+}
+
+impl Peers {
+    pub(crate) fn new(host: &Arc<Host>) -> Arc<Self> {
+        Arc::new(Self {
+            host: Arc::clone(host),
+            start_sender: OnceLock::new(),
+            routes: Routes::default(),
+            outboxes: Mutex::default(),
+            follow_queues: Mutex::default(),
+        })
+    }
+
+    /// Sends `request` to the member `to`.
+    pub(crate) async fn request(
+        &self,
+        to: RaftId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, String> {
+        self.routes
+            .send(self.host.node(), to, request, timeout)
+            .await
+    }
+
+    /// Keeps the routes to the other members working.
+    pub(crate) async fn maintain_routes(self: Arc<Self>) {
+        self.routes.maintain(self.host.node()).await;
+    }
+
+    /// Sets what starts the task of each new outbox. `start` must hold no strong reference to this value.
+    pub(crate) fn on_new_outbox(
+        &self,
+        start: impl Fn(RaftId, Arc<Outbox>) + Send + Sync + 'static,
+    ) {
+        let _ = self.start_sender.set(Box::new(start));
+    }
+
+    /// Returns the outbox for `node`, whose task runs from the first call on.
+    pub(crate) fn outbox(&self, node: RaftId) -> Arc<Outbox> {
+        let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let outbox = outboxes.entry(node).or_insert_with(|| {
+            let outbox = Arc::new(Outbox::new());
+            let start = self.start_sender.get();
+            start.expect("invariant: the engine has set a sender")(node, Arc::clone(&outbox));
+            outbox
+        });
+        Arc::clone(outbox)
+    }
+
+    /// Returns the peers with an outstanding request, and since when they have not responded.
+    pub(crate) fn unresponsive_since(&self) -> BTreeMap<RaftId, Instant> {
+        let outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = outboxes.iter();
+        peers
+            .filter_map(|(node, outbox)| Some((*node, outbox.unresponsive_since()?)))
+            .collect()
+    }
+}

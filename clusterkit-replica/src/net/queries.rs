@@ -2,18 +2,15 @@
 //! remembers. Their encoding is pinned by golden files: see `protocol::formats`.
 
 use std::collections::BTreeMap;
-use std::sync::Weak;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use clusterkit::{Answerer, PartitionId, RaftId};
+use clusterkit::{PartitionId, RaftId};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{Engine, STOPPED};
-use crate::feed::history::{Found, Wanted};
+use crate::machine::history::{Found, Wanted};
 use crate::machine::ids::{IdHash, Remembered};
+use crate::net::Peers;
 
 /// The name under which members exchange these messages. Builds below feature level 7 refuse it.
 pub(crate) const PROTOCOL: &str = "replica-query-1";
@@ -42,7 +39,7 @@ pub(crate) enum QueryReply {
     Missing,
 }
 
-impl Engine {
+impl Peers {
     /// Returns `None` if the member `to` has not responded.
     pub(crate) async fn query(
         &self,
@@ -51,44 +48,8 @@ impl Engine {
         timeout: Duration,
     ) -> Option<QueryReply> {
         let message = codec::encode(PROTOCOL, query).ok()?.into();
-        let reply = self.running().ask(to, PROTOCOL, message, timeout).await;
+        let reply = self.host.node().ask(to, PROTOCOL, message, timeout).await;
         let reply = reply.inspect_err(|error| tracing::debug!(%to, %error, "a query has failed"));
         codec::decode_own(PROTOCOL, &reply.ok()?).ok()
-    }
-
-    async fn handle_query(&self, query: Query) -> Option<QueryReply> {
-        let machine = &self.machine;
-        Some(match query {
-            Query::State(name) => {
-                QueryReply::State(machine.states[machine.index_of(&name).ok()?].is_used())
-            }
-            Query::Changes(name, wanted) => {
-                let (found, has_more) = self.find_changes(machine.history(&name)?, &wanted);
-                QueryReply::Changes(found, has_more)
-            }
-            Query::Version(name, seen) => {
-                QueryReply::Version(Self::await_change(machine.history(&name)?, seen).await)
-            }
-            Query::Write(partition, id) => QueryReply::Write(machine.ids.get(partition, id)?),
-        })
-    }
-}
-
-/// Receives the queries of other nodes.
-pub(crate) struct QueryHandler(pub(crate) Weak<Engine>);
-
-#[async_trait]
-impl Answerer for QueryHandler {
-    async fn answer(&self, _from: RaftId, message: Bytes) -> Result<Bytes, String> {
-        let engine = self.0.upgrade().ok_or(STOPPED)?;
-        let node = engine.node().await;
-        let query = codec::decode_own(PROTOCOL, &message).map_err(|error| error.to_string())?;
-        let reply = tokio::select! {
-            biased;
-            reply = engine.handle_query(query) => reply.unwrap_or(QueryReply::Missing),
-            () = node.left() => return Err(STOPPED.into()),
-        };
-        let encoded = codec::encode(PROTOCOL, &reply);
-        encoded.map(Bytes::from).map_err(|error| error.to_string())
     }
 }

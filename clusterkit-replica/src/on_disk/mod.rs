@@ -1,5 +1,7 @@
 //! [`OnDisk`]: a [`Store`] for data that is larger than memory. `database` has its file, `records` the checksums,
 //! and `view` what the application sees of it.
+//!
+//! This folder owns its database file. The rest of the crate reaches it only as a [`Store`], and it touches no replica.
 
 mod database;
 mod migrate;
@@ -22,9 +24,8 @@ use serde::de::DeserializeOwned;
 use self::database::{Commit, Database, FILE};
 pub use self::view::{DiskView, Transaction};
 use crate::error::Error;
-use crate::machine::DEFAULT;
+use crate::machine::{DEFAULT, check_name};
 use crate::position::{Position, Write};
-use crate::states::check_name;
 use crate::store::{Snapshot, Store, StoreError, catch_apply};
 
 /// The first byte of a page. Records follow, each as key and value with a big-endian length of 32 bits before both.

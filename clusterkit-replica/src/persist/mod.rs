@@ -1,8 +1,9 @@
-//! Durability: the write-ahead log (WAL), its compaction, and restoring a store from it.
+//! Durability: the write-ahead log (WAL), spool files, and restoring the stores from both.
+//!
+//! [`Disk`](writer::Disk) owns the files, the changes that wait for an fsync, and the accounting of space. It calls the
+//! stores only at startup, and reaches no running replica: callers submit their changes, and learn what is durable.
 
-pub(crate) mod checkpoints;
-mod compaction;
-mod damage;
+pub(crate) mod compacted;
 pub(crate) mod index;
 pub(crate) mod record;
 pub(crate) mod restore;

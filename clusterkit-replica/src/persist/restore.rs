@@ -53,7 +53,7 @@ pub(crate) fn restore(
     indexed: BTreeMap<PartitionId, Indexed>,
 ) -> Result<BTreeMap<PartitionId, ReplicaState>, StoreError> {
     let mut spools = match machine.stores().any(AnyStore::keeps_snapshots) {
-        true => disk.spools.recover()?,
+        true => disk.spools().recover()?,
         false => Vec::new(),
     };
     let mut replicas = BTreeMap::new();

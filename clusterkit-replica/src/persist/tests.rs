@@ -269,14 +269,14 @@ fn a_damaged_file_is_set_aside() {
     assert!(fixture.0.path().join("replica.log.damaged").exists());
 }
 
-/// Takes the steps of `engine::install` for a snapshot at position 5. Sets `has_switched` once the WAL has.
+/// Takes the steps of `partitions::install` for a snapshot at position 5. Sets `has_switched` once the WAL has.
 fn install(
     disk: &Disk,
     store: &impl Store,
     pages: &[Bytes],
     has_switched: &mut bool,
 ) -> Result<(), StoreError> {
-    let mut spool = disk.spools.create(P, at(5))?;
+    let mut spool = disk.spools().create(P, at(5))?;
     pages.iter().try_for_each(|it| spool.add_page(it.clone()))?;
     spool.finish()?;
     spool.retain();

@@ -3,7 +3,7 @@
 //! Each record has the changes of all partitions since the previous record, and takes one fsync. Changes that are
 //! submitted meanwhile go into the next record.
 //!
-//! `space` decides when a compaction is due, and `compaction` runs it on another thread.
+//! `space` decides when a compaction is due, and `crate::compaction` runs it on another thread.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
 use clusterkit::{Execution, PartitionId, ProgramStore, describe};
+use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
-use crate::engine::Engine;
-use crate::engine::tasks::run_on_thread;
+use crate::host::Host;
 use crate::machine::Due;
 use crate::persist::index::{CheckOperation, Index, Indexed};
 use crate::persist::record::{Change, Owner, decode, encode, encode_whole};
@@ -24,6 +24,8 @@ use crate::persist::space::Space;
 use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
 use crate::protocol::{Mark, ReplicaState};
+use crate::rt::calls::Calls;
+use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
 /// How long the answer to a request id waits for other changes, whose fsync it can share.
@@ -38,14 +40,11 @@ pub(crate) struct Disk {
     written: watch::Sender<Result<u64, Arc<str>>>,
     /// Never locked during IO.
     space: Mutex<Space>,
-    /// Notifies of each measurement of the space.
-    pub(crate) measured: Notify,
-    /// Notifies that a compaction is to start.
-    pub(super) compaction_due: Notify,
-    /// Notifies that the store is to reclaim space.
-    pub(crate) space_needed: Notify,
-    pub(crate) spools: Arc<Spools>,
-    pub(super) directory: Arc<dyn Directory>,
+    measured: Notify,
+    compaction_due: Notify,
+    space_needed: Notify,
+    spools: Arc<Spools>,
+    directory: Arc<dyn Directory>,
 }
 
 /// The changes that are not in a record yet.
@@ -181,7 +180,7 @@ impl Disk {
     }
 
     /// Tells the writer whether the compaction is complete. An error stops the node.
-    pub(super) fn end_compaction(&self, result: Result<bool, StoreError>) {
+    pub(crate) fn end_compaction(&self, result: Result<bool, StoreError>) {
         self.batch().compacted = Some(result);
         self.wake();
     }
@@ -197,6 +196,41 @@ impl Disk {
     /// Lets the writer measure the space, and start a compaction, even if nothing was submitted.
     pub(crate) fn wake(&self) {
         self.changed.notify_one();
+    }
+
+    /// Waits for the next measurement of the space after this call.
+    pub(crate) fn measured(&self) -> Notified<'_> {
+        self.measured.notified()
+    }
+
+    /// Waits until a compaction is to start.
+    pub(crate) fn compaction_due(&self) -> Notified<'_> {
+        self.compaction_due.notified()
+    }
+
+    /// Waits until the store is to reclaim space.
+    pub(crate) fn space_needed(&self) -> Notified<'_> {
+        self.space_needed.notified()
+    }
+
+    /// Counts a tick of the watchdog. Returns whether the disk is full.
+    pub(crate) fn tick(&self) -> bool {
+        self.space().tick();
+        // Other processes may have changed the available space.
+        self.wake();
+        let is_full = self.space().is_full();
+        if is_full {
+            self.space_needed.notify_one();
+        }
+        is_full
+    }
+
+    pub(crate) const fn spools(&self) -> &Arc<Spools> {
+        &self.spools
+    }
+
+    pub(crate) const fn directory(&self) -> &Arc<dyn Directory> {
+        &self.directory
     }
 
     /// Adds `change` and the unpersisted entries of `replica` to the next record: a crash keeps both or neither. Call
@@ -319,46 +353,49 @@ impl Disk {
     pub(crate) fn close(&self) {
         self.file.wal.close();
     }
-}
 
-impl Engine {
-    /// The writer loop. Stops the node when the disk fails.
-    pub(crate) async fn write_changes(self: Arc<Self>, disk: Arc<Disk>) {
-        let (engine, shared) = (Arc::clone(&self), Arc::clone(&disk));
+    /// The writer loop: tells `on_durable` how far each fsync has taken a log. Returns when the disk has failed.
+    pub(crate) async fn write_changes(
+        self: &Arc<Self>,
+        host: Arc<Host>,
+        calls: Arc<Calls>,
+        on_durable: impl Fn(PartitionId, Mark) + Send + Sync + 'static,
+    ) {
+        let disk = Arc::clone(self);
         let writing = async move {
             loop {
-                if let Err(error) = engine.write_next(&shared).await {
+                if let Err(error) = disk.write_next(&host, &calls, &on_durable).await {
                     break describe(&*error);
                 }
                 // A cancellation point, even if changes never stop coming.
                 tokio::task::yield_now().await;
             }
         };
-        let ended = run_on_thread(disk.execution, "clusterkit-disk", writing).await;
+        let ended = run_on_thread(self.execution, "clusterkit-disk", writing).await;
         let error = ended.unwrap_or_else(|error| describe(&error));
         tracing::error!(error, "cannot write the WAL; stopping this node");
-        drop(disk.written.send_replace(Err(error.into())));
-        // Fail the writes that wait for an fsync which will never complete.
-        for partition in self.partitions() {
-            self.update(partition, |_| ());
-        }
-        self.running().shutdown().await;
+        drop(self.written.send_replace(Err(error.into())));
     }
 
     /// Runs `work` on the file, and blocks the thread meanwhile.
     async fn on_file<T>(
         &self,
-        disk: &Disk,
-        work: impl FnOnce(&Disk) -> Result<T, StoreError>,
+        calls: &Calls,
+        work: impl FnOnce() -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let _call = self.machine.calls.begin("a write or fsync of the WAL");
-        let done = work(disk)?;
-        disk.latency().await;
+        let _call = calls.begin("a write or fsync of the WAL");
+        let done = work()?;
+        self.latency().await;
         Ok(done)
     }
 
     /// Waits for changes, and writes them as one record. Then starts a compaction if one is due.
-    async fn write_next(self: &Arc<Self>, disk: &Disk) -> Result<(), StoreError> {
+    async fn write_next(
+        &self,
+        host: &Host,
+        calls: &Calls,
+        on_durable: impl Fn(PartitionId, Mark),
+    ) -> Result<(), StoreError> {
         let Batch {
             mut changes,
             answers,
@@ -367,45 +404,39 @@ impl Engine {
             copied,
             compacted,
             ..
-        } = disk.take().await;
+        } = self.take().await;
         let compacted = compacted.transpose()?;
         changes.extend(answers);
         if !changes.is_empty() {
-            let mut begun = self.now();
+            let mut begun = host.now();
             let mut has_waited = false;
-            while !self.on_file(disk, |disk| disk.write(&changes)).await? {
-                disk.space().blocked();
-                disk.changed.notified().await;
-                (begun, has_waited) = (self.now(), true);
+            while !self.on_file(calls, || self.write(&changes)).await? {
+                self.space().blocked();
+                self.changed.notified().await;
+                (begun, has_waited) = (host.now(), true);
             }
             if has_waited {
                 // The wait may have taken the wake-up for the next batch.
-                disk.changed.notify_one();
+                self.changed.notify_one();
             }
-            self.metrics.record_fsync(begun, self.now());
-            drop(disk.written.send_replace(Ok(count)));
+            host.metrics.record_fsync(begun, host.now());
+            drop(self.written.send_replace(Ok(count)));
         }
         let written: usize = changes.into_iter().map(|it| it.size()).sum();
         for (partition, mark) in marks {
-            self.update(partition, |local| local.replica.handle_persisted(mark));
+            on_durable(partition, mark);
         }
-        let (available, wal) = self.measure(disk).await?;
-        disk.space().measured(available, wal, written + copied);
+        let measure = || Ok((self.wal().available_space()?, self.wal().size()));
+        let (available, wal) = self.on_file(calls, measure).await?;
+        host.metrics.set_wal(wal);
+        self.space().measured(available, wal, written + copied);
         if let Some(is_complete) = compacted {
-            disk.space().end_compaction(is_complete, available, wal);
+            self.space().end_compaction(is_complete, available, wal);
         }
-        if disk.space().start_compaction() {
-            disk.compaction_due.notify_one();
+        if self.space().start_compaction() {
+            self.compaction_due.notify_one();
         }
-        disk.measured.notify_waiters();
+        self.measured.notify_waiters();
         Ok(())
-    }
-
-    /// Returns the available space and the size of the file.
-    async fn measure(&self, disk: &Disk) -> Result<(Option<u64>, u64), StoreError> {
-        let measure = |disk: &Disk| Ok((disk.wal().available_space()?, disk.wal().size()));
-        let (available, wal) = self.on_file(disk, measure).await?;
-        self.metrics.set_wal(wal);
-        Ok((available, wal))
     }
 }

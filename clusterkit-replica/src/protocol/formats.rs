@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::log::Entry;
 use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
-use crate::feed::history::{Found, Record, Slice};
+use crate::machine::history::{Found, Record, Slice};
 use crate::machine::ids::Remembered;
 use crate::net::envelope::{Request, Response};
 use crate::net::queries::{Query, QueryReply};

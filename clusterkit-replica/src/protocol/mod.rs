@@ -1,4 +1,5 @@
-//! The replication protocol of one partition, sans-IO. `engine` drives it.
+//! The replication protocol of one partition, sans-IO. `partitions` and `replication` drive it. It owns the log and the
+//! positions of a replica, and touches no store, file, peer or clock.
 //!
 //! This is primary-backup replication as in PacificA and Kafka. The control plane names the primary and the in-sync
 //! replica set (ISR) in an [`Assignment`]. The primary orders operations in its log and sends them to the other

@@ -181,7 +181,7 @@ impl World {
         self.rng.u32(0..100) < percent
     }
 
-    // A node. These methods mirror `engine` and `net::sender`.
+    // A node. These methods mirror `partitions` and `replication`.
 
     /// Shows a node the record in this version.
     fn show(&mut self, node: usize, version: usize) {

@@ -27,13 +27,13 @@ impl<S: Store> Replica<S> {
         partition: PartitionId,
         job: impl FnOnce(OwnedPartition<S>) -> F,
     ) -> Result<T, Error> {
-        self.0.engine.pass_fence().await?;
+        self.host().pass_fence().await?;
         let replica = self.clone();
         let job = |owned| job(OwnedPartition::new(replica, owned));
         let done = self.cluster().run_while_owned(partition, job);
         let done = tokio::select! {
             biased;
-            () = self.0.engine.restore_begins() => return Err(Error::RestoreInProgress),
+            () = self.0.engine.backups().restore_begins() => return Err(Error::RestoreInProgress),
             done = done => done,
         };
         done.map_err(|error| match error {
@@ -131,12 +131,12 @@ impl<S: Store> Replica<S> {
             async move {
                 tokio::select! {
                     biased;
-                    () = replica.0.engine.restored() => {}
+                    () = replica.host().restored() => {}
                     () = owned.releasing() => return Ok(()),
                 }
                 tokio::select! {
                     biased;
-                    () = replica.0.engine.restore_begins() => Ok(()),
+                    () = replica.0.engine.backups().restore_begins() => Ok(()),
                     done = job(OwnedPartition::new(replica.clone(), owned)) => done,
                 }
             }
@@ -206,7 +206,7 @@ impl<S: Store> OwnedPartition<S> {
         let seen = *self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         tokio::select! {
             () = self.owned.releasing() => {}
-            _ = engine.wait_for(partition, Duration::MAX, |local| (local.replica.applied() > seen).then_some(())) => {}
+            _ = engine.partitions().wait_for(partition, Duration::MAX, |local| (local.replica.applied() > seen).then_some(())) => {}
         }
     }
 
@@ -219,7 +219,7 @@ impl<S: Store> OwnedPartition<S> {
     /// If the future is dropped, it is not known whether the operation is written.
     pub async fn write(&self, op: S::Op) -> Result<Written<S::Answer>, Error> {
         let (engine, op) = (&self.replica.0.engine, self.replica.encode(&op, None)?);
-        let begun = engine.now();
+        let begun = engine.host().now();
         let writing = async {
             engine.adopt(self.replica.0.state).await?;
             let written = engine.submit(self.partition(), self.epoch(), op, Ack::All);
@@ -261,10 +261,13 @@ impl<S: Store> OwnedPartition<S> {
     /// Waits until the store has the latest data. Returns the lock on it, if the store may block.
     async fn read_barrier(&self) -> Result<Option<OwnedRwLockReadGuard<()>>, Error> {
         let (engine, partition) = (&self.replica.0.engine, self.partition());
-        engine.pass_fence().await?;
-        let seen = engine.read_barrier(partition, self.epoch()).await?;
-        let shared = match engine.is_blocking {
-            true => Some(engine.share_data(partition, seen).await?),
+        engine.host().pass_fence().await?;
+        let seen = engine
+            .partitions()
+            .read_barrier(partition, self.epoch())
+            .await?;
+        let shared = match engine.machine().is_blocking() {
+            true => Some(engine.partitions().share_data(partition, seen).await?),
             false => None,
         };
         *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = seen;

@@ -8,20 +8,23 @@ use std::sync::Arc;
 
 use clusterkit::{PartitionId, describe};
 
-use crate::engine::Engine;
 use crate::machine::pages::Purpose;
+use crate::monitor::Monitor;
 use crate::store::StoreError;
 
 /// Has one decimal partition number on each line.
 const FILE: &str = "replica.repairs";
 
-impl Engine {
+impl Monitor {
     /// Reads the partitions that an earlier process has listed, so that the store finds their damage. Returns them.
-    pub(crate) async fn recheck_listed_damage(self: &Arc<Self>) -> BTreeSet<PartitionId> {
-        let Some(directory) = self.disk.as_ref().map(|it| Arc::clone(&it.directory)) else {
+    pub(super) async fn recheck_listed_damage(&self) -> BTreeSet<PartitionId> {
+        let Some(directory) = self.disk.as_ref().map(|it| Arc::clone(it.directory())) else {
             return BTreeSet::new();
         };
-        let read = self.call_store(move |_| Ok(directory.read(FILE)?)).await;
+        let read = self
+            .machine
+            .call_store(move |_| Ok(directory.read(FILE)?))
+            .await;
         let content = read.unwrap_or_else(|error| {
             tracing::warn!(error = describe(&*error), "cannot read {FILE}");
             None
@@ -37,30 +40,32 @@ impl Engine {
         listed
     }
 
-    async fn read_all(self: &Arc<Self>, partition: PartitionId) -> Result<(), StoreError> {
+    async fn read_all(&self, partition: PartitionId) -> Result<(), StoreError> {
         let snapshot = self
+            .partitions
             .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
             .await?;
         let mut rest = Some(snapshot.chunks);
         while let Some(mut chunks) = rest {
-            let reading =
-                self.call_store(move |_| Ok((!chunks.next_chunk()?.is_last).then_some(chunks)));
+            let reading = self
+                .machine
+                .call_store(move |_| Ok((!chunks.next_chunk()?.is_last).then_some(chunks)));
             rest = reading.await?;
         }
         Ok(())
     }
 
     /// Makes the file, which has `listed`, name the partitions that are damaged now. After a failure, `listed` stays.
-    pub(crate) async fn list_damage(self: &Arc<Self>, listed: &mut BTreeSet<PartitionId>) {
+    pub(super) async fn list_damage(&self, listed: &mut BTreeSet<PartitionId>) {
         let damaged = self.machine.damaged();
         let Some(disk) = self.disk.as_ref().filter(|_| damaged != *listed) else {
             return;
         };
-        let (directory, mut text) = (Arc::clone(&disk.directory), String::new());
+        let (directory, mut text) = (Arc::clone(disk.directory()), String::new());
         for partition in &damaged {
             let _ = writeln!(text, "{}", partition.value());
         }
-        let writing = self.call_store(move |_| match text.is_empty() {
+        let writing = self.machine.call_store(move |_| match text.is_empty() {
             true => Ok(directory.remove(FILE).map(drop)?),
             false => Ok(directory.publish(FILE, text.as_bytes())?),
         });

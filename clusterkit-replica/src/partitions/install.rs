@@ -1,5 +1,5 @@
-//! Replaces a replica by a snapshot, or deletes it: [`Engine::add_page`] collects the pages, and
-//! [`Engine::install_snapshot`] switches to them atomically.
+//! Replaces a replica by a snapshot, or deletes it: [`Partitions::add_page`] collects the pages, and
+//! [`Partitions::install_snapshot`] switches to them atomically.
 //!
 //! The WAL changes before the store. After a crash, the store gets the pages again: from the WAL, or from a spool file if
 //! it keeps snapshots (`persist::spool`).
@@ -11,11 +11,13 @@ use bytes::Bytes;
 use clusterkit::PartitionId;
 use tokio::sync::oneshot;
 
-use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::{Engine, LocalPartition};
-use crate::machine::MissingState;
 use crate::machine::pages::is_unlogged;
+use crate::machine::{Machine, MissingState};
+use crate::partitions::Partitions;
+use crate::partitions::fetched::FetchedSnapshot;
+use crate::partitions::local::LocalPartition;
 use crate::persist::record::{Change, Layout};
+use crate::persist::space::needs_full_replicas;
 use crate::persist::spool::Spool;
 use crate::protocol::ReplicaState;
 use crate::store::StoreError;
@@ -23,19 +25,19 @@ use crate::store::StoreError;
 /// The backoff after the store has rejected a snapshot. Each attempt writes all of it to the disk.
 const RESTORE_BACKOFF: Duration = Duration::from_secs(2);
 
-pub(super) const NOT_NEEDED: &str = "the replica is no longer needed";
+pub(crate) const NOT_NEEDED: &str = "the replica is no longer needed";
 
-impl Engine {
+impl Partitions {
     /// Adds the next page to `data`, which has its position. After an error, `data` is of no use.
     pub(crate) async fn add_page(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         data: &mut FetchedSnapshot,
         page: Bytes,
     ) -> Result<(), StoreError> {
         let state = self.machine.state_of(&page).inspect_err(|error| {
             if error.is::<MissingState>() {
-                self.fail(error.to_string());
+                self.machine.fail(error.to_string());
             }
         });
         let keeper = state?.filter(|it| self.machine.states[*it].store.keeps_snapshots());
@@ -48,8 +50,8 @@ impl Engine {
         };
         data.spooled.insert(keeper);
         let (spools, spool, position) =
-            (Arc::clone(&disk.spools), data.spool.take(), data.position);
-        let adding = self.call_store(move |_| {
+            (Arc::clone(disk.spools()), data.spool.take(), data.position);
+        let adding = self.machine.call_store(move |_| {
             let mut spool = spool.map_or_else(|| spools.create(partition, position), Ok)?;
             spool.add_page(page)?;
             Ok(spool)
@@ -60,11 +62,13 @@ impl Engine {
 
     /// Completes `data` after its last page.
     pub(crate) async fn finish_pages(
-        self: &Arc<Self>,
+        &self,
         mut data: FetchedSnapshot,
     ) -> Result<FetchedSnapshot, StoreError> {
         if let Some(mut spool) = data.spool.take() {
-            let finishing = self.call_store(move |_| Ok(spool.finish().map(|()| spool)?));
+            let finishing = self
+                .machine
+                .call_store(move |_| Ok(spool.finish().map(|()| spool)?));
             data.spool = Some(finishing.await?);
         }
         Ok(data)
@@ -85,9 +89,9 @@ impl Engine {
             is_due(&local.replica).then(|| self.reset_to_snapshot(partition, local, &mut data))
         });
         begun.flatten().ok_or(NOT_NEEDED)?;
-        let (engine, (done, result)) = (Arc::clone(self), oneshot::channel());
-        self.tasks.spawn(async move {
-            let restored = engine.restore_snapshot(partition, data).await;
+        let (partitions, (done, result)) = (Arc::clone(self), oneshot::channel());
+        self.host.tasks.spawn(async move {
+            let restored = partitions.restore_snapshot(partition, data).await;
             drop((exclusive, replacing));
             drop(done.send(restored));
         });
@@ -130,7 +134,7 @@ impl Engine {
 
     /// Gives the store `data`, once the WAL has switched to it.
     async fn restore_snapshot(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         mut data: FetchedSnapshot,
     ) -> Result<(), StoreError> {
@@ -146,7 +150,7 @@ impl Engine {
             self.flushed().await?;
         }
         if let Some(Ok(spool)) = spool.and_then(Arc::into_inner).map(Mutex::into_inner) {
-            let deleting = self.call_store(|_| {
+            let deleting = self.machine.call_store(|_| {
                 spool.delete();
                 Ok(())
             });
@@ -157,39 +161,56 @@ impl Engine {
 
     /// Replaces the data of `partition` in the stores by the pages of `data`, and by those in `spool`.
     async fn fill(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         data: FetchedSnapshot,
         spool: Option<&Arc<Mutex<Spool>>>,
     ) -> Result<(), StoreError> {
         let position = data.position;
-        self.call_store(move |engine| engine.machine.clear(partition, position))
+        self.machine
+            .call_store(move |machine| machine.clear(partition, position))
             .await?;
         for page in data.pages.into_iter().chain(data.unlogged) {
             let _filling = self.filling.lock().await;
-            self.call_store(move |engine| engine.machine.restore(partition, &page))
+            self.machine
+                .call_store(move |machine| machine.restore(partition, &page))
                 .await?;
         }
         let Some(spool) = spool else { return Ok(()) };
         // One call for each page, so that a shutdown need not wait for all of them.
         loop {
             let spool = Arc::clone(spool);
-            let restored = self.call_store(move |engine| {
+            let restored = self.machine.call_store(move |machine| {
                 let page = spool.lock().map_err(|_| "a read panicked")?.next_page()?;
-                page.map(|it| engine.machine.restore(partition, &it))
-                    .transpose()
+                page.map(|it| machine.restore(partition, &it)).transpose()
             });
             if restored.await?.is_none() {
                 break;
             }
         }
         for state in data.spooled {
-            let keep = move |engine: &Arc<Self>| {
-                let store = &engine.machine.states[state].store;
+            let keep = move |machine: &Machine| {
+                let store = &machine.states[state].store;
                 store.keep_snapshot(partition, position)
             };
-            self.call_store(keep).await?;
+            self.machine.call_store(keep).await?;
         }
         Ok(())
+    }
+
+    fn is_needed(&self, partition: PartitionId) -> bool {
+        needs_full_replicas(&self.host.node().log_view().state, partition)
+    }
+
+    pub(crate) fn has_space_for_entries(&self, partition: PartitionId, bytes: usize) -> bool {
+        let is_needed = self.is_needed(partition);
+        let disk = self.disk.as_ref();
+        disk.is_none_or(|it| it.space().accepts_entries(bytes, is_needed))
+    }
+
+    pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
+        let is_needed = self.is_needed(partition);
+        let disk = self.disk.as_ref();
+        disk.is_none_or(|it| it.space().accepts_snapshot(partition, bytes, is_needed))
     }
 }

@@ -8,20 +8,21 @@ use bytes::Bytes;
 use clusterkit::{Answerer, Execution, RaftId};
 use clusterkit_raft::codec;
 
-use crate::engine::{Engine, STOPPED};
+use crate::host::STOPPED;
 use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
 use crate::net::relay;
 use crate::position::Position;
 use crate::protocol::{Append, NotFollowed, Reply};
+use crate::replication::Replication;
 use crate::store::PAGE_BYTES;
 
 /// How long the response is delayed when the disk has no space for entries. The primary sends them again at once.
 const NO_SPACE_DELAY: Duration = Duration::from_millis(200);
 
-impl Engine {
-    fn handle_request(self: &Arc<Self>, from: RaftId, request: Request) -> Response {
+impl Replication {
+    fn handle_request(&self, from: RaftId, request: Request) -> Response {
         let follow = |(partition, stage, positions): Follow| {
-            let followed = self.update(partition, |local| {
+            let followed = self.partitions.update(partition, |local| {
                 local.replica.handle_follow(from, stage, positions)
             });
             followed.unwrap_or(Err(NotFollowed::NotPrimary))
@@ -30,8 +31,10 @@ impl Engine {
             Request::Append(appends) => {
                 let handle = |append: Append| {
                     let bytes = append.size();
-                    let has_space = self.has_space_for_entries(append.partition, bytes);
-                    let reply = self.update(append.partition, |local| {
+                    let has_space = self
+                        .partitions
+                        .has_space_for_entries(append.partition, bytes);
+                    let reply = self.partitions.update(append.partition, |local| {
                         if bytes > 0 {
                             local.refused_bytes = if has_space { 0 } else { bytes };
                         }
@@ -58,20 +61,21 @@ impl Engine {
             Request::Compare(partitions) => {
                 let compare = |(partition, epoch)| {
                     // The log of a damaged replica is intact, and it gets no snapshot without a primary.
-                    let has_log = self.is_damaged(partition);
-                    let compared =
-                        self.update(partition, |local| match local.is_restoring && !has_log {
+                    let has_log = self.machine.is_damaged(partition);
+                    let compared = self.partitions.update(partition, |local| {
+                        match local.is_restoring && !has_log {
                             // It cannot provide a log before the store has the snapshot, so the primary asks again.
                             true => Some(local.replica.last()).filter(|it| *it == Position::START),
                             false => local.replica.handle_compare(epoch),
-                        });
+                        }
+                    });
                     compared.flatten()
                 };
                 Response::Compared(partitions.into_iter().map(compare).collect())
             }
             Request::Intact(mut partitions) => {
                 partitions.retain(|partition| {
-                    let is_intact = self.update(*partition, |local| {
+                    let is_intact = self.partitions.update(*partition, |local| {
                         !local.is_restoring && local.replica.is_intact()
                     });
                     is_intact == Some(true)
@@ -79,7 +83,9 @@ impl Engine {
                 Response::Intact(partitions)
             }
             Request::Stranded(replicas) => {
-                let given_up = replicas.into_iter().filter(|it| self.handle_stranded(*it));
+                let given_up = replicas
+                    .into_iter()
+                    .filter(|it| self.monitor.handle_stranded(*it));
                 Response::GivenUp(given_up.map(|it| it.0).collect())
             }
             // The caller has handled these. A request is relayed only once.
@@ -87,15 +93,17 @@ impl Engine {
                 Response::Busy
             }
             Request::After(partition, position) => {
-                let entries = self.peek(partition, |local| {
+                let entries = self.partitions.peek(partition, |local| {
                     local.replica.entries_after(position, PAGE_BYTES)
                 });
                 Response::Entries(entries.flatten())
             }
             Request::Newest(partition) => {
-                let newest = self.update(partition, |local| local.read_index());
+                let newest = self
+                    .partitions
+                    .update(partition, |local| local.read_index());
                 // Only a primary with a token knows the newest acknowledged write.
-                let owns = self.running().ownership(partition).is_ok();
+                let owns = self.host.node().ownership(partition).is_ok();
                 match newest.flatten().filter(|_| owns) {
                     Some(position) => Response::Newest(position),
                     None => Response::NotFollowed(NotFollowed::NotPrimary),
@@ -106,14 +114,15 @@ impl Engine {
 }
 
 /// Receives the requests of other nodes.
-pub(super) struct RequestHandler(pub(super) Weak<Engine>);
+pub(crate) struct RequestHandler(pub(crate) Weak<Replication>);
 
 #[async_trait]
 impl Answerer for RequestHandler {
     async fn answer(&self, from: RaftId, message: Bytes) -> Result<Bytes, String> {
         let decode = |it: &[u8]| codec::decode_own(PROTOCOL, it).map_err(|error| error.to_string());
-        let engine = self.0.upgrade().ok_or(STOPPED)?;
-        let node = engine.node().await;
+        let replication = self.0.upgrade().ok_or(STOPPED)?;
+        let partitions = &replication.partitions;
+        let node = replication.host.started().await;
         let (from, request) = match decode(&message)? {
             Request::Relay { to, request } => {
                 return relay::forward(node, (from, to), request).await;
@@ -131,34 +140,38 @@ impl Answerer for RequestHandler {
             part,
         } = request
         {
-            return encode(&engine.snapshot_chunk((partition, from), stage, part).await);
+            return encode(
+                &replication
+                    .snapshot_chunk((partition, from), stage, part)
+                    .await,
+            );
         }
-        if matches!(request, Request::Append(_)) && !engine.store_keeps_up().await {
+        if matches!(request, Request::Append(_)) && !partitions.store_keeps_up().await {
             return encode(&Response::Busy);
         }
-        let lacks_space = |it: &Append| !engine.has_space_for_entries(it.partition, it.size());
+        let lacks_space = |it: &Append| !partitions.has_space_for_entries(it.partition, it.size());
         if matches!(&request, Request::Append(appends) if appends.iter().any(lacks_space)) {
             tokio::time::sleep(NO_SPACE_DELAY).await;
         }
         // Entries stay on the thread that has read them, unless it would wait for a replica: all primaries share it.
         let is_free = |append: &Append| {
             let mut is_free = false;
-            engine.try_peek(append.partition, |_| is_free = true);
+            partitions.try_peek(append.partition, |_| is_free = true);
             is_free
         };
         let execution = match &request {
             Request::Append(appends) if appends.iter().all(is_free) => Execution::Inline,
-            _ => engine.execution,
+            _ => replication.host.execution,
         };
-        let permit = Arc::clone(&engine.handlers).acquire_owned().await;
-        let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&engine));
+        let permit = Arc::clone(&replication.handlers).acquire_owned().await;
+        let (permit, handler) = (permit.map_err(|_| STOPPED)?, Arc::clone(&replication));
         let handling = execution.run(move || {
             let response = handler.handle_request(from, request);
             drop((handler, permit));
             response
         });
         let mut response = handling.await?;
-        if matches!(response, Response::Appended(_)) && engine.flushed().await.is_err() {
+        if matches!(response, Response::Appended(_)) && partitions.flushed().await.is_err() {
             response = Response::Busy;
         }
         encode(&response)

@@ -1,9 +1,9 @@
-//! Applies committed entries to the store, and lets other calls of the store see a known position.
+//! Applies committed entries to the store. `reads` has the other calls of the store.
 //!
 //! A store that does not block is called under the lock of the replica, by whichever thread commits an entry.
 //!
 //! A blocking store is never called under that lock, which async tasks take. A dedicated thread takes a batch from the
-//! log, where it counts as applied at once, and holds [`Locks::data`](crate::engine::Locks::data) until the store has
+//! log, where it counts as applied at once, and holds [`Locks::data`](super::Locks::data) until the store has
 //! it. So whoever shares that lock finds the store at the applied position.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,13 +13,12 @@ use std::time::Duration;
 use clusterkit::{PartitionId, describe};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::OwnedRwLockReadGuard;
 
-use crate::engine::tasks::run_on_thread;
-use crate::engine::{Engine, LocalPartition, WAIT_TIMEOUT};
-use crate::error::Error;
 use crate::machine::Due;
+use crate::partitions::Partitions;
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
+use crate::rt::tasks::run_on_thread;
 use crate::store::StoreError;
 
 /// A batch takes further operations while it has fewer bytes, and fewer operations.
@@ -46,7 +45,7 @@ impl LocalPartition {
     }
 }
 
-impl Engine {
+impl Partitions {
     /// Returns the next entry to apply, and counts it as applied.
     fn next_due(&self, local: &mut LocalPartition) -> Option<Due> {
         if !local.can_apply() {
@@ -58,7 +57,7 @@ impl Engine {
             .prepare(position, entry)
             .inspect_err(|missing| {
                 local.is_restoring = true;
-                self.fail(missing.to_string());
+                self.machine.fail(missing.to_string());
             });
         let mut due = prepared.ok()?;
         // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
@@ -74,7 +73,7 @@ impl Engine {
         self.machine.record(partition, &due);
         if let Some(disk) = &self.disk
             && self.machine.must_log_answer(&due)
-            && self.has_level()
+            && self.host.has_level()
         {
             disk.submit_answer(partition, &due);
         }
@@ -83,7 +82,7 @@ impl Engine {
 
     /// Applies the committed entries of `local`, or queues them for a blocking store. Then releases what is complete.
     pub(super) fn apply_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
-        if self.is_blocking {
+        if self.machine.is_blocking() {
             self.queue_committed(partition, local);
         } else {
             let mut applied = None;
@@ -106,7 +105,7 @@ impl Engine {
             first.remove();
         }
         // Nothing is applied any more, so a read could miss an acknowledged write.
-        local.is_restoring |= self.store_failure.get().is_some();
+        local.is_restoring |= self.machine.failure().is_some();
         let has_failed =
             || local.is_restoring || self.disk.as_ref().is_some_and(|it| it.failure().is_some());
         if !local.in_flight.is_empty() && (!local.replica.is_primary() || has_failed()) {
@@ -132,8 +131,8 @@ impl Engine {
     }
 
     /// Backpressure on primaries: waits while the store is far behind the followers. Returns false after a timeout.
-    pub(super) async fn store_keeps_up(&self) -> bool {
-        if !self.is_blocking {
+    pub(crate) async fn store_keeps_up(&self) -> bool {
+        if !self.machine.is_blocking() {
             return true;
         }
         let mut backlog = self.backlog.subscribe();
@@ -143,45 +142,30 @@ impl Engine {
 
     /// Applies batches to a blocking store. Stops the node when the store fails.
     pub(crate) async fn apply_batches(self: Arc<Self>) {
-        let engine = Arc::clone(&self);
+        let partitions = Arc::clone(&self);
         let applying = async move {
             // A partition that waits for its lock does not delay the others.
             let mut waiting = FuturesUnordered::new();
             loop {
-                let due = engine.unapplied.take(usize::MAX).into_iter();
-                waiting.extend(due.map(|partition| engine.apply_batch(partition)));
+                let due = partitions.unapplied.take(usize::MAX).into_iter();
+                waiting.extend(due.map(|partition| partitions.apply_batch(partition)));
                 tokio::select! {
                     biased;
                     Some(applied) = waiting.next() => if let Err(error) = applied {
                         break describe(&*error);
                     },
-                    () = engine.unapplied.filled() => {}
+                    () = partitions.unapplied.filled() => {}
                 }
                 // A cancellation point, even if entries never stop coming.
                 tokio::task::yield_now().await;
             }
         };
-        let ended = run_on_thread(self.execution, "clusterkit-store", applying).await;
-        self.fail(ended.unwrap_or_else(|error| describe(&error)));
+        let ended = run_on_thread(self.host.execution, "clusterkit-store", applying).await;
+        self.machine
+            .fail(ended.unwrap_or_else(|error| describe(&error)));
     }
 
-    /// Records that no further operation can be applied, which stops the node.
-    pub(crate) fn fail(&self, error: String) {
-        if self.store_failure.set(error).is_ok() {
-            self.store_has_failed.notify_one();
-        }
-    }
-
-    pub(super) async fn stop_when_failed(self: Arc<Self>) {
-        self.store_has_failed.notified().await;
-        let error = self.store_failure.get();
-        tracing::error!(error, "the store has failed; stopping this node");
-        // Fail the writes that would never be applied.
-        self.partitions().for_each(|it| _ = self.update(it, |_| ()));
-        self.running().shutdown().await;
-    }
-
-    async fn apply_batch(self: &Arc<Self>, partition: PartitionId) -> Result<(), StoreError> {
+    async fn apply_batch(&self, partition: PartitionId) -> Result<(), StoreError> {
         let _data = self.locks(partition)?.data.write().await;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let taken = self.update(partition, |local| {
@@ -201,8 +185,12 @@ impl Engine {
         let applied = catch_unwind(applying).unwrap_or_else(|_| Err("apply_batch panicked".into()));
         if let Err(error) = applied {
             self.update(partition, |local| local.is_restoring = true);
-            // `repair` replaces a damaged replica, and the others continue.
-            return self.is_damaged(partition).then_some(()).ok_or(error);
+            // `monitor::repair` replaces a damaged replica, and the others continue.
+            return self
+                .machine
+                .is_damaged(partition)
+                .then_some(())
+                .ok_or(error);
         }
         let (last, has_ids) = (batch.last(), batch.iter().any(|it| it.id.is_some()));
         let last = last.map(|it| it.position);
@@ -219,56 +207,5 @@ impl Engine {
             self.update(partition, |local| self.set_timer(partition, local, timer));
         }
         Ok(())
-    }
-
-    /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied in between. The
-    /// caller shares the data lock, and its thread may block.
-    pub(crate) fn between_operations<P, T>(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        prepare: impl FnOnce(&mut LocalPartition) -> P,
-        call: impl FnOnce(P) -> T,
-    ) -> Option<T> {
-        match self.is_blocking {
-            true => self.update(partition, prepare).map(call),
-            false => self.update(partition, |local| call(prepare(local))),
-        }
-    }
-
-    /// Waits until a blocking store has `partition` up to `position`. It does not change until the result is dropped.
-    pub(crate) async fn share_data(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        position: Position,
-    ) -> Result<OwnedRwLockReadGuard<()>, Error> {
-        let is_readable = |local: &mut LocalPartition| local.is_readable(position).then_some(());
-        let sharing = async {
-            let data = &self.locks(partition).ok()?.data;
-            loop {
-                self.wait_for(partition, WAIT_TIMEOUT, is_readable).await?;
-                let shared = Arc::clone(data).read_owned().await;
-                if self.peek(partition, is_readable)?.is_some() {
-                    return Some(shared);
-                }
-            }
-        };
-        let shared = tokio::time::timeout(WAIT_TIMEOUT, sharing).await;
-        shared.ok().flatten().ok_or(Error::TooOld { partition })
-    }
-
-    /// Runs `call` on the pool for blocking work. Dropping the future does not stop a call that has begun. A panic is an
-    /// error.
-    pub(crate) async fn call_store<T: Send + 'static>(
-        self: &Arc<Self>,
-        call: impl FnOnce(&Arc<Self>) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let permit = Arc::clone(&self.store_calls).acquire_owned().await?;
-        // In this order, because a shutdown waits for the permit before it lets go of the store.
-        let held = (Arc::clone(self), permit);
-        let calling = self.execution.run(move || {
-            let held = held;
-            call(&held.0)
-        });
-        calling.await?
     }
 }

@@ -6,15 +6,15 @@
 //!
 //! One task serves all partitions, and sleeps until the first timer is due.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::{Epoch, PartitionId, UnixMillis};
 use clusterkit_core::planted;
 
-use crate::ack::Ack;
-use crate::engine::alarms::{REPEATS_MAX, STUCK_MS, Timer};
-use crate::engine::{Engine, LocalPartition};
+use crate::machine::operation::Encoded;
+use crate::partitions::Partitions;
+use crate::partitions::alarms::{REPEATS_MAX, STUCK_MS, Timer};
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
 /// The backoff after an operation could not be appended, in milliseconds.
@@ -23,14 +23,14 @@ const RETRY_MS: u64 = 100;
 /// The longest sleep, after which the task notices that the wall clock was set forward.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 
-impl Engine {
+impl Partitions {
     /// Asks the states, which have applied the entries up to `after`.
     pub(super) fn next_timer(&self, partition: PartitionId, after: Position) -> Option<Timer> {
         let timers = self.machine.used();
         let timers =
             timers.filter_map(|(index, it)| Some((it.store.next_timer(partition)?, index)));
         let ((due, record, is_delete), state) = timers.min_by_key(|it| it.0.0)?;
-        let op = self.encode(state, None, &record, is_delete);
+        let op = self.machine.encode(state, None, &record, is_delete);
         let op = op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"));
         planted!(TimerFiresEarly => let due = UnixMillis(due.0.saturating_sub(200)));
         Some(Timer {
@@ -72,14 +72,17 @@ impl Engine {
         }
     }
 
-    /// Fires the timers of the partitions whose primary this node is.
-    pub(crate) async fn run_timers(self: Arc<Self>) {
+    /// Fires the timers of the partitions whose primary this node is. `submit` returns whether it has appended one.
+    pub(crate) async fn run_timers(
+        &self,
+        submit: impl Fn(PartitionId, &mut LocalPartition, (Epoch, UnixMillis), &Encoded) -> bool,
+    ) {
         loop {
-            let now = self.running().wall();
+            let now = self.host.node().wall();
             let first = self.alarms.times().first().copied();
             match first {
                 Some((time, partition)) if time <= now => {
-                    self.ring(partition, now);
+                    self.ring(partition, now, &submit);
                     tokio::task::consume_budget().await;
                 }
                 Some((time, _)) => {
@@ -91,9 +94,14 @@ impl Engine {
         }
     }
 
-    fn ring(self: &Arc<Self>, partition: PartitionId, now: UnixMillis) {
+    fn ring(
+        &self,
+        partition: PartitionId,
+        now: UnixMillis,
+        submit: impl Fn(PartitionId, &mut LocalPartition, (Epoch, UnixMillis), &Encoded) -> bool,
+    ) {
         // A handover must see the end of the log.
-        let epoch = self.running().ownership(partition).map(|it| it.epoch());
+        let epoch = self.host.node().ownership(partition).map(|it| it.epoch());
         self.update(partition, |local| {
             // Without it, the primary accepts an operation.
             let Some(mut timing) = local.timing.take() else {
@@ -111,11 +119,9 @@ impl Engine {
                 planted!(TimerIgnoresLog => let is_current = true);
                 if !is_current {
                     timing.holds_writes = local.has_min_in_sync() && !local.is_restoring;
-                } else if self
-                    .append_to(partition, local, (epoch, now), (&timer.op, Ack::All), None)
-                    .is_ok()
-                {
-                    self.metrics
+                } else if submit(partition, local, (epoch, now), &timer.op) {
+                    self.host
+                        .metrics
                         .record_timer(&self.machine.states[timer.state].name);
                     timing.record_firing(partition);
                     alarm = None;

@@ -11,11 +11,12 @@ use std::time::Duration;
 use clusterkit::{Epoch, PartitionId, RaftId, View};
 use futures_util::future::join_all;
 
-use crate::engine::{Engine, LocalPartition};
 use crate::net::envelope::{Request, Response};
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::protocol::log::Entry;
+use crate::replication::Replication;
 use crate::store::StoreError;
 
 /// How long after startup the partitions of this node wait for members that do not respond yet.
@@ -77,19 +78,19 @@ impl Reconciliation {
     }
 }
 
-impl Engine {
+impl Replication {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
         let (mut deadline, mut warn_at) = (None, None);
         loop {
-            self.unreconciled.filled().await;
-            let due = self.unreconciled.take(usize::MAX);
-            let deadline = *deadline.get_or_insert_with(|| self.now() + STARTUP_GRACE);
-            let view = self.running().log_view();
-            let me = view.state.node_by_id(self.running().node_id().as_str());
+            self.partitions.unreconciled().filled().await;
+            let due = self.partitions.unreconciled().take(usize::MAX);
+            let deadline = *deadline.get_or_insert_with(|| self.host.now() + STARTUP_GRACE);
+            let view = self.host.node().log_view();
+            let me = view.state.node_by_id(self.host.node().node_id().as_str());
             let me = me.map(|me| me.raft_id);
             let due = due.into_iter().filter_map(|partition| {
-                let may_lack = self.peek(partition, |local| {
+                let may_lack = self.partitions.peek(partition, |local| {
                     local
                         .replica
                         .needs_reconciliation()
@@ -106,7 +107,7 @@ impl Engine {
                 let found: Vec<(LogStatus, RaftId)> =
                     reconciliation.live.iter().filter_map(response).collect();
                 let intact = found.iter().filter(|(it, _)| it.is_intact).count();
-                let is_enough = self.peek(partition, |local| {
+                let is_enough = self.partitions.peek(partition, |local| {
                     reconciliation.is_due(&local.replica)
                         && local.replica.has_read_quorum(found.len(), intact)
                 });
@@ -116,7 +117,7 @@ impl Engine {
                 if is_enough != Some(true) {
                     without_quorum.push(partition);
                 } else if (found.len() < reconciliation.live.len() || is_alone)
-                    && self.now() < deadline
+                    && self.host.now() < deadline
                 {
                     pending.push(partition);
                 } else if let Err(error) = self.reconcile(&reconciliation, newest).await {
@@ -126,8 +127,10 @@ impl Engine {
             }
             if without_quorum.is_empty() {
                 warn_at = None;
-            } else if self.now() >= *warn_at.get_or_insert_with(|| self.now() + STARTUP_GRACE) {
-                warn_at = Some(self.now() + WARN_INTERVAL);
+            } else if self.host.now()
+                >= *warn_at.get_or_insert_with(|| self.host.now() + STARTUP_GRACE)
+            {
+                warn_at = Some(self.host.now() + WARN_INTERVAL);
                 tracing::warn!(
                     partitions = without_quorum.len(), first = %without_quorum[0],
                     "partitions are unavailable, because their last writes may be only on unreachable nodes: \
@@ -136,7 +139,7 @@ impl Engine {
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {
-                self.unreconciled.add(pending);
+                self.partitions.unreconciled().add(pending);
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
         }
@@ -156,7 +159,7 @@ impl Engine {
         }
         let requests = by_node.into_iter().map(async |(node, partitions)| {
             let request = Request::Compare(partitions.clone());
-            let responses = match self.request(node, &request, REQUEST_TIMEOUT).await {
+            let responses = match self.peers.request(node, &request, REQUEST_TIMEOUT).await {
                 Ok(Response::Compared(responses)) => responses,
                 other => {
                     tracing::debug!(%node, ?other, "could not compare logs yet");
@@ -171,6 +174,7 @@ impl Engine {
             if !to_check.is_empty()
                 && !responses.is_empty()
                 && let Ok(Response::Intact(found)) = self
+                    .peers
                     .request(node, &Request::Intact(to_check), REQUEST_TIMEOUT)
                     .await
             {
@@ -188,7 +192,7 @@ impl Engine {
 
     /// Adopts the `newest` log of the other members, and then lets this node act as primary.
     async fn reconcile(
-        self: &Arc<Self>,
+        &self,
         reconciliation: &Reconciliation,
         newest: Option<(Position, RaftId)>,
     ) -> Result<(), StoreError> {
@@ -197,14 +201,14 @@ impl Engine {
             !local.is_restoring && newest.is_none_or(|(last, _)| last <= local.replica.last())
         };
         if let Some((last, node)) = newest
-            && self.peek(partition, |local| has_all(local)) == Some(false)
+            && self.partitions.peek(partition, |local| has_all(local)) == Some(false)
         {
             // Often only operations that were never acknowledged.
             tracing::debug!(%partition, %node, "fetching entries that this replica lacks");
             self.adopt_log(reconciliation, (last, node)).await?;
         }
-        let wall = self.running().wall();
-        let finished = self.update(partition, |local| {
+        let wall = self.host.node().wall();
+        let finished = self.partitions.update(partition, |local| {
             (reconciliation.is_due(&local.replica) && has_all(local))
                 .then(|| local.replica.finish_reconciliation(wall))
         });
@@ -213,19 +217,19 @@ impl Engine {
 
     /// Adopts the log of `node`, which ends at `last`.
     async fn adopt_log(
-        self: &Arc<Self>,
+        &self,
         reconciliation: &Reconciliation,
         (last, node): (Position, RaftId),
     ) -> Result<(), StoreError> {
         let partition = reconciliation.partition;
-        let positions = self.peek(partition, |local| {
+        let positions = self.partitions.peek(partition, |local| {
             (!local.is_restoring).then(|| local.replica.applied_and_last())
         });
         // The positions that both logs may have, the best one first.
         let shared = positions.flatten().map(|(applied, last)| [last, applied]);
         for after in shared.into_iter().flatten() {
             if let Some(entries) = self.fetch_log(partition, after, (last, node)).await? {
-                let merged = self.update(partition, |local| {
+                let merged = self.partitions.update(partition, |local| {
                     let is_due = reconciliation.is_due(&local.replica);
                     is_due.then(|| local.replica.merge_entries(after, entries))?
                 });
@@ -236,12 +240,13 @@ impl Engine {
         let mut data = self.fetch_snapshot(node, partition, None).await?;
         let entries = self.fetch_log(partition, data.position, (last, node));
         data.entries = entries.await?.ok_or(CHANGED)?;
-        self.install_snapshot(partition, data, |replica| reconciliation.is_due(replica))
+        self.partitions
+            .install_snapshot(partition, data, |replica| reconciliation.is_due(replica))
             .await
     }
 
     /// Returns the entries of `node` from `after` up to `last` at least, or `None` if its log does not have them.
-    pub(crate) async fn fetch_log(
+    pub(super) async fn fetch_log(
         &self,
         partition: PartitionId,
         mut after: Position,
@@ -251,7 +256,7 @@ impl Engine {
         while after < last {
             let request = Request::After(partition, after);
             let Response::Entries(Some(entries)) =
-                self.request(node, &request, REQUEST_TIMEOUT).await?
+                self.peers.request(node, &request, REQUEST_TIMEOUT).await?
             else {
                 return Ok(None);
             };

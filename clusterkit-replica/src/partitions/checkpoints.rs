@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::engine::Engine;
+use crate::partitions::Partitions;
 use crate::persist::record::Change;
 
 /// The time between two rounds of checkpoints. Each round is one WAL record.
@@ -12,10 +12,10 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The backoff before the declaration is proposed again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-impl Engine {
+impl Partitions {
     /// Tells the cluster that `min_in_sync` is enforced, and then keeps the checkpoints current.
     pub(crate) async fn keep_checkpoints(self: Arc<Self>) {
-        while let Err(error) = self.running().enforce_min_in_sync().await {
+        while let Err(error) = self.host.node().enforce_min_in_sync().await {
             tracing::debug!(%error, "could not declare yet that min_in_sync is enforced");
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
@@ -28,7 +28,7 @@ impl Engine {
 
     /// Submits the new checkpoints to the WAL. Builds below feature level 5 cannot read them.
     pub(crate) fn write_checkpoints(&self) {
-        let is_readable = self.running().log_view().state.enforces_min_in_sync();
+        let is_readable = self.host.node().log_view().state.enforces_min_in_sync();
         let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
             return;
         };

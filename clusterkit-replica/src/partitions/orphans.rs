@@ -1,7 +1,7 @@
 //! Deletes orphans: replicas of partitions that moved away while this node was down or cut off.
 //!
-//! The cluster asks only live nodes to delete a replica (see `hooks`), so a node that returns compares what it has with
-//! the cluster state.
+//! The cluster asks only live nodes to delete a replica (see `engine::hooks`), so a node that returns compares what it
+//! has with the cluster state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,17 +9,18 @@ use std::time::Duration;
 use clusterkit::{PartitionId, View};
 use futures_util::future::join_all;
 
-use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::{Engine, LocalPartition};
+use crate::partitions::Partitions;
+use crate::partitions::fetched::FetchedSnapshot;
+use crate::partitions::local::LocalPartition;
 use crate::position::Position;
 
 /// The backoff after a deletion has failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-impl Engine {
+impl Partitions {
     /// Deletes orphans from the store and the WAL, whenever the state shows some.
     pub(crate) async fn delete_orphans(self: Arc<Self>) {
-        let node = self.running();
+        let node = self.host.node();
         // The last view in which no orphan was left.
         let mut checked: Option<Arc<View>> = None;
         loop {
@@ -29,7 +30,7 @@ impl Engine {
                     let changed = view.state.partitions().unshared(checked.state.partitions());
                     changed.map(|(partition, ..)| partition).collect()
                 }
-                None => self.partitions().collect(),
+                None => self.ids().collect(),
             };
             orphans.retain(|it| self.has_moved_away(&view, *it) && self.has_data(*it));
             if !orphans.is_empty() && !self.delete(&orphans).await {
@@ -38,7 +39,7 @@ impl Engine {
                 continue;
             }
             let version = view.version;
-            checked = self.member_in(&view).map(|_| view);
+            checked = self.host.member_in(&view).map(|_| view);
             node.log_changed_for(version, None).await;
         }
     }
@@ -46,7 +47,10 @@ impl Engine {
     /// Returns whether `partition` is served by other nodes and has no use for a replica on this one.
     fn has_moved_away(&self, view: &View, partition: PartitionId) -> bool {
         // A view from before the start of this process may be older than the data on its disk.
-        let found = view.state.partition(partition).zip(self.member_in(view));
+        let found = view
+            .state
+            .partition(partition)
+            .zip(self.host.member_in(view));
         found.is_some_and(|(record, me)| record.primary.is_some() && !record.involves(me))
     }
 
@@ -62,7 +66,7 @@ impl Engine {
         let deletions = orphans.iter().map(|&partition| {
             // Checked again under the lock of the replica: the partition may have come back.
             self.install_snapshot(partition, FetchedSnapshot::default(), move |_| {
-                self.has_moved_away(&self.running().log_view(), partition)
+                self.has_moved_away(&self.host.node().log_view(), partition)
             })
         });
         let deleted = join_all(deletions).await.into_iter().flatten().count();

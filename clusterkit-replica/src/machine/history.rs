@@ -31,14 +31,14 @@ pub(crate) type Wanted = (PartitionId, Option<Position>);
 /// An applied operation.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
-    pub(super) at: Position,
-    pub(super) time: UnixMillis,
-    pub(super) op: Bytes,
+    pub(crate) at: Position,
+    pub(crate) time: UnixMillis,
+    pub(crate) op: Bytes,
     /// Empty: `apply` has panicked.
-    pub(super) answer: Bytes,
-    /// The [`ChangeEvent`](super::ChangeEvent), which all subscribers on this node share.
+    pub(crate) answer: Bytes,
+    /// The [`ChangeEvent`](crate::feed::ChangeEvent), which all subscribers on this node share.
     #[serde(skip)]
-    pub(super) decoded: OnceLock<Arc<dyn Any + Send + Sync>>,
+    pub(crate) decoded: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Record {
@@ -265,7 +265,7 @@ impl History {
     }
 
     /// Returns the position of the last operation of `partition`, or the start of its history.
-    pub(super) fn last_operation(&self, partition: PartitionId) -> Position {
+    pub(crate) fn last_operation(&self, partition: PartitionId) -> Position {
         let last = |slice: &Slice| slice.records.back().map_or(slice.base, |it| it.at);
         self.inner()
             .slices
@@ -275,7 +275,7 @@ impl History {
     }
 
     /// Returns what follows each position, unless that is nothing. Also returns whether there may be more.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         cursor: impl Iterator<Item = (PartitionId, Position)>,
     ) -> (BTreeMap<PartitionId, Found>, bool) {
@@ -287,12 +287,12 @@ impl History {
         (found.collect(), room == 0)
     }
 
-    pub(super) fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.inner().version
     }
 
     /// Waits until the version is not `seen`.
-    pub(super) async fn changed(&self, seen: u64) {
+    pub(crate) async fn changed(&self, seen: u64) {
         let changed = self.changed.notified();
         if self.version() == seen {
             changed.await;

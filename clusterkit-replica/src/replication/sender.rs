@@ -2,18 +2,17 @@
 //!
 //! Entries that accumulate while a request is in flight go with the next one, so batching needs no timer.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId};
+use clusterkit::{Epoch, PartitionId, RaftId};
 use clusterkit_core::detector::LocalHealth;
-use clusterkit_core::time::Instant;
 
-use crate::engine::Engine;
 use crate::net::envelope::{Request, Response};
-use crate::net::outgoing::Outbox;
+use crate::net::outbox::Outbox;
+use crate::position::Position;
 use crate::protocol::Reply;
+use crate::replication::Replication;
 
 /// The size of a request, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
@@ -33,33 +32,26 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// How often followers are sent the commit index when there are no new entries.
 const TICK: Duration = Duration::from_millis(20);
 
-impl Engine {
-    /// Returns the outbox for `node`, whose task runs from the first call on.
-    pub(crate) fn outbox(self: &Arc<Self>, node: RaftId) -> Arc<Outbox> {
-        let mut outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let outbox = outboxes.entry(node).or_insert_with(|| {
-            let outbox = Arc::<Outbox>::default();
-            let engine = Arc::clone(self);
-            self.tasks
-                .spawn_grouped(engine.send_to(node, Arc::clone(&outbox)));
-            outbox
-        });
-        Arc::clone(outbox)
+impl Replication {
+    /// Starts the task that empties the `outbox` for `node`.
+    pub(crate) fn start_sender(self: &Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
+        let sending = Arc::clone(self).send_to(node, outbox);
+        self.host.tasks.spawn_grouped(sending);
     }
 
     async fn send_to(self: Arc<Self>, node: RaftId, outbox: Arc<Outbox>) {
         loop {
-            outbox.filled().await;
+            outbox.due.filled().await;
             // Requests that have arrived already can still add their operations.
             tokio::task::yield_now().await;
-            let due = outbox.take(BATCH_PARTITIONS);
+            let due = outbox.due.take(BATCH_PARTITIONS);
             let (mut batch, mut sent, mut room) = (Vec::new(), Vec::new(), BATCH_BYTES);
             for &partition in &due {
                 if room == 0 {
-                    outbox.add([partition]);
+                    outbox.due.add([partition]);
                     continue;
                 }
-                let next = self.peek(partition, |local| {
+                let next = self.partitions.peek(partition, |local| {
                     local.replica.next_append(partition, node, room)
                 });
                 if let Some(append) = next.flatten() {
@@ -71,26 +63,27 @@ impl Engine {
             if batch.is_empty() {
                 continue;
             }
-            outbox.record_request(self.now());
+            outbox.record_request(self.host.now());
             let response = self
+                .peers
                 .request(node, &Request::Append(batch), REQUEST_TIMEOUT)
                 .await;
             let replies = match response {
                 Ok(Response::Appended(replies)) if replies.len() == sent.len() => replies,
                 other => {
                     tracing::debug!(%node, ?other, "could not send entries");
-                    outbox.add(due);
+                    outbox.due.add(due);
                     tokio::time::sleep(RETRY_BACKOFF).await;
                     continue;
                 }
             };
             outbox.record_response(sent.iter().map(|(partition, _)| *partition));
-            let now = self.now();
+            let now = self.host.now();
             let mut need_snapshot = Vec::new();
             let mut backs_off = false;
             for ((partition, sent), reply) in sent.into_iter().zip(replies) {
                 backs_off |= matches!(reply, Reply::Later | Reply::Refused);
-                let stranded = self.update(partition, |local| {
+                let stranded = self.partitions.update(partition, |local| {
                     let epoch = local.replica.epoch();
                     let can_continue = local.replica.handle_reply(node, sent, reply, now);
                     (!can_continue).then(|| (partition, epoch, local.replica.applied()))
@@ -112,29 +105,20 @@ impl Engine {
     pub(crate) async fn tick_primaries(self: Arc<Self>) {
         let mut health = LocalHealth::default();
         loop {
-            self.active.filled().await;
-            let counts_until = self.sleep_with_grace(TICK, &mut health).await;
-            let now = self.now();
-            let unresponsive_since = self.unresponsive_since();
+            self.partitions.any_active().await;
+            let counts_until = self.host.sleep_with_grace(TICK, &mut health).await;
+            let now = self.host.now();
+            let unresponsive_since = self.peers.unresponsive_since();
             let mut lagging = Vec::new();
-            for partition in self.active.take(usize::MAX) {
-                let found = self.peek(partition, |local| {
-                    local.replica.trim(now);
-                    let replicas = local
-                        .replica
-                        .take_lagging(&unresponsive_since, counts_until)
-                        .into_iter();
-                    lagging.extend(replicas.map(|(epoch, node)| (partition, epoch, node)));
-                    local.is_active = !local.replica.is_idle();
-                    if local.is_active {
-                        self.active.add([partition]);
-                    }
-                    local.replica.followers_to_notify().collect::<Vec<_>>()
-                });
-                for node in found.into_iter().flatten() {
-                    self.outbox(node).add([partition]);
-                }
-            }
+            self.partitions.tick_active(|partition, replica| {
+                replica.trim(now);
+                let replicas = replica.take_lagging(&unresponsive_since, counts_until);
+                lagging.extend(
+                    replicas
+                        .into_iter()
+                        .map(|(epoch, node)| (partition, epoch, node)),
+                );
+            });
             for (partition, epoch, node) in &lagging {
                 let is_silent = unresponsive_since.contains_key(node);
                 tracing::debug!(%partition, %epoch, %node, is_silent, "replica accepts no entries");
@@ -143,21 +127,12 @@ impl Engine {
         }
     }
 
-    /// Returns the peers with an outstanding request, and since when they have not responded.
-    pub(crate) fn unresponsive_since(&self) -> BTreeMap<RaftId, Instant> {
-        let outboxes = self.outboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let peers = outboxes.iter();
-        peers
-            .filter_map(|(node, outbox)| Some((*node, outbox.unresponsive_since()?)))
-            .collect()
-    }
-
     /// Asks the control plane to remove `replicas` from the ISR.
-    fn report_lagging(self: &Arc<Self>, replicas: Vec<(PartitionId, clusterkit::Epoch, RaftId)>) {
+    fn report_lagging(&self, replicas: Vec<(PartitionId, Epoch, RaftId)>) {
         if replicas.is_empty() {
             return;
         }
-        let now = self.now();
+        let now = self.host.now();
         let mut lag_warned_at = self
             .lag_warned_at
             .lock()
@@ -170,11 +145,28 @@ impl Engine {
             );
         }
         drop(lag_warned_at);
-        let engine = Arc::clone(self);
-        self.tasks.spawn(async move {
-            if let Err(error) = engine.running().report_unreached(replicas).await {
+        let host = Arc::clone(&self.host);
+        self.host.tasks.spawn(async move {
+            if let Err(error) = host.node().report_unreached(replicas).await {
                 tracing::debug!(%error, "could not report lagging replicas yet");
             }
         });
+    }
+
+    /// Tells `node` that the logs of this primary cannot continue its `replicas`. Returns those that it does not give up.
+    async fn announce_stranded(
+        &self,
+        node: RaftId,
+        mut replicas: Vec<(PartitionId, Epoch, Position)>,
+    ) -> Vec<(PartitionId, Epoch, RaftId)> {
+        if !replicas.is_empty() {
+            let request = Request::Stranded(replicas.clone());
+            // A build without this request responds with an error.
+            let response = self.peers.request(node, &request, REQUEST_TIMEOUT).await;
+            if let Ok(Response::GivenUp(given_up)) = response {
+                replicas.retain(|(partition, ..)| !given_up.contains(partition));
+            }
+        }
+        replicas.into_iter().map(|it| (it.0, it.1, node)).collect()
     }
 }

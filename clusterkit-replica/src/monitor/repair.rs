@@ -1,6 +1,6 @@
-//! Takes a replica out of the ISR that cannot continue with its data, so that `catch_up` replaces it by a snapshot:
+//! Takes a replica out of the ISR that cannot continue with its data, so that `replication` replaces it by a snapshot:
 //!
-//! - The store has found it [damaged](crate::Store::damaged). `monitor::watchdog` queues it, and reports the node as unhealthy.
+//! - The store has found it [damaged](crate::Store::damaged). `watchdog` queues it, and reports the node as unhealthy.
 //! - It is *stranded*: the log of the primary cannot continue it, as after a restore that it has missed. The primary
 //!   itself may not remove a replica that `min_in_sync` needs.
 //!
@@ -9,25 +9,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit::{Epoch, PartitionId, View};
 use clusterkit_core::planted;
 
-use crate::engine::Engine;
-use crate::net::envelope::{Request, Response};
+use crate::monitor::Monitor;
 use crate::position::Position;
 
 /// How long a repair waits until the cluster has recorded the node as unhealthy, which is an event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How soon repaired partitions leave the list of `persist::damage`.
+/// How soon repaired partitions leave the list of `damage`.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-impl Engine {
+impl Monitor {
     /// Reports damaged and stranded replicas as lost.
     pub(crate) async fn report_lost_replicas(self: Arc<Self>) {
-        let (node, mut listed) = (self.running(), self.recheck_listed_damage().await);
+        let (node, mut listed) = (self.host.node(), self.recheck_listed_damage().await);
         loop {
             let has_damage = tokio::select! {
                 biased;
@@ -54,58 +51,41 @@ impl Engine {
     }
 
     async fn known_as_unhealthy(&self) {
-        let mut view = self.running().log_view();
+        let mut view = self.host.node().log_view();
         while self
+            .host
             .member_in(&view)
             .is_none_or(|me| view.state.unhealthy_report(me).is_none())
         {
-            view = self.running().log_changed(view.version).await;
+            view = self.host.node().log_changed(view.version).await;
         }
     }
 
     /// Returns whether this node is in the ISR of `partition`, and another member has every acknowledged write.
     fn is_dispensable(&self, view: &View, partition: PartitionId) -> bool {
-        let found = view.state.partition(partition).zip(self.member_in(view));
+        let found = view
+            .state
+            .partition(partition)
+            .zip(self.host.member_in(view));
         found.is_some_and(|(record, me)| {
             let eligible = view.state.eligible_replicas(partition).iter().copied();
             record.is_in_sync(me) && record.in_sync().chain(eligible).any(|it| it != me)
         })
     }
 
-    pub(crate) fn is_damaged(&self, partition: PartitionId) -> bool {
-        self.machine.damaged().contains(&partition)
-    }
-
-    /// Tells `node` that the logs of this primary cannot continue its `replicas`. Returns those that it does not give up.
-    pub(crate) async fn announce_stranded(
-        &self,
-        node: RaftId,
-        mut replicas: Vec<(PartitionId, Epoch, Position)>,
-    ) -> Vec<(PartitionId, Epoch, RaftId)> {
-        if !replicas.is_empty() {
-            let request = Request::Stranded(replicas.clone());
-            // A build without this request responds with an error.
-            let response = self.request(node, &request, REQUEST_TIMEOUT).await;
-            if let Ok(Response::GivenUp(given_up)) = response {
-                replicas.retain(|(partition, ..)| !given_up.contains(partition));
-            }
-        }
-        replicas.into_iter().map(|it| (it.0, it.1, node)).collect()
-    }
-
     /// Handles the announcement of the primary of `epoch`, which has `applied`. Returns whether the replica is given up.
-    pub(super) fn handle_stranded(
-        self: &Arc<Self>,
+    pub(crate) fn handle_stranded(
+        &self,
         (partition, epoch, applied): (PartitionId, Epoch, Position),
     ) -> bool {
         planted!(StrandedReplicaStays => return false);
         // Outside a restore, a replica that is ahead of its primary may have the only copy of acknowledged writes.
-        let is_obsolete = self.update(partition, |local| {
+        let is_obsolete = self.partitions.update(partition, |local| {
             local.replica.epoch() == epoch
                 && (local.awaits_restore || local.replica.last() < applied)
         });
-        let is_given_up =
-            is_obsolete == Some(true) && self.is_dispensable(&self.running().log_view(), partition);
+        let is_given_up = is_obsolete == Some(true)
+            && self.is_dispensable(&self.host.node().log_view(), partition);
         if is_given_up {
             self.stranded.add([partition]);
         }

@@ -1,5 +1,5 @@
-//! [`Calls`]: the calls of the WAL and of the application's store that are in progress. `watchdog` finds those that
-//! hang.
+//! [`Calls`]: the calls of the WAL and of the application's store that are in progress. `monitor::watchdog` finds those
+//! that hang.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -10,14 +10,13 @@ use std::time::Duration;
 use bytes::BytesMut;
 use clusterkit::{Copying, Epoch, PartitionId, RaftId, StageId};
 
-use crate::engine::Engine;
-use crate::engine::fetched::FetchedSnapshot;
-use crate::engine::install::NOT_NEEDED;
 use crate::machine::pages::is_unlogged;
 use crate::net::envelope::{Request, Response};
-use crate::persist::space::needs_full_replicas;
+use crate::partitions::fetched::FetchedSnapshot;
+use crate::partitions::install::NOT_NEEDED;
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
+use crate::replication::Replication;
 use crate::store::StoreError;
 
 /// The timeout of one request to the primary.
@@ -41,9 +40,9 @@ const REPLACED: &str = "another node has become the primary";
 #[error("the disk has no space for a snapshot of this partition")]
 struct NoSpace;
 
-impl Engine {
+impl Replication {
     /// Catches up under the stage of `copying`, until the replica is admitted or no longer needed.
-    pub(super) async fn catch_up(self: Arc<Self>, copying: Copying) {
+    pub(crate) async fn catch_up(self: Arc<Self>, copying: Copying) {
         let (partition, stage) = (copying.partition(), copying.stage());
         let mut has_warned = false;
         let epoch = loop {
@@ -72,19 +71,17 @@ impl Engine {
     }
 
     /// Follows the current primary until it has admitted this replica. Returns its epoch.
-    async fn follow(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        stage: StageId,
-    ) -> Result<Epoch, StoreError> {
+    async fn follow(&self, partition: PartitionId, stage: StageId) -> Result<Epoch, StoreError> {
+        let partitions = &self.partitions;
         let primary = self
+            .host
             .primary(partition)
             .ok_or("the partition has no primary")?;
         // Without space for the next entries, only a smaller snapshot can help.
-        let next_bytes = self.peek(partition, |local| local.refused_bytes);
-        let has_space = self.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
-        let can_continue = has_space && !self.is_damaged(partition);
-        let positions = self.update(partition, |local| {
+        let next_bytes = partitions.peek(partition, |local| local.refused_bytes);
+        let has_space = partitions.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));
+        let can_continue = has_space && !self.machine.is_damaged(partition);
+        let positions = partitions.update(partition, |local| {
             (can_continue && !local.is_restoring).then(|| local.replica.applied_and_last())
         });
         let mut positions = match positions.flatten() {
@@ -93,9 +90,9 @@ impl Engine {
         };
         let epoch = loop {
             // The primary counts this log as durable.
-            self.flushed().await?;
+            partitions.flushed().await?;
             let follow = (partition, stage, positions);
-            let response = self.request_follow(primary, follow, REQUEST_TIMEOUT);
+            let response = self.peers.request_follow(primary, follow, REQUEST_TIMEOUT);
             match response.await? {
                 Response::Following(epoch) => break epoch,
                 Response::NotFollowed(NotFollowed::NeedsData) => {
@@ -105,23 +102,23 @@ impl Engine {
                 other => return Err(format!("unexpected response: {other:?}").into()),
             }
         };
-        let mut advanced_at = self.now();
-        while self.now().saturating_since(advanced_at) < PROGRESS_TIMEOUT {
-            let admitted = self.wait_for(partition, EPOCH_CHECK_INTERVAL, |local| {
+        let mut advanced_at = self.host.now();
+        while self.host.now().saturating_since(advanced_at) < PROGRESS_TIMEOUT {
+            let admitted = partitions.wait_for(partition, EPOCH_CHECK_INTERVAL, |local| {
                 local.replica.is_admitted(stage, epoch).then_some(())
             });
             if admitted.await.is_some() {
                 return Ok(epoch);
             }
-            if self.is_damaged(partition) {
+            if self.machine.is_damaged(partition) {
                 return Err("the replica is damaged".into());
             }
-            let current = self.update(partition, |local| {
+            let current = partitions.update(partition, |local| {
                 (local.replica.epoch() == epoch).then(|| local.replica.applied_and_last())
             });
             let current = current.flatten().ok_or(REPLACED)?;
             if current != positions {
-                (positions, advanced_at) = (current, self.now());
+                (positions, advanced_at) = (current, self.host.now());
             }
         }
         Err("the primary has not admitted the replica".into())
@@ -130,32 +127,33 @@ impl Engine {
     /// Fetches a snapshot of `partition` from its primary and installs it, once a transfer slot is free. Keeps the old
     /// data until the snapshot has arrived. Returns the applied and the last position afterwards.
     async fn transfer_snapshot(
-        self: &Arc<Self>,
+        &self,
         primary: RaftId,
         partition: PartitionId,
         stage: StageId,
     ) -> Result<(Position, Position), StoreError> {
-        let _slot = self.fetch_slots.acquire().await?;
-        if self.primary(partition) != Some(primary) {
+        let partitions = &self.partitions;
+        let _slot = self.fetch_slot().await?;
+        if self.host.primary(partition) != Some(primary) {
             return Err(REPLACED.into());
         }
         let mut data = self.fetch_snapshot(primary, partition, Some(stage)).await?;
         // A primary that cannot commit may have acknowledged more than it has applied. Keep what this replica has of
         // that.
-        let last = self.peek(partition, |local| local.replica.last());
+        let last = partitions.peek(partition, |local| local.replica.last());
         let last = last.ok_or(NOT_NEEDED)?;
         let entries = self.fetch_log(partition, data.position, (last, primary));
         data.entries = entries.await?.unwrap_or_default();
         let is_due = |replica: &ReplicaState| replica.is_assigned() && replica.last() == last;
-        self.install_snapshot(partition, data, is_due).await?;
-        let positions = self.peek(partition, |local| local.replica.applied_and_last());
+        partitions.install_snapshot(partition, data, is_due).await?;
+        let positions = partitions.peek(partition, |local| local.replica.applied_and_last());
         Ok(positions.ok_or(NOT_NEEDED)?)
     }
 
     /// Fetches a snapshot of `partition` from the member `from`: with a `stage` for catch-up, without for
     /// reconciliation.
     pub(crate) async fn fetch_snapshot(
-        self: &Arc<Self>,
+        &self,
         from: RaftId,
         partition: PartitionId,
         stage: Option<StageId>,
@@ -168,7 +166,7 @@ impl Engine {
                 stage,
                 part,
             };
-            match self.request(from, &request, REQUEST_TIMEOUT).await? {
+            match self.peers.request(from, &request, REQUEST_TIMEOUT).await? {
                 Response::Part {
                     position,
                     time,
@@ -184,15 +182,15 @@ impl Engine {
                     page.extend_from_slice(&bytes);
                     size += if is_unlogged(&page) { 0 } else { bytes.len() };
                     // Reconciliation is exempt: the partition is unavailable without this snapshot.
-                    if stage.is_some() && !self.has_space_for_snapshot(partition, size) {
+                    if stage.is_some() && !self.partitions.has_space_for_snapshot(partition, size) {
                         return Err(NoSpace.into());
                     }
                     if ends_page {
                         let page = std::mem::take(&mut page).freeze();
-                        self.add_page(partition, &mut data, page).await?;
+                        self.partitions.add_page(partition, &mut data, page).await?;
                     }
                     if is_last {
-                        return self.finish_pages(data).await;
+                        return self.partitions.finish_pages(data).await;
                     }
                 }
                 Response::NotFollowed(reason) => return Err(reason.into()),
@@ -200,21 +198,5 @@ impl Engine {
             }
         }
         Err("the snapshot has too many chunks".into())
-    }
-
-    fn is_needed(&self, partition: PartitionId) -> bool {
-        needs_full_replicas(&self.running().log_view().state, partition)
-    }
-
-    pub(super) fn has_space_for_entries(&self, partition: PartitionId, bytes: usize) -> bool {
-        let is_needed = self.is_needed(partition);
-        let disk = self.disk.as_ref();
-        disk.is_none_or(|it| it.space().accepts_entries(bytes, is_needed))
-    }
-
-    pub(crate) fn has_space_for_snapshot(&self, partition: PartitionId, bytes: usize) -> bool {
-        let is_needed = self.is_needed(partition);
-        let disk = self.disk.as_ref();
-        disk.is_none_or(|it| it.space().accepts_snapshot(partition, bytes, is_needed))
     }
 }

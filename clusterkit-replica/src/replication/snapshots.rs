@@ -1,19 +1,17 @@
 //! Sends snapshots: takes one of a partition, and reads it from the store as the receiver asks for chunks. `catch_up`
-//! fetches them, and `install` takes them in.
+//! fetches them, and `partitions::install` takes them in.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use clusterkit::{PartitionId, RaftId, StageId, UnixMillis};
+use clusterkit::{PartitionId, RaftId, StageId};
 
-use crate::engine::{Engine, LocalPartition};
 use crate::machine::pages::Purpose;
 use crate::net::envelope::Response;
-use crate::net::outgoing::{Chunks, SnapshotTransfer};
-use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
-use crate::store::{Snapshot, StoreError};
+use crate::replication::{Replication, SnapshotTransfer};
+use crate::store::StoreError;
 
 /// How long a node may take to request the next chunk of a snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,60 +28,7 @@ const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 /// A partition, and the node that fetches it.
 type Key = (PartitionId, RaftId);
 
-/// A snapshot of a partition that has not been read yet.
-pub(crate) struct OpenSnapshot {
-    pub(crate) position: Position,
-    /// The lower bound for the timestamps of later entries.
-    pub(crate) time: UnixMillis,
-    pub(crate) chunks: Chunks,
-}
-
-impl Engine {
-    /// See [`Machine::snapshot`](crate::machine::Machine::snapshot).
-    pub(crate) fn snapshot(
-        &self,
-        partition: PartitionId,
-        purpose: Purpose,
-        kept: &[usize],
-    ) -> Box<dyn Snapshot> {
-        let count = self.running().topology().partition_count();
-        let count = self.has_level().then_some(count);
-        self.machine.snapshot(partition, purpose, count, kept)
-    }
-
-    /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at that moment. Holds
-    /// `guard` until the first page is read, even if the future is dropped.
-    pub(crate) async fn open_snapshot(
-        self: &Arc<Self>,
-        (partition, purpose): (PartitionId, Purpose),
-        guard: impl Send + 'static,
-        check: impl FnOnce(&mut ReplicaState) -> Result<(), NotFollowed> + Send + 'static,
-    ) -> Result<OpenSnapshot, StoreError> {
-        let data = Arc::clone(&self.locks(partition)?.data).read_owned().await;
-        self.call_store(move |engine| {
-            let _guard = guard;
-            let prepare = |local: &mut LocalPartition| {
-                if local.is_restoring {
-                    return Err(NotFollowed::NeedsData);
-                }
-                check(&mut local.replica)?;
-                Ok((local.replica.applied(), local.replica.time()))
-            };
-            let taken = engine.between_operations(partition, prepare, |prepared| {
-                prepared.map(|it| (it, engine.snapshot(partition, purpose, &[])))
-            });
-            drop(data);
-            let ((position, time), snapshot) = taken.ok_or(NotFollowed::NotPrimary)??;
-            let chunks = Chunks::new(snapshot)?;
-            Ok(OpenSnapshot {
-                position,
-                time,
-                chunks,
-            })
-        })
-        .await
-    }
-
+impl Replication {
     /// Returns the chunk `part` of a snapshot. The request for chunk 0 takes the snapshot.
     pub(super) async fn snapshot_chunk(
         self: &Arc<Self>,
@@ -95,12 +40,14 @@ impl Engine {
             if part == 0 && !self.begin_transfer(key, stage).await? {
                 return Ok(Response::Busy);
             }
-            self.call_store(move |engine| engine.next_chunk(key, stage, part))
+            let replication = Arc::clone(self);
+            self.machine
+                .call_store(move |_| replication.next_chunk(key, stage, part))
                 .await
         };
         sending.await.unwrap_or_else(|error| match error.downcast_ref() {
             Some(reason) => Response::NotFollowed(*reason),
-            None if self.is_damaged(key.0) => Response::Busy,
+            None if self.machine.is_damaged(key.0) => Response::Busy,
             None => {
                 tracing::warn!(partition = %key.0, %error, "could not read a snapshot from the store");
                 Response::Busy
@@ -115,18 +62,14 @@ impl Engine {
     }
 
     /// Takes the snapshot for a transfer. Returns false if too many are in progress.
-    async fn begin_transfer(
-        self: &Arc<Self>,
-        key: Key,
-        stage: Option<StageId>,
-    ) -> Result<bool, StoreError> {
+    async fn begin_transfer(&self, key: Key, stage: Option<StageId>) -> Result<bool, StoreError> {
         let (partition, to) = key;
-        if self.peek(partition, |local| local.is_restoring) == Some(true) {
+        if self.partitions.peek(partition, |local| local.is_restoring) == Some(true) {
             return Err(NotFollowed::NeedsData.into());
         }
         let opening = Arc::new(Arc::clone(&self.opening).lock_owned().await);
         self.drop_transfers(|other, _| *other == key).await;
-        let now = self.now();
+        let now = self.host.now();
         let has_room = {
             let transfers = self.transfers();
             let is_active =
@@ -146,13 +89,14 @@ impl Engine {
             None => Ok(()),
         };
         let snapshot = self
+            .partitions
             .open_snapshot((partition, Purpose::Transfer), Arc::clone(&opening), pin)
             .await?;
         let transfer = SnapshotTransfer {
             stage,
             position: snapshot.position,
             time: snapshot.time,
-            requested_at: self.now(),
+            requested_at: self.host.now(),
             page_bytes: snapshot.chunks.buffered(),
             chunks: Arc::new(Mutex::new(snapshot.chunks)),
             next: 0,
@@ -167,9 +111,10 @@ impl Engine {
         stage: Option<StageId>,
         part: u32,
     ) -> Result<Response, StoreError> {
-        let now = self.now();
+        let now = self.host.now();
         if stage.is_some() {
-            self.peek(key.0, |local| local.replica.extend_pin(key.1, now));
+            self.partitions
+                .peek(key.0, |local| local.replica.extend_pin(key.1, now));
         }
         let mut transfers = self.transfers();
         let known = transfers.get_mut(&key);
@@ -201,28 +146,17 @@ impl Engine {
     }
 
     /// Ends the transfers whose receiver has given up. An open snapshot keeps a database from reusing its space.
-    pub(super) async fn drop_idle_transfers(self: &Arc<Self>) {
-        let now = self.now();
+    pub(crate) async fn drop_idle_transfers(&self) {
+        let now = self.host.now();
         self.drop_transfers(|_, it| now.saturating_since(it.requested_at) >= IDLE_TIMEOUT)
             .await;
     }
 
-    async fn drop_transfers(self: &Arc<Self>, is_over: impl Fn(&Key, &SnapshotTransfer) -> bool) {
+    async fn drop_transfers(&self, is_over: impl Fn(&Key, &SnapshotTransfer) -> bool) {
         let ended: Vec<_> = self
             .transfers()
             .extract_if(.., |key, it| is_over(key, it))
             .collect();
-        self.drop_blocking(ended).await;
-    }
-
-    /// Drops `ended` on the pool for blocking work: that closes snapshots of the store, and deletes files.
-    pub(crate) async fn drop_blocking<T: Send + 'static>(self: &Arc<Self>, ended: Vec<T>) {
-        if !ended.is_empty() {
-            let closing = self.call_store(|_| {
-                drop(ended);
-                Ok(())
-            });
-            drop(closing.await);
-        }
+        self.machine.drop_blocking(ended).await;
     }
 }

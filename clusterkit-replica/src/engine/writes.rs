@@ -1,4 +1,4 @@
-//! The application's requests on a primary: the write path with its admission control, and the read barrier.
+//! The application's writes on a primary: their admission control, and the wait for their acknowledgement.
 
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack::Ack;
+use crate::engine::Engine;
 use crate::engine::budget::WriteBudget;
-use crate::engine::{Encoded, Engine, InFlight, LocalPartition, OPERATION_MAX_BYTES, WAIT_TIMEOUT};
 use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
 use crate::machine::AnyAnswer;
-use crate::machine::ids::IdHash;
-use crate::machine::operation::Operation;
+use crate::machine::operation::Encoded;
+use crate::partitions::local::LocalPartition;
 use crate::persist::space::Admission;
 use crate::position::{Position, Written};
 use crate::protocol::log::Entry;
@@ -25,29 +26,9 @@ pub(crate) struct FirstAnswer(pub(crate) Bytes);
 type Appended = (Position, Option<oneshot::Receiver<AnyAnswer>>);
 
 impl Engine {
-    /// Returns the entry for `record`, an operation of `state`.
-    pub(crate) fn encode(
-        &self,
-        state: usize,
-        id: Option<IdHash>,
-        record: &[u8],
-        is_delete: bool,
-    ) -> Result<Encoded, Error> {
-        let (bytes, limit) = (record.len(), OPERATION_MAX_BYTES);
-        if bytes > limit {
-            return Err(Error::TooLarge { bytes, limit });
-        }
-        let state = &self.machine.states[state].name;
-        Ok(Encoded {
-            bytes: Operation { state, id, record }.encode(),
-            id,
-            is_delete,
-        })
-    }
-
     /// Appends an operation as the primary of `epoch`, and waits until it is applied.
     pub(crate) async fn submit(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
@@ -77,13 +58,13 @@ impl Engine {
 
     /// Appends an operation as the primary of `epoch`, and waits until it is durable on this node.
     pub(crate) async fn submit_to_primary(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
     ) -> Result<Position, Error> {
         let (position, _) = self.append(partition, epoch, op, Ack::Primary).await?;
-        let durable = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+        let durable = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
             let is_primary = local.replica.is_primary_in(epoch);
             (!is_primary || local.replica.is_durable(position)).then_some(is_primary)
         });
@@ -96,40 +77,9 @@ impl Engine {
         }
     }
 
-    /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
-    /// outcome of those whose writers have stopped waiting. Returns the applied position.
-    pub(crate) async fn read_barrier(
-        self: &Arc<Self>,
-        partition: PartitionId,
-        epoch: Epoch,
-    ) -> Result<Position, Error> {
-        let mut last_abandoned = None;
-        let mut outcome = |local: &mut LocalPartition| {
-            let replica = &local.replica;
-            let has_data = replica.is_established() && !local.is_restoring;
-            let is_ready = replica.is_primary_in(epoch) && has_data && {
-                let current = local.last_abandoned();
-                replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
-            };
-            // Another node may have become the primary.
-            (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
-        };
-        // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
-        let version = self.running().log_view().version;
-        let at_once = self.peek(partition, |local| {
-            (local.version >= version).then(|| outcome(local))??
-        });
-        if let Some(applied) = at_once.flatten() {
-            return Ok(applied);
-        }
-        self.update(partition, |_| ());
-        let applied = Box::pin(self.wait_for(partition, WAIT_TIMEOUT, outcome));
-        applied.await.flatten().ok_or(Error::TooOld { partition })
-    }
-
     /// Appends an operation as the primary of `epoch`. Waits for reconciliation, disk space and write budget.
     async fn append(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         epoch: Epoch,
         op: Encoded,
@@ -141,19 +91,19 @@ impl Engine {
             local.replica.needs_reconciliation() || local.replica.is_primary_in(epoch)
         };
         if matches!(appended, Err(Error::NotPrimary { .. }))
-            && self.peek(partition, is_due) == Some(true)
+            && self.partitions.peek(partition, is_due) == Some(true)
         {
-            Box::pin(self.read_barrier(partition, epoch)).await?;
+            Box::pin(self.partitions.read_barrier(partition, epoch)).await?;
             appended = self.try_append(partition, epoch, &op, ack, None);
         }
         if matches!(appended, Err(Error::Busy { .. }))
-            && let Ok(locks) = self.locks(partition)
+            && let Ok(locks) = self.partitions.locks(partition)
         {
             let waiting = async {
                 let _first = locks.queue.lock().await;
                 while matches!(appended, Err(Error::Busy { .. })) {
                     self.wait_for_space(&op).await;
-                    let is_stalled = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+                    let is_stalled = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
                         let may_proceed = local.has_room() || !local.replica.is_primary_in(epoch);
                         may_proceed.then_some(local.is_stalled)
                     });
@@ -178,15 +128,15 @@ impl Engine {
     /// Appends an operation as the primary of `epoch`, without waiting. Without a permit in `reserved`, takes one from
     /// the write budget.
     fn try_append(
-        self: &Arc<Self>,
+        &self,
         partition: PartitionId,
         epoch: Epoch,
         op: &Encoded,
         ack: Ack,
         reserved: Option<OwnedSemaphorePermit>,
     ) -> Result<Appended, Error> {
-        let wall = self.running().wall();
-        let appended = self.update(partition, |local| {
+        let wall = self.host.node().wall();
+        let appended = self.partitions.update(partition, |local| {
             self.append_to(partition, local, (epoch, wall), (op, ack), reserved)
         });
         let reason = NoToken::NotPrimary { partition };
@@ -194,7 +144,7 @@ impl Engine {
     }
 
     /// The part of [`Self::try_append`] for which the replica is locked.
-    pub(super) fn append_to(
+    fn append_to(
         &self,
         partition: PartitionId,
         local: &mut LocalPartition,
@@ -209,7 +159,7 @@ impl Engine {
             let reason = NoToken::NotPrimary { partition };
             return Err(Error::NotPrimary { partition, reason });
         }
-        if local.is_restoring && self.is_damaged(partition) {
+        if local.is_restoring && self.machine.is_damaged(partition) {
             return Err(Error::Damaged { partition });
         }
         let waits_as = match ack {
@@ -227,7 +177,7 @@ impl Engine {
         if let Some(first) = self.find_first(partition, local, op)? {
             return Ok((first, None));
         }
-        let view = self.running().log_view();
+        let view = self.host.node().log_view();
         let (full, others) = view.state.full_replicas(partition);
         if !op.is_delete && full > 0 && others < need.max(local.min_in_sync) {
             return Err(Error::DiskFull { partition });
@@ -242,22 +192,7 @@ impl Engine {
             .try_acquire(&op.bytes, reserved);
         let permit = permit.filter(|_| local.has_room());
         let permit = permit.ok_or(Error::Busy { partition })?;
-        let position = local.replica.append(Some(op.bytes.clone()), wall);
-        match ack {
-            Ack::All => {}
-            Ack::Quorum => local.replica.mark_quorum_write(),
-            Ack::Primary => local.replica.mark_primary_write(),
-        }
-        let (sender, answer) = oneshot::channel();
-        let writer = (ack != Ack::Primary).then_some(sender);
-        local.in_flight.insert(
-            position.seq,
-            InFlight {
-                writer,
-                ack,
-                permit,
-            },
-        );
+        let (position, answer) = local.append(op.bytes.clone(), ack, wall, permit);
         Ok((position, Some(answer)))
     }
 
@@ -272,13 +207,13 @@ impl Engine {
     /// Waits while a compaction may make room for `op`.
     async fn wait_for_space(&self, op: &Encoded) {
         let Some(disk) = &self.disk else { return };
-        let mut measured = disk.measured.notified();
+        let mut measured = disk.measured();
         if self.admit(op) == Admission::Wait {
             disk.wake();
         }
         while self.admit(op) == Admission::Wait {
             measured.await;
-            measured = disk.measured.notified();
+            measured = disk.measured();
         }
     }
 
@@ -295,8 +230,17 @@ impl Engine {
         begun: Instant,
         result: Result<T, Error>,
     ) -> Result<T, Error> {
-        let took = self.now().saturating_since(begun);
-        self.metrics.record_write(result.as_ref().err(), took);
+        let took = self.host.now().saturating_since(begun);
+        self.host.metrics.record_write(result.as_ref().err(), took);
         result
+    }
+
+    /// Admits the operations of timers as it does other writes.
+    pub(super) async fn submit_timers(self: Arc<Self>) {
+        let firing = self.partitions.run_timers(|partition, local, at, op| {
+            let appended = self.append_to(partition, local, at, (op, Ack::All), None);
+            appended.is_ok()
+        });
+        firing.await;
     }
 }

@@ -1,0 +1,170 @@
+//! Starts an engine: restores its stores from the WAL, starts the node, and spawns the tasks of all parts. Stops it on
+//! request, or when its storage fails.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+
+use clusterkit::{ClusterKit, Options, PartitionId, StartError, Volatile};
+
+use crate::compaction::Compactor;
+use crate::engine::Engine;
+use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
+use crate::machine::Machine;
+use crate::persist::restore::{expect_empty, restore};
+use crate::persist::writer::Disk;
+use crate::protocol::ReplicaState;
+use crate::store::StoreError;
+
+impl Engine {
+    pub(crate) async fn start(options: Options, machine: Machine) -> Result<Arc<Self>, Error> {
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
+        let (directory, execution) = (settings.directory(), settings.execution());
+        let path = directory.path();
+        let storage_error = |source: StoreError| StartError::Storage { path, source };
+        let partitions = (0..settings.partitions()).map(PartitionId);
+        // Before the node starts, which may bootstrap a cluster or replace a member.
+        let opened = execution.run(move || {
+            let check = |op: &[u8]| machine.check_operation(op).map_err(|it| it.to_string());
+            let (disk, indexed) = Disk::open(&directory, execution, &check)?;
+            let replicas = match disk.cluster() {
+                Some(_) => restore(&machine, &disk, indexed)?,
+                None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
+            };
+            Ok((machine, disk, replicas))
+        });
+        let (machine, disk, mut replicas) = match opened.await.unwrap_or_else(|it| Err(it.into())) {
+            Ok(opened) => opened,
+            Err(error) => return Err(storage_error(error).into()),
+        };
+        let disk = Arc::new(disk);
+        let options = options.store(disk.label());
+        let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
+        let node = engine.start_node(options).await?;
+        let partitions = (0..node.topology().partition_count()).map(PartitionId);
+        if disk.cluster().as_deref() != Some(&node.cluster().id)
+            && let Err(error) = engine
+                .machine
+                .call_store(|machine| expect_empty(machine, partitions))
+                .await
+        {
+            node.shutdown().await;
+            disk.close();
+            return Err(storage_error(error).into());
+        }
+        match disk.claim(&node.cluster().id).await {
+            Ok(true) => {}
+            // The positions of another cluster mean nothing here.
+            Ok(false) => replicas.clear(),
+            Err(error) => return Err(storage_error(error).into()),
+        }
+        engine.begin(node, replicas).await
+    }
+
+    pub(crate) async fn start_in_memory(
+        options: Options,
+        machine: Machine,
+    ) -> Result<Arc<Self>, Error> {
+        let settings = options.validate_for_start().map_err(StartError::Config)?;
+        let execution = settings.execution();
+        let engine = Arc::new(Self::new(machine, None, execution));
+        let node = engine.start_node(options.store(Volatile)).await?;
+        engine.begin(node, BTreeMap::new()).await
+    }
+
+    /// Runs the engine on `node`, which has just started, with the `replicas` from the WAL.
+    async fn begin(
+        self: Arc<Self>,
+        node: ClusterKit,
+        replicas: BTreeMap<PartitionId, ReplicaState>,
+    ) -> Result<Arc<Self>, Error> {
+        let loaded = self.partitions.load(&node, replicas).await;
+        loaded.map_err(Error::Store)?;
+        self.host.metrics.sample(&self.machine);
+        // Only now: hooks and handlers use the replicas as soon as the host has its node.
+        self.host.attach(node);
+        self.monitor.start_watchdog().map_err(StartError::Runtime)?;
+        self.spawn_tasks();
+        Ok(self)
+    }
+
+    /// The engine's own tasks keep all parts alive until [`Self::shutdown`].
+    fn spawn_tasks(self: &Arc<Self>) {
+        let tasks = &self.host.tasks;
+        if let Some(disk) = &self.disk {
+            tasks.spawn(Arc::clone(self).write_wal(Arc::clone(disk)));
+            let compactor = Compactor::new(&self.machine, disk, &self.host, &self.partitions);
+            tasks.spawn(Arc::clone(&compactor).compact_when_due());
+            tasks.spawn(compactor.reclaim_when_full());
+        }
+        if self.machine.is_blocking() {
+            tasks.spawn(Arc::clone(&self.partitions).apply_batches());
+        }
+        tasks.spawn(Arc::clone(self).watch_assignments());
+        tasks.spawn(Arc::clone(&self.replication).tick_primaries());
+        tasks.spawn(Arc::clone(&self.replication).reconcile_logs());
+        tasks.spawn(Arc::clone(&self.partitions).keep_checkpoints());
+        tasks.spawn(Arc::clone(&self.peers).maintain_routes());
+        tasks.spawn(Arc::clone(&self.partitions).delete_orphans());
+        tasks.spawn(Arc::clone(self).watch_peers());
+        tasks.spawn(Arc::clone(&self.monitor).report_lost_replicas());
+        tasks.spawn(Arc::clone(self).stop_when_failed());
+        tasks.spawn(Arc::clone(self).submit_timers());
+        tasks.spawn(Arc::clone(self).expire_ids());
+        tasks.spawn(Arc::clone(&self.monitor).report_sizes());
+    }
+
+    /// Writes the WAL, and tells the replicas what is durable. Stops the node when the disk fails.
+    async fn write_wal(self: Arc<Self>, disk: Arc<Disk>) {
+        let partitions = Arc::clone(&self.partitions);
+        let on_durable = move |partition, mark| {
+            partitions.update(partition, |local| local.replica.handle_persisted(mark));
+        };
+        let (host, calls) = (Arc::clone(&self.host), Arc::clone(&self.machine.calls));
+        disk.write_changes(host, calls, on_durable).await;
+        // Fail the writes that wait for an fsync which will never complete.
+        self.partitions.update_all();
+        self.host.node().shutdown().await;
+    }
+
+    async fn stop_when_failed(self: Arc<Self>) {
+        self.machine.failed().await;
+        let error = self.machine.failure();
+        tracing::error!(error, "the store has failed; stopping this node");
+        // Fail the writes that would never be applied.
+        self.partitions.update_all();
+        self.host.node().shutdown().await;
+    }
+
+    /// Returns the failure of the store or the WAL that has stopped the node, if there is one.
+    pub(crate) fn check_storage(&self) -> io::Result<()> {
+        if let Some(error) = self.machine.failure() {
+            return Err(io::Error::other(format!("the store has failed: {error}")));
+        }
+        match self.disk.as_ref().and_then(|disk| disk.failure()) {
+            Some(error) => Err(io::Error::other(format!("cannot write the WAL: {error}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops the node, flushes the WAL, and ends all tasks.
+    pub(crate) async fn shutdown(&self) {
+        self.host.node().shutdown().await;
+        let flushing = async {
+            self.replication.handlers_ended().await;
+            self.partitions.write_checkpoints();
+            self.disk.iter().for_each(|it| it.flush_answers());
+            self.partitions.flushed().await
+        };
+        let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;
+        if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
+            tracing::warn!(%error, "could not flush the WAL at shutdown");
+        }
+        self.host.tasks.end().await;
+        let _ = tokio::time::timeout(WAIT_TIMEOUT, self.machine.calls_ended()).await;
+        if let Some(disk) = &self.disk {
+            disk.close();
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! [`Feed`]: one subscription, which fetches changes in rounds and decodes them. `sources` runs a round.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, UnixMillis};
+use clusterkit_core::time::Instant;
+use clusterkit_raft::codec::{self, CodecError};
+use serde::de::DeserializeOwned;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::sources::{Round, Seen};
+use super::{Cursor, Feeds};
+use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
+use crate::machine::history::Record;
+use crate::position::Position;
+
+/// The time between two rounds of a subscriber that keeps up. Under load, it thus gets changes in batches.
+const ROUND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A node with more subscribers gives each one fewer rounds: about so many in an interval for all of them together.
+const ROUNDS_MAX: usize = 4;
+const INTERVALS_MAX: u32 = 10;
+
+/// A committed operation.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ChangeEvent<Op, Answer> {
+    /// Its partition.
+    pub partition: PartitionId,
+    /// Its position there.
+    pub position: Position,
+    /// See [`Write::time`](crate::Write::time).
+    pub time: UnixMillis,
+    /// The operation.
+    pub op: Op,
+    /// What `apply` has returned. `None`: it has panicked.
+    pub answer: Option<Answer>,
+}
+
+/// A subscription to the change feed of one state: see [`Replica::feed`](crate::Replica::feed).
+#[doc(alias("watch", "CDC"))]
+pub struct Feed<Op, Answer> {
+    subscriber: Subscriber,
+    types: PhantomData<fn() -> (Op, Answer)>,
+}
+
+impl<Op, Answer> fmt::Debug for Feed<Op, Answer> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Feed").finish_non_exhaustive()
+    }
+}
+
+impl<Op, Answer> Feed<Op, Answer>
+where
+    Op: DeserializeOwned + Send + Sync + 'static,
+    Answer: DeserializeOwned + Send + Sync + 'static,
+{
+    /// Returns only the changes for which `keeps` is true, among those of earlier filters. That is faster than
+    /// skipping the others after [`Self::next`].
+    #[must_use]
+    pub fn filter(
+        mut self,
+        keeps: impl Fn(&ChangeEvent<Op, Answer>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let earlier = self.subscriber.keeps;
+        let keeps = move |partition, record: &Record| {
+            earlier.as_ref().is_none_or(|it| it(partition, record))
+                && match record.decoded.get().and_then(|it| it.downcast_ref()) {
+                    Some(change) => keeps(change),
+                    // `next` reports the error.
+                    None => decode(partition, record).map_or(true, |it| keeps(&it)),
+                }
+        };
+        self.subscriber.ready.retain(|it| keeps(it.0, &it.1));
+        self.subscriber.keeps = Some(Box::new(keeps));
+        self
+    }
+
+    /// Waits for the next change. Returns `None` once this node has stopped. A partition that cannot be reached is
+    /// waited for, while the others continue.
+    ///
+    /// # Errors
+    /// [`Error::CursorExpired`] when the subscriber has fallen behind the history, or the cluster was restored.
+    /// [`Error::Store`] when this build cannot decode the change. The feed does not pass either.
+    ///
+    /// # Cancel safety
+    /// Dropping the future loses no change.
+    pub async fn next(&mut self) -> Result<Option<Arc<ChangeEvent<Op, Answer>>>, Error> {
+        let subscriber = &mut self.subscriber;
+        loop {
+            if let Some((partition, record)) = subscriber.ready.front() {
+                let change = decode(*partition, record).map_err(|it| Error::Store(it.into()))?;
+                subscriber.cursor.set(*partition, record.at);
+                subscriber.ready.pop_front();
+                return Ok(Some(change));
+            }
+            if !Box::pin(subscriber.refill()).await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Returns the cursor after the last change that [`Self::next`] has returned.
+    #[must_use]
+    pub const fn cursor(&self) -> &Cursor {
+        &self.subscriber.cursor
+    }
+}
+
+fn decode<Op, Answer>(
+    partition: PartitionId,
+    record: &Record,
+) -> Result<Arc<ChangeEvent<Op, Answer>>, CodecError>
+where
+    Op: DeserializeOwned + Send + Sync + 'static,
+    Answer: DeserializeOwned + Send + Sync + 'static,
+{
+    if let Some(Ok(change)) = record.decoded.get().map(|it| Arc::clone(it).downcast()) {
+        return Ok(change);
+    }
+    let answer = (!record.answer.is_empty()).then(|| codec::decode("answer", &record.answer));
+    let change = Arc::new(ChangeEvent {
+        partition,
+        position: record.at,
+        time: record.time,
+        op: codec::decode("operation", &record.op)?,
+        answer: answer.transpose()?,
+    });
+    drop(record.decoded.set(Arc::clone(&change) as _));
+    Ok(change)
+}
+
+type Filter = Box<dyn Fn(PartitionId, &Record) -> bool + Send + Sync>;
+
+/// The part of a feed that does not know the application's types.
+struct Subscriber {
+    feeds: Arc<Feeds>,
+    /// Counts the subscribers of this node.
+    all: Arc<()>,
+    state: usize,
+    cursor: Cursor,
+    keeps: Option<Filter>,
+    /// The changes that the last round has found, and the positions after all of them.
+    ready: VecDeque<(PartitionId, Arc<Record>)>,
+    reached: Vec<(PartitionId, Position)>,
+    expired: Option<PartitionId>,
+    /// When the next round may begin, and the news that it waits for.
+    next_round: (Instant, Option<Seen>),
+    /// Where the next round begins, so that no partition starves behind a busy one.
+    turn: usize,
+}
+
+impl Subscriber {
+    /// Runs the next round, once it is due. Returns false if the node has stopped.
+    async fn refill(&mut self) -> Result<bool, Error> {
+        for (partition, position) in self.reached.drain(..) {
+            self.cursor.set(partition, position);
+        }
+        if let Some(partition) = self.expired {
+            return Err(Error::CursorExpired { partition });
+        }
+        let (feeds, (not_before, seen)) = (&self.feeds, &self.next_round);
+        let due = async {
+            match not_before.saturating_since(feeds.host.now()) {
+                Duration::ZERO => tokio::task::yield_now().await,
+                pause => tokio::time::sleep(pause).await,
+            }
+            if let Some(seen) = seen {
+                feeds.await_news(self.state, seen).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = feeds.host.node().left() => return Ok(false),
+            () = due => {}
+        }
+        self.run_round().await;
+        Ok(true)
+    }
+
+    async fn run_round(&mut self) {
+        let positions = self.cursor.positions.iter();
+        let mut wanted: Vec<_> = positions.map(|it| (it.0, Some(it.1))).collect();
+        wanted.rotate_left(self.turn);
+        let round = self.feeds.fetch_round(self.state, wanted).await;
+        let Round {
+            changes,
+            expired,
+            unserved,
+            has_more,
+            seen,
+        } = round;
+        self.turn = (self.turn + changes.len()) % self.cursor.positions.len();
+        // By reference: dropping each record at once is a memory barrier, and the cache misses of the filter would not overlap.
+        for &(partition, position, ref records) in &changes {
+            self.reached.push((partition, position));
+            let keeps = self.keeps.as_deref();
+            let kept = records
+                .iter()
+                .filter(|it| keeps.is_none_or(|keeps| keeps(partition, it)));
+            self.ready
+                .extend(kept.map(|it| (partition, Arc::clone(it))));
+        }
+        // The sort is stable, and the time of a partition never decreases.
+        self.ready
+            .make_contiguous()
+            .sort_by_cached_key(|it| it.1.time);
+        self.expired = expired;
+        let intervals = (Arc::strong_count(&self.all) - 1).div_ceil(ROUNDS_MAX);
+        let intervals = u32::try_from(intervals).map_or(INTERVALS_MAX, |it| it.min(INTERVALS_MAX));
+        self.next_round = match has_more {
+            true => (self.feeds.host.now(), None),
+            false => (
+                next_tick(self.feeds.host.now(), ROUND_INTERVAL * intervals),
+                unserved.is_none().then_some(seen),
+            ),
+        };
+    }
+}
+
+/// Returns the next multiple of `interval`. Subscribers that read together find the same records in the CPU's cache.
+fn next_tick(now: Instant, interval: Duration) -> Instant {
+    let interval = u64::try_from(interval.as_nanos())
+        .unwrap_or(u64::MAX)
+        .max(1);
+    Instant::from_nanos((now.as_nanos() + 1).next_multiple_of(interval))
+}
+
+impl Feeds {
+    /// Checks that `state` has a feed. Returns what identifies this cluster in a cursor.
+    async fn open_feed(&self, state: usize) -> Result<u64, Error> {
+        let state = &self.machine.states[state];
+        if state.history.is_none() {
+            let name = &state.name;
+            let needs =
+                format!("the state `{name}` has no change feed: see `ReplicaBuilder::feed`");
+            return Err(Error::NotConfigured { needs });
+        }
+        self.host.require_level("a change feed")?;
+        self.host.pass_fence().await?;
+        Ok(xxh3_64(self.host.node().cluster().id.as_bytes()).max(1))
+    }
+
+    pub(crate) async fn current_cursor(&self, state: usize) -> Result<Cursor, Error> {
+        let mut cursor = Cursor {
+            cluster: self.open_feed(state).await?,
+            positions: Vec::new(),
+        };
+        let deadline = self.host.now() + WAIT_TIMEOUT;
+        loop {
+            let missing = self.partitions.ids().filter(|it| cursor.get(*it).is_none());
+            let wanted = missing.map(|it| (it, None)).collect();
+            let round = self.fetch_round(state, wanted).await;
+            let found = round.changes.into_iter().map(|it| (it.0, it.1));
+            cursor.positions.extend(found);
+            cursor.positions.sort_unstable();
+            match round.unserved {
+                None => return Ok(cursor),
+                Some(partition) if self.host.now() >= deadline => {
+                    return Err(Error::TooOld { partition });
+                }
+                Some(_) => tokio::time::sleep(ROUND_INTERVAL).await,
+            }
+        }
+    }
+
+    pub(crate) async fn subscribe<Op, Answer>(
+        self: &Arc<Self>,
+        state: usize,
+        mut cursor: Cursor,
+    ) -> Result<Feed<Op, Answer>, Error> {
+        let (cluster, count) = (self.open_feed(state).await?, self.partitions.ids().count());
+        let last = cursor.positions.last().map(|it| it.0);
+        let is_foreign = ![0, cluster].contains(&cursor.cluster);
+        match last {
+            Some(partition) if is_foreign => return Err(Error::CursorExpired { partition }),
+            Some(partition) if partition.index() < count => cursor.cluster = cluster,
+            _ => {
+                let limit = format_args!("one with positions in the partitions 0 to {}", count - 1);
+                return Err(Error::invalid("cursor", &cursor, limit));
+            }
+        }
+        let mut subscriber = Subscriber {
+            feeds: Arc::clone(self),
+            all: Arc::clone(&self.subscribers),
+            state,
+            cursor,
+            keeps: None,
+            ready: VecDeque::new(),
+            reached: Vec::new(),
+            expired: None,
+            next_round: (self.host.now(), None),
+            turn: 0,
+        };
+        subscriber.run_round().await;
+        match subscriber.expired {
+            Some(partition) => Err(Error::CursorExpired { partition }),
+            None => Ok(Feed {
+                subscriber,
+                types: PhantomData,
+            }),
+        }
+    }
+}

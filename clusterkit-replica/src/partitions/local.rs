@@ -1,0 +1,169 @@
+//! [`LocalPartition`]: what the lock of one replica protects. `Partitions::update` and `Partitions::peek` lend it out.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use clusterkit::{ClusterKit, PartitionId, UnixMillis, View};
+use clusterkit_core::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::ack::Ack;
+use crate::host::awaits_restore;
+use crate::machine::AnyAnswer;
+use crate::partitions::alarms::Timing;
+use crate::position::Position;
+use crate::protocol::{Assignment, ReplicaState};
+
+/// A partition accepts a further operation, of any size, while at most this many bytes are in flight.
+const IN_FLIGHT_MAX_BYTES: usize = 4 << 20;
+
+/// The replica of one partition on this node, with its bookkeeping.
+#[derive(Default)]
+pub(crate) struct LocalPartition {
+    pub(crate) replica: ReplicaState,
+    /// The version of the last view that the replica has seen.
+    pub(super) version: u64,
+    pub(crate) min_in_sync: u32,
+    /// The number of members, in sync or not.
+    members: u32,
+    /// The operations that this primary has accepted and not completed yet, by sequence number.
+    pub(super) in_flight: BTreeMap<u64, InFlight>,
+    /// The cached read index for bounded-staleness reads: it covered every acknowledged write at this time.
+    pub(crate) cached_read_index: Option<(Instant, Position)>,
+    /// Whether the data is incomplete, because a snapshot is being restored or the store could not apply an operation.
+    pub(crate) is_restoring: bool,
+    pub(crate) hold: Option<Hold>,
+    /// Whether a restore of the cluster from a backup is unfinished, so that writes are refused.
+    pub(crate) awaits_restore: bool,
+    /// Whether the partition is in `Partitions::unapplied`, or about to be applied.
+    pub(super) awaits_apply: bool,
+    /// The size of the log while this is a follower that waits for the store. Otherwise 0.
+    pub(super) backlog: usize,
+    /// The size of the last entries from the primary, if the disk had no space for them. Otherwise 0.
+    pub(crate) refused_bytes: usize,
+    /// Whether the partition is in `Partitions::active`.
+    pub(super) is_active: bool,
+    /// Whether the partition is in `Partitions::uncheckpointed`.
+    pub(super) awaits_checkpoint: bool,
+    /// Whether writes wait for an unresponsive peer.
+    pub(crate) is_stalled: bool,
+    /// Only a primary with timers has it.
+    pub(super) timing: Option<Box<Timing>>,
+}
+
+pub(super) struct InFlight {
+    /// `None`: the write uses [`Ack::Primary`], or its result was sent.
+    pub(super) writer: Option<oneshot::Sender<AnyAnswer>>,
+    pub(super) ack: Ack,
+    permit: OwnedSemaphorePermit,
+}
+
+/// Keeps a follower from applying the entries after `seq`, for the comparison `transfer`: see `backup::compare`.
+#[derive(Clone, Copy)]
+pub(crate) struct Hold {
+    pub(crate) transfer: u64,
+    pub(crate) seq: u64,
+}
+
+impl LocalPartition {
+    pub(super) fn new(replica: ReplicaState, is_restoring: bool) -> Self {
+        Self {
+            replica,
+            min_in_sync: 1,
+            members: 1,
+            is_restoring,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the ISR size that a write needs when it is accepted, and again when it is acknowledged.
+    pub(crate) fn needs(&self, ack: Ack) -> u32 {
+        ack.needs(self.min_in_sync, self.members)
+    }
+
+    /// Returns whether the ISR is large enough for a write with [`Ack::All`].
+    pub(crate) fn has_min_in_sync(&self) -> bool {
+        self.replica.isr_size() >= self.needs(Ack::All)
+    }
+
+    /// Returns the shares of the write budget that the operations in flight hold.
+    pub(crate) fn permits(&mut self) -> impl Iterator<Item = &mut OwnedSemaphorePermit> {
+        self.in_flight.values_mut().map(|it| &mut it.permit)
+    }
+
+    /// Returns whether another operation may be in flight.
+    pub(crate) fn has_room(&self) -> bool {
+        self.replica.has_in_flight_at_most(IN_FLIGHT_MAX_BYTES)
+            && self.timing.as_ref().is_none_or(|it| !it.holds_writes)
+    }
+
+    /// Returns the last operation in flight whose writer has stopped waiting: after a timeout, after [`Ack::Primary`],
+    /// or because a job was cancelled. A read without it would tell the writer that it was not written. Below
+    /// `min_in_sync`, reads do not wait for the operations that are held back.
+    pub(super) fn last_abandoned(&self) -> u64 {
+        let will_complete =
+            |it: &InFlight| it.ack == Ack::Primary || !self.replica.is_below_minimum();
+        let mut waiting = self
+            .in_flight
+            .iter()
+            .rev()
+            .filter(|(_, it)| will_complete(it));
+        let last_abandoned = waiting.find(|(_, it)| it.writer.iter().all(|it| it.is_closed()));
+        last_abandoned.map_or(0, |(seq, _)| *seq)
+    }
+
+    /// Returns the last position that a read must have applied, if this replica is an established primary.
+    pub(crate) fn read_index(&self) -> Option<Position> {
+        let applied = self.replica.applied();
+        let seq = applied.seq.max(self.last_abandoned());
+        (self.replica.is_established() && !self.is_restoring).then_some(Position { seq, ..applied })
+    }
+
+    /// Gives the replica its assignment in `view`, unless it has seen that view or a newer one.
+    pub(super) fn observe(&mut self, node: &ClusterKit, partition: PartitionId, view: &View) {
+        if self.version >= view.version {
+            return;
+        }
+        self.version = view.version;
+        self.awaits_restore = awaits_restore(view);
+        let me = view.state.node_by_id(node.node_id().as_str());
+        // This process has no assignments until the cluster state knows its incarnation.
+        let me = me.filter(|me| me.incarnation == node.incarnation());
+        let record = view.state.partition(partition).zip(me);
+        let is_below_minimum = record.is_some_and(|(it, _)| view.state.is_below_min_in_sync(it));
+        let assignment = record.map(|(record, me)| Assignment::of(record, me.raft_id));
+        let mut assignment = assignment.unwrap_or_default();
+        assignment.is_below_minimum = is_below_minimum && view.state.enforces_min_in_sync();
+        self.members = u32::try_from(assignment.members).unwrap_or(u32::MAX);
+        assignment.is_shrinking = self.members > view.state.config().replication_factor;
+        self.min_in_sync = view.state.config().min_in_sync;
+        self.replica.set_assignment(assignment, node.wall());
+    }
+
+    /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the receiver of its answer.
+    pub(crate) fn append(
+        &mut self,
+        op: Bytes,
+        ack: Ack,
+        wall: UnixMillis,
+        permit: OwnedSemaphorePermit,
+    ) -> (Position, oneshot::Receiver<AnyAnswer>) {
+        let position = self.replica.append(Some(op), wall);
+        match ack {
+            Ack::All => {}
+            Ack::Quorum => self.replica.mark_quorum_write(),
+            Ack::Primary => self.replica.mark_primary_write(),
+        }
+        let (sender, answer) = oneshot::channel();
+        let writer = (ack != Ack::Primary).then_some(sender);
+        self.in_flight.insert(
+            position.seq,
+            InFlight {
+                writer,
+                ack,
+                permit,
+            },
+        );
+        (position, answer)
+    }
+}

@@ -1,0 +1,303 @@
+//! [`Partitions`]: the replicas on this node, each under its lock, and the rules that keep log, WAL and store in step.
+//!
+//! Every state change goes through [`Partitions::update`]: it gives the replica its current assignment, and afterwards
+//! applies committed entries and schedules the IO. `apply` has the rules for calling the store, and `reads` lets others
+//! see it at a known position. `install` replaces a replica by a snapshot.
+//!
+//! This folder calls the stores, submits changes to the WAL and fills the outboxes. It sends nothing to a peer, and
+//! admits no write.
+
+mod alarms;
+mod apply;
+mod checkpoints;
+pub(crate) mod fetched;
+pub(crate) mod install;
+pub(crate) mod local;
+mod orphans;
+mod reads;
+mod timers;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, TryLockError};
+use std::time::Duration;
+
+use clusterkit::{ClusterKit, PartitionId, RaftId, View};
+use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock, watch};
+
+use self::alarms::Alarms;
+use self::local::LocalPartition;
+use crate::host::Host;
+use crate::machine::Machine;
+use crate::net::Peers;
+use crate::persist::record::Change;
+use crate::persist::writer::Disk;
+use crate::position::Position;
+use crate::protocol::ReplicaState;
+use crate::rt::queue::PartitionQueue;
+use crate::store::StoreError;
+
+pub(crate) struct Partitions {
+    machine: Arc<Machine>,
+    disk: Option<Arc<Disk>>,
+    host: Arc<Host>,
+    peers: Arc<Peers>,
+    /// One slot for each partition, once the node has started.
+    slots: OnceLock<Box<[Slot]>>,
+    /// The number of replicas on this node.
+    replica_count: AtomicUsize,
+    /// The partitions with entries for a blocking store.
+    unapplied: PartitionQueue,
+    /// The sum of [`LocalPartition::backlog`].
+    backlog: watch::Sender<usize>,
+    /// Held while pages in memory are restored: each takes twice its size meanwhile.
+    filling: AsyncMutex<()>,
+    /// The partitions whose primary is this node, and that may not be idle.
+    active: PartitionQueue,
+    /// The partitions that must be reconciled before this node acts as their primary.
+    unreconciled: PartitionQueue,
+    /// The partitions whose commit index is ahead of their last checkpoint.
+    uncheckpointed: PartitionQueue,
+    alarms: Alarms,
+}
+
+impl Partitions {
+    pub(crate) fn new(
+        machine: &Arc<Machine>,
+        disk: Option<&Arc<Disk>>,
+        host: &Arc<Host>,
+        peers: &Arc<Peers>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            machine: Arc::clone(machine),
+            disk: disk.cloned(),
+            host: Arc::clone(host),
+            peers: Arc::clone(peers),
+            slots: OnceLock::new(),
+            replica_count: AtomicUsize::new(0),
+            unapplied: PartitionQueue::default(),
+            backlog: watch::Sender::new(0),
+            filling: AsyncMutex::new(()),
+            active: PartitionQueue::default(),
+            unreconciled: PartitionQueue::default(),
+            uncheckpointed: PartitionQueue::default(),
+            alarms: Alarms::default(),
+        })
+    }
+
+    /// Takes the `replicas` from the WAL, for `node`, which has just started. Empties all other partitions of the store.
+    pub(crate) async fn load(
+        &self,
+        node: &ClusterKit,
+        mut replicas: BTreeMap<PartitionId, ReplicaState>,
+    ) -> Result<(), StoreError> {
+        let mut others: Vec<PartitionId> = node.topology().partitions().collect();
+        others.retain(|it| !replicas.contains_key(it));
+        let clear = |machine: &Machine| {
+            let mut others = others.into_iter();
+            others.try_for_each(|it| machine.clear(it, Position::START))
+        };
+        self.machine.call_store(clear).await?;
+        let mut recover = |number| match self.disk {
+            Some(_) => replicas
+                .remove(&PartitionId(number))
+                .unwrap_or_else(|| ReplicaState::from_wal(Position::START, Vec::new())),
+            None => ReplicaState::default(),
+        };
+        let damaged = self.machine.damaged();
+        let slot = |number| Slot {
+            // The replay of the WAL has stopped at the damage.
+            local: Mutex::new(LocalPartition::new(
+                recover(number),
+                damaged.contains(&PartitionId(number)),
+            )),
+            changed: Notify::new(),
+            locks: OnceLock::new(),
+        };
+        let slots = (0..node.topology().partition_count()).map(slot).collect();
+        let _ = self.slots.set(slots);
+        Ok(())
+    }
+
+    fn slot(&self, partition: PartitionId) -> Option<&Slot> {
+        self.slots.get()?.get(partition.index())
+    }
+
+    pub(crate) fn locks(&self, partition: PartitionId) -> Result<&Locks, StoreError> {
+        let slot = self.slot(partition).ok_or("there is no such partition")?;
+        Ok(slot.locks.get_or_init(Box::default))
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        let count = self.slots.get().map_or(0, |slots| slots.len());
+        (0..count).map(PartitionId::from_index)
+    }
+
+    /// Calls `work` with the replica of `partition`, under its current assignment. Afterwards applies committed
+    /// entries, and schedules WAL writes and replication. Returns `None` if there is no such partition.
+    pub(crate) fn update<T>(
+        &self,
+        partition: PartitionId,
+        work: impl FnOnce(&mut LocalPartition) -> T,
+    ) -> Option<T> {
+        let (slot, node) = (self.slot(partition)?, self.host.node());
+        let view = node.log_view();
+        let mut local = slot.local.lock().unwrap_or_else(PoisonError::into_inner);
+        let (was_assigned, quorum) = (local.replica.is_assigned(), local.replica.quorum());
+        local.observe(node, partition, &view);
+        local.replica.replicas_on_node = match (was_assigned, local.replica.is_assigned()) {
+            (false, true) => self.replica_count.fetch_add(1, Ordering::Relaxed) + 1,
+            (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
+            _ => self.replica_count.load(Ordering::Relaxed),
+        };
+        let done = work(&mut local);
+        self.apply_committed(partition, &mut local);
+        if let Some(disk) = &self.disk {
+            let current = local.replica.quorum();
+            let change = (current != quorum).then_some(Change::Quorum(partition, current));
+            disk.submit(partition, &mut local.replica, change);
+        }
+        if local.replica.is_primary() && !local.is_active {
+            local.is_active = true;
+            self.active.add([partition]);
+        }
+        if !local.awaits_checkpoint && local.replica.needs_checkpoint() {
+            local.awaits_checkpoint = true;
+            self.uncheckpointed.add([partition]);
+        }
+        let followers: Vec<RaftId> = local.replica.followers_to_send().collect();
+        let needs_reconciliation = local.replica.needs_reconciliation();
+        drop(local);
+        if needs_reconciliation {
+            self.unreconciled.add([partition]);
+        }
+        slot.changed.notify_waiters();
+        for follower in followers {
+            self.peers.outbox(follower).due.add([partition]);
+        }
+        Some(done)
+    }
+
+    pub(crate) fn update_all(&self) {
+        for partition in self.ids() {
+            self.update(partition, |_| ());
+        }
+    }
+
+    /// Updates each replica whose record or rules differ between `view` and `next`.
+    pub(crate) fn update_changed(&self, view: &View, next: &View) {
+        let (known, current) = (view.state.partitions(), next.state.partitions());
+        for (partition, is, was) in current.unshared(known) {
+            if is != was {
+                self.update(partition, |_| ());
+            }
+        }
+        let rule = |it: &View| {
+            (
+                it.state.config().min_in_sync,
+                it.state.enforces_min_in_sync(),
+            )
+        };
+        if rule(next) != rule(view) {
+            self.update_all();
+        }
+    }
+
+    /// Calls `work` with the replica of `partition`, without the steps of [`Self::update`].
+    pub(crate) fn peek<T>(
+        &self,
+        partition: PartitionId,
+        work: impl FnOnce(&mut LocalPartition) -> T,
+    ) -> Option<T> {
+        let local = &self.slot(partition)?.local;
+        Some(work(
+            &mut local.lock().unwrap_or_else(PoisonError::into_inner),
+        ))
+    }
+
+    /// As [`Self::peek`], but does nothing while another thread uses the replica.
+    pub(crate) fn try_peek(&self, partition: PartitionId, work: impl FnOnce(&mut LocalPartition)) {
+        match self.slot(partition).map(|slot| slot.local.try_lock()) {
+            Some(Ok(mut local)) => work(&mut local),
+            Some(Err(TryLockError::Poisoned(local))) => work(&mut local.into_inner()),
+            Some(Err(TryLockError::WouldBlock)) | None => {}
+        }
+    }
+
+    /// Waits until `condition` returns a value for the replica of `partition`, for at most `timeout`.
+    pub(crate) async fn wait_for<T>(
+        &self,
+        partition: PartitionId,
+        timeout: Duration,
+        mut condition: impl FnMut(&mut LocalPartition) -> Option<T>,
+    ) -> Option<T> {
+        let slot = self.slot(partition)?;
+        let waiting = async {
+            loop {
+                let changed = slot.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                // Not `update`, which would wake all waiters again.
+                let found = self.peek(partition, &mut condition).flatten();
+                if found.is_some() {
+                    return found;
+                }
+                changed.await;
+            }
+        };
+        tokio::time::timeout(timeout, waiting).await.ok()?
+    }
+
+    /// Waits until everything that was submitted to the WAL is durable.
+    pub(crate) async fn flushed(&self) -> Result<(), StoreError> {
+        match &self.disk {
+            Some(disk) => disk.flushed().await.map_err(|error| (*error).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until a primary on this node may not be idle. Only one task may wait.
+    pub(crate) async fn any_active(&self) {
+        self.active.filled().await;
+    }
+
+    /// Calls `tick` with each primary that may not be idle, and then has its commit index sent to its followers.
+    pub(crate) fn tick_active(&self, mut tick: impl FnMut(PartitionId, &mut ReplicaState)) {
+        for partition in self.active.take(usize::MAX) {
+            let found = self.peek(partition, |local| {
+                tick(partition, &mut local.replica);
+                local.is_active = !local.replica.is_idle();
+                if local.is_active {
+                    self.active.add([partition]);
+                }
+                local.replica.followers_to_notify().collect::<Vec<_>>()
+            });
+            for node in found.into_iter().flatten() {
+                self.peers.outbox(node).due.add([partition]);
+            }
+        }
+    }
+
+    pub(crate) const fn unreconciled(&self) -> &PartitionQueue {
+        &self.unreconciled
+    }
+}
+
+struct Slot {
+    local: Mutex<LocalPartition>,
+    /// Signals every access that may have changed the replica.
+    changed: Notify,
+    /// Most partitions never need them.
+    locks: OnceLock<Box<Locks>>,
+}
+
+/// The locks of one replica that are held for long. Take `replacing` first.
+#[derive(Default)]
+pub(crate) struct Locks {
+    /// Queues the writes that wait for write budget, first in, first out.
+    pub(crate) queue: AsyncMutex<()>,
+    /// Held while a snapshot replaces the replica, and while a compaction copies it.
+    pub(crate) replacing: Arc<AsyncMutex<()>>,
+    /// Held exclusively while the store is behind the applied position: see `apply`.
+    pub(crate) data: Arc<RwLock<()>>,
+}

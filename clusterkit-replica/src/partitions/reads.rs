@@ -1,0 +1,154 @@
+//! Lets reads and snapshots see the store at a known position, by the locking rules of `apply`.
+
+use std::sync::Arc;
+
+use clusterkit::{Epoch, PartitionId, UnixMillis};
+use tokio::sync::OwnedRwLockReadGuard;
+
+use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
+use crate::machine::Machine;
+use crate::machine::chunks::Chunks;
+use crate::machine::pages::Purpose;
+use crate::partitions::Partitions;
+use crate::partitions::local::LocalPartition;
+use crate::position::Position;
+use crate::protocol::{NotFollowed, ReplicaState};
+use crate::store::{Snapshot, StoreError};
+
+/// A snapshot of a partition that has not been read yet.
+pub(crate) struct OpenSnapshot {
+    pub(crate) position: Position,
+    /// The lower bound for the timestamps of later entries.
+    pub(crate) time: UnixMillis,
+    pub(crate) chunks: Chunks,
+}
+
+impl Partitions {
+    /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
+    /// outcome of those whose writers have stopped waiting. Returns the applied position.
+    pub(crate) async fn read_barrier(
+        &self,
+        partition: PartitionId,
+        epoch: Epoch,
+    ) -> Result<Position, Error> {
+        let mut last_abandoned = None;
+        let mut outcome = |local: &mut LocalPartition| {
+            let replica = &local.replica;
+            let has_data = replica.is_established() && !local.is_restoring;
+            let is_ready = replica.is_primary_in(epoch) && has_data && {
+                let current = local.last_abandoned();
+                replica.applied().seq >= current.min(*last_abandoned.get_or_insert(current))
+            };
+            // Another node may have become the primary.
+            (is_ready || replica.epoch() > epoch).then(|| is_ready.then(|| replica.applied()))
+        };
+        // Most reads find a replica that has seen the current view, and need neither an update nor a timer.
+        let version = self.host.node().log_view().version;
+        let at_once = self.peek(partition, |local| {
+            (local.version >= version).then(|| outcome(local))??
+        });
+        if let Some(applied) = at_once.flatten() {
+            return Ok(applied);
+        }
+        self.update(partition, |_| ());
+        let applied = Box::pin(self.wait_for(partition, WAIT_TIMEOUT, outcome));
+        applied.await.flatten().ok_or(Error::TooOld { partition })
+    }
+
+    /// Calls `prepare` with the replica of `partition`, and then `call`, with no operation applied in between. The
+    /// caller shares the data lock, and its thread may block.
+    pub(crate) fn between_operations<P, T>(
+        &self,
+        partition: PartitionId,
+        prepare: impl FnOnce(&mut LocalPartition) -> P,
+        call: impl FnOnce(P) -> T,
+    ) -> Option<T> {
+        match self.machine.is_blocking() {
+            true => self.update(partition, prepare).map(call),
+            false => self.update(partition, |local| call(prepare(local))),
+        }
+    }
+
+    /// Waits until a blocking store has `partition` up to `position`. It does not change until the result is dropped.
+    pub(crate) async fn share_data(
+        &self,
+        partition: PartitionId,
+        position: Position,
+    ) -> Result<OwnedRwLockReadGuard<()>, Error> {
+        let is_readable = |local: &mut LocalPartition| local.is_readable(position).then_some(());
+        let sharing = async {
+            let data = &self.locks(partition).ok()?.data;
+            loop {
+                self.wait_for(partition, WAIT_TIMEOUT, is_readable).await?;
+                let shared = Arc::clone(data).read_owned().await;
+                if self.peek(partition, is_readable)?.is_some() {
+                    return Some(shared);
+                }
+            }
+        };
+        let shared = tokio::time::timeout(WAIT_TIMEOUT, sharing).await;
+        shared.ok().flatten().ok_or(Error::TooOld { partition })
+    }
+
+    /// Runs `call` on the pool for blocking work, with the applied position. `shared` is from [`Self::share_data`].
+    pub(crate) async fn with_data<T: Send + 'static>(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        shared: OwnedRwLockReadGuard<()>,
+        call: impl FnOnce(&Machine, Position) -> T + Send + 'static,
+    ) -> Result<Option<T>, StoreError> {
+        let partitions = Arc::clone(self);
+        let calling = self.machine.call_store(move |machine| {
+            let (_shared, call) = (shared, |applied| call(machine, applied));
+            Ok(partitions.between_operations(partition, |local| local.replica.applied(), call))
+        });
+        calling.await
+    }
+
+    /// See [`Machine::snapshot`].
+    pub(crate) fn snapshot(
+        &self,
+        partition: PartitionId,
+        purpose: Purpose,
+        kept: &[usize],
+    ) -> Box<dyn Snapshot> {
+        let count = self.host.node().topology().partition_count();
+        let count = self.host.has_level().then_some(count);
+        self.machine.snapshot(partition, purpose, count, kept)
+    }
+
+    /// Takes a snapshot of `partition` at its applied position, if `check` accepts the replica at that moment. Holds
+    /// `guard` until the first page is read, even if the future is dropped.
+    pub(crate) async fn open_snapshot(
+        self: &Arc<Self>,
+        (partition, purpose): (PartitionId, Purpose),
+        guard: impl Send + 'static,
+        check: impl FnOnce(&mut ReplicaState) -> Result<(), NotFollowed> + Send + 'static,
+    ) -> Result<OpenSnapshot, StoreError> {
+        let data = Arc::clone(&self.locks(partition)?.data).read_owned().await;
+        let partitions = Arc::clone(self);
+        let opening = self.machine.call_store(move |_| {
+            let _guard = guard;
+            let prepare = |local: &mut LocalPartition| {
+                if local.is_restoring {
+                    return Err(NotFollowed::NeedsData);
+                }
+                check(&mut local.replica)?;
+                Ok((local.replica.applied(), local.replica.time()))
+            };
+            let taken = partitions.between_operations(partition, prepare, |prepared| {
+                prepared.map(|it| (it, partitions.snapshot(partition, purpose, &[])))
+            });
+            drop(data);
+            let ((position, time), snapshot) = taken.ok_or(NotFollowed::NotPrimary)??;
+            let chunks = Chunks::new(snapshot)?;
+            Ok(OpenSnapshot {
+                position,
+                time,
+                chunks,
+            })
+        });
+        opening.await
+    }
+}

@@ -1,0 +1,54 @@
+//! Asks the primary how far a replica must be for a read with bounded staleness. `handlers` responds.
+
+use std::time::Duration;
+
+use clusterkit::PartitionId;
+
+use crate::error::Error;
+use crate::host::WAIT_TIMEOUT;
+use crate::net::envelope::{Request, Response};
+use crate::position::Position;
+use crate::replication::Replication;
+
+/// The backoff before a request for the read index is retried.
+const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+impl Replication {
+    /// Returns a read index: a position that covers every write acknowledged `age` ago. Asks the primary unless the
+    /// cached one is recent enough.
+    pub(crate) async fn read_index(
+        &self,
+        partition: PartitionId,
+        age: Duration,
+    ) -> Result<Position, Error> {
+        let begun = self.host.now();
+        let known = self
+            .partitions
+            .peek(partition, |local| local.cached_read_index)
+            .flatten();
+        if let Some((requested_at, position)) = known
+            && begun.saturating_since(requested_at) <= age
+        {
+            return Ok(position);
+        }
+        let requesting = async {
+            loop {
+                if let Some(primary) = self.host.primary(partition) {
+                    let request = Request::Newest(partition);
+                    if let Ok(Response::Newest(position)) =
+                        self.peers.request(primary, &request, WAIT_TIMEOUT).await
+                    {
+                        return position;
+                    }
+                }
+                tokio::time::sleep(RETRY_BACKOFF).await;
+            }
+        };
+        let newest = tokio::time::timeout(WAIT_TIMEOUT, requesting).await;
+        let newest = newest.map_err(|_| Error::TooOld { partition })?;
+        self.partitions.peek(partition, |local| {
+            local.cached_read_index = Some((begun, newest));
+        });
+        Ok(newest)
+    }
+}
