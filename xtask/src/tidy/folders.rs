@@ -1,20 +1,31 @@
-//! The folders of `clusterkit` are layers: none imports from a higher one. `uses` finds the imports.
+//! The folders of `clusterkit` and of `clusterkit-replica` are layers: none imports from a higher one. `uses` finds
+//! the imports.
 
 use std::collections::BTreeMap;
 
 use super::finding::Finding;
 use super::uses;
 
-const SRC: &str = "clusterkit/src/";
-
-/// The modules at the root of the crate, lowest first, as in `ARCHITECTURE.md`.
-const LAYERS: &str = "error telemetry rt hooks config member security ownership discovery node \
-                      admin driver service lifecycle testing deprecated lib";
+/// Each crate with the modules at its root, lowest first, as in `ARCHITECTURE.md`.
+const LAYERS: [(&str, &str); 2] = [
+    (
+        "clusterkit/src/",
+        "error telemetry rt hooks config member security ownership discovery node admin driver \
+         service lifecycle testing deprecated lib",
+    ),
+    (
+        "clusterkit-replica/src/",
+        "rt position ack timers store check error protocol machine metrics host net persist \
+         on_disk partitions compaction feed monitor replication backup engine idempotency replica \
+         states locks testing fuzzing lib",
+    ),
+];
 
 /// `sources` has the content of each Rust file.
 pub(super) fn check(sources: &BTreeMap<String, String>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, used) in uses::read(&format!("{SRC}lib.rs"), sources) {
+    let roots = LAYERS.iter().map(|(src, _)| format!("{src}lib.rs"));
+    for (file, used) in roots.flat_map(|root| uses::read(&root, sources)) {
         let Some(own) = layer(&file) else {
             let message = "is in no layer: add it to `tidy/folders.rs` and `ARCHITECTURE.md`";
             findings.push(Finding::error(file, "folders", message));
@@ -30,8 +41,10 @@ pub(super) fn check(sources: &BTreeMap<String, String>) -> Vec<Finding> {
 }
 
 fn layer(file: &str) -> Option<usize> {
-    let module = file.strip_prefix(SRC)?.split(['/', '.']).next()?;
-    LAYERS.split(' ').position(|layer| layer == module)
+    LAYERS.iter().find_map(|(src, layers)| {
+        let module = file.strip_prefix(*src)?.split(['/', '.']).next()?;
+        layers.split(' ').position(|layer| layer == module)
+    })
 }
 
 #[cfg(test)]
@@ -41,14 +54,19 @@ mod tests {
     #[test]
     fn an_upward_import_and_a_folder_without_a_layer_are_refused() {
         let files = [
-            ("lib.rs", "mod misc; mod node; mod rt; pub use node::Node;"),
+            (
+                "lib.rs",
+                "mod misc; mod rt; mod testing; pub use testing::Node;",
+            ),
             ("misc.rs", ""),
-            ("node/mod.rs", "use crate::rt::Task; pub struct Node;"),
+            ("testing/mod.rs", "use crate::rt::Task; pub struct Node;"),
             ("rt/mod.rs", "use crate::Node; pub struct Task;"),
         ];
-        let sources = files.map(|(name, code)| (format!("{SRC}{name}"), code.to_owned()));
-        let findings = check(&sources.into());
-        let places: Vec<_> = findings.iter().map(|it| &it.place[SRC.len()..]).collect();
-        assert_eq!(places, ["misc.rs", "rt/mod.rs:1"]);
+        for (src, _) in LAYERS {
+            let sources = files.map(|(name, code)| (format!("{src}{name}"), code.to_owned()));
+            let findings = check(&sources.into());
+            let places: Vec<_> = findings.iter().map(|it| &it.place[src.len()..]).collect();
+            assert_eq!(places, ["misc.rs", "rt/mod.rs:1"]);
+        }
     }
 }
