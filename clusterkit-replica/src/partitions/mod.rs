@@ -152,6 +152,7 @@ impl Partitions {
         };
         let done = work(&mut local);
         self.apply_committed(partition, &mut local);
+        local.replica.assert_positions();
         if let Some(disk) = &self.disk {
             let current = local.replica.quorum();
             let change = (current != quorum).then_some(Change::Quorum(partition, current));

@@ -45,6 +45,7 @@ impl ReplicaState {
         let has_stored_quorum = self.accept_quorum(quorum);
         self.log.trim(self.completed_seq(), self.replicas_on_node);
         self.may_be_stale = self.may_lack() > 0;
+        self.assert_positions();
         match has_stored_quorum {
             true => Reply::Keeps(match_seq),
             false => Reply::Held(match_seq),

@@ -67,6 +67,7 @@ impl Log {
     /// Returns the entries that were not returned before, and the sequence number before them.
     pub(crate) fn take_unpersisted(&mut self) -> Option<(u64, Vec<Entry>)> {
         let (after, last) = (self.submitted, self.last().seq);
+        debug_assert!(after <= last, "the WAL would miss a truncation");
         self.submitted = last;
         (last > after).then(|| (after, self.slice(after, usize::MAX)))
     }
@@ -126,6 +127,7 @@ impl Log {
     }
 
     pub(crate) fn push(&mut self, entry: Entry) {
+        debug_assert_eq!(self.entries.is_empty(), self.bytes == 0);
         self.bytes += entry.size();
         if self.entries.is_empty() {
             // An idle partition has only its no-op entry.

@@ -18,12 +18,15 @@ impl ReplicaState {
         let Some(primary) = &self.primary else { return };
         let replicated = self.replicated_seq(primary);
         if primary.has_appended(replicated) {
-            self.commit = self.commit.max(self.committable(replicated));
+            let commit = self.committable(replicated);
+            debug_assert!(commit <= self.durable_seq(), "a commit precedes its fsync");
+            self.commit = self.commit.max(commit);
         }
         if let Some(primary) = &mut self.primary {
             primary.forget_committed(self.commit);
         }
         self.revise_quorum();
+        self.assert_positions();
     }
 
     /// Returns the last entry that every required replica has, this one included.

@@ -127,6 +127,26 @@ impl ReplicaState {
         self.checkpoint = None;
     }
 
+    /// Checks the order of the positions, in debug builds. Two orders do not hold: a quorum write is applied before it
+    /// is committed, and after a loss of data, a new primary may truncate the log below the commit index.
+    pub(crate) fn assert_positions(&self) {
+        let (base, durable) = (self.log.base().seq, self.durable_seq());
+        debug_assert!(
+            base <= self.completed_seq(),
+            "an incomplete entry was dropped"
+        );
+        debug_assert!(
+            durable <= self.last().seq,
+            "an entry beyond the log is durable"
+        );
+        planted!(CutAtOwnCommit => return);
+        debug_assert!(
+            self.log_contains(self.applied),
+            "an applied entry was replaced"
+        );
+        debug_assert!(self.applied.seq <= durable, "the store is ahead of the WAL");
+    }
+
     /// Returns the epoch of the partition.
     pub(crate) const fn epoch(&self) -> Epoch {
         self.assignment.epoch
