@@ -182,6 +182,8 @@ impl History {
             inner.bytes -= evicted.size();
             inner.oldest.extend(first(slice, partition));
         }
+        debug_assert!(inner.bytes <= self.max_bytes);
+        debug_assert_eq!(inner.oldest.is_empty(), inner.bytes == 0);
         inner.version += 1;
         drop(guard);
         self.changed.notify_waiters();

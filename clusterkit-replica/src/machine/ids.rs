@@ -134,8 +134,13 @@ impl Ids {
                     table.forget_before(oldest)
                 }
             };
-            self.bytes.fetch_sub(freed, Ordering::Relaxed);
+            self.release(freed);
         });
+    }
+
+    fn release(&self, bytes: usize) {
+        let before = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(bytes <= before, "more was freed than counted");
     }
 
     /// Returns the time of the oldest write that must be remembered at `now`.
@@ -146,8 +151,7 @@ impl Ids {
 
     fn forget_before(&self, partition: PartitionId, time: UnixMillis) {
         self.tables.with_existing(partition, |table| {
-            self.bytes
-                .fetch_sub(table.forget_before(time), Ordering::Relaxed);
+            self.release(table.forget_before(time));
         });
     }
 

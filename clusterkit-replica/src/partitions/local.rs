@@ -148,6 +148,7 @@ impl LocalPartition {
         wall: UnixMillis,
         permit: OwnedSemaphorePermit,
     ) -> (Position, oneshot::Receiver<AnyAnswer>) {
+        debug_assert!(op.len() <= permit.num_permits(), "the budget lacks a write");
         let position = self.replica.append(Some(op), wall);
         match ack {
             Ack::All => {}

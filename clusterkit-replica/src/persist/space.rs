@@ -173,6 +173,7 @@ impl Space {
     pub(crate) fn measured(&mut self, available: Option<u64>, wal: u64, written: usize) {
         (self.available, self.wal) = (available.map_or(UNLIMITED, signed), signed(wal));
         self.pending -= signed(written);
+        debug_assert!(self.pending >= 0, "more was written than submitted");
         self.is_blocked = false;
         let has_grown = |before| self.available > before + self.reserve() / 4;
         if self.failed_with.is_some_and(has_grown) {
