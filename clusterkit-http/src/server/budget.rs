@@ -49,7 +49,14 @@ impl Budget {
     }
 
     fn change(&self, change: impl FnOnce(&mut Used) -> bool) -> bool {
-        change(&mut self.used.lock().unwrap_or_else(PoisonError::into_inner))
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_changed = change(&mut used);
+        debug_assert_eq!(used.total, used.by_address.values().sum::<usize>());
+        debug_assert!(
+            used.total <= self.limit || used.by_address.len() == 1,
+            "only a body that is alone exceeds the budget"
+        );
+        is_changed
     }
 }
 
@@ -63,6 +70,7 @@ impl Share<'_> {
         let limit = self.budget.limit;
         let fits = self.budget.change(|used| {
             let here = used.by_address.entry(self.address).or_default();
+            debug_assert!(self.bytes <= *here && *here <= used.total);
             let is_alone = used.total == self.bytes;
             let fits = is_alone || (used.total + more <= limit && *here + more <= limit / 2);
             if fits {
