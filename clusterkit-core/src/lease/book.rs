@@ -397,6 +397,7 @@ impl LeaseBook {
             told: Epoch(0),
             pending: VecDeque::new(),
         });
+        debug_assert!(holder.told <= floor, "a lease needs every fence sent");
         holder.last = holder.last.max(now);
         holder.released = holder.released.max(request.released);
         if holder.pending.len() == PENDING_MAX {
@@ -414,6 +415,7 @@ impl LeaseBook {
             while let Some(&(seen, epoch)) = era.unproven.front()
                 && seen <= proof.begun_at
             {
+                debug_assert!(era.applied < epoch, "the proven epoch only rises");
                 era.applied = epoch;
                 era.unproven.pop_front();
             }
@@ -445,6 +447,8 @@ impl LeaseBook {
         holder.told = holder.told.max(fence);
         // Later leases need this fence, because the process relies on it.
         era.floor = era.floor.max(Some(fence));
+        debug_assert!(received <= holder.last, "the wait covers each grant");
+        debug_assert!(holder.told <= era.applied, "a fence is a proven epoch");
         Some(LeaseGrant {
             incarnation,
             number,

@@ -235,6 +235,10 @@ impl Lease {
         if self.asked.len() == ASKED_KEPT {
             self.asked.pop_front();
         }
+        debug_assert!(
+            self.asked.back().is_none_or(|(last, ..)| *last < self.next),
+            "a grant names exactly one request"
+        );
         self.asked.push_back((self.next, now, wall));
         LeaseRequest {
             node: self.view.me,
@@ -384,6 +388,7 @@ impl LeaseView {
         }
         let valid_until = self.until.filter(|&until| now < until && !self.ended);
         let valid_until = valid_until.ok_or(NoToken::LeaseOver)?;
+        debug_assert!(self.begun > 0, "only a grant begins a lease");
         let is_released = record.epoch <= self.fence;
         planted!(IgnoreFence => let is_released = true);
         if !is_released {

@@ -89,6 +89,7 @@ impl OwnershipManager {
 
     /// Saves for the next process that this one has ended its lease.
     pub(crate) fn save_farewell(&self) -> Result<(), StorageError> {
+        debug_assert!(self.has_ended.load(Ordering::SeqCst), "end the lease first");
         let member = self.member.published.load();
         let farewell = member.as_ref().and_then(|member| member.lease.farewell());
         let Some(left) = self.local.cluster().zip(farewell) else {

@@ -45,6 +45,7 @@ impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.guards.0.send_if_modified(|table| {
             let running = table.running.get_mut(&self.ownership);
+            debug_assert!(running.is_some(), "work is counted until it ends");
             let Some(running) = running.filter(|running| **running > 1) else {
                 table.running.remove(&self.ownership);
                 // A task that begins to wait after this looks at the table first.
