@@ -193,6 +193,8 @@ impl Step {
             Self::Upgrade => scenarios(&[
                 "rolling-upgrade",
                 "rolling-upgrade-kv",
+                "rolling-upgrade-012",
+                "rolling-upgrade-012-db",
                 "rolling-upgrade-latest",
                 "rolling-upgrade-database",
             ]),

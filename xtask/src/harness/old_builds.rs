@@ -18,8 +18,12 @@ pub(crate) const FROZEN_FORMATS: &str = "617eb4bf582976f4d5ab2ef2bfe6b7698bb5c52
 pub(crate) const FORMAT_1_RELEASE: &str = "f3c2f78e7e0effaedb2336a9ece22b7c42fc5eca";
 /// The oldest release from which a cluster can be upgraded node by node.
 pub(crate) const FORMAT_2_RELEASE: &str = "65e241e";
+/// The first release with the store `OnDisk`: 0.1.2.
+pub(crate) const ON_DISK_RELEASE: &str = "92b8cec7";
+/// The commits of all releases, oldest first.
+pub(crate) const RELEASES: &[&str] = &["f3c2f78", FORMAT_2_RELEASE, ON_DISK_RELEASE, "62fdec41"];
 /// The newest release.
-pub(crate) const LATEST_RELEASE: &str = "92b8cec7";
+pub(crate) const LATEST_RELEASE: &str = RELEASES[RELEASES.len() - 1];
 
 /// The two builds.
 #[derive(Clone, Debug)]

@@ -43,7 +43,8 @@ use super::writer::Writer;
 use crate::clock::human;
 use crate::convergence;
 use crate::harness::{
-    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, Mark, Network, NetworkArg, NodeArgs, Store,
+    Cluster, FORMAT_2_RELEASE, LATEST_RELEASE, Mark, Network, NetworkArg, NodeArgs,
+    ON_DISK_RELEASE, Store,
 };
 use crate::kv::Records;
 
@@ -219,6 +220,14 @@ impl Test {
             Scenario::RollingUpgrade => return self.rolling_upgrade().await,
             Scenario::RollingUpgradeKv => {
                 return self.rolling_upgrade_kv(FORMAT_2_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgrade012 => {
+                return self.rolling_upgrade_kv(ON_DISK_RELEASE, Store::Disk).await;
+            }
+            Scenario::RollingUpgrade012Database => {
+                return self
+                    .rolling_upgrade_kv(ON_DISK_RELEASE, Store::Database)
+                    .await;
             }
             Scenario::RollingUpgradeLatest => {
                 return self.rolling_upgrade_kv(LATEST_RELEASE, Store::Disk).await;

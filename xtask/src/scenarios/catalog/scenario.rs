@@ -70,6 +70,10 @@ pub(in crate::scenarios) enum Scenario {
     RollingRestart,
     RollingUpgrade,
     RollingUpgradeKv,
+    #[value(name = "rolling-upgrade-012")]
+    RollingUpgrade012,
+    #[value(name = "rolling-upgrade-012-db")]
+    RollingUpgrade012Database,
     RollingUpgradeLatest,
     RollingUpgradeDatabase,
     Strangers,
@@ -228,6 +232,8 @@ impl Scenario {
             Self::RollingUpgradeKv => {
                 "a secured kv goes from 0.1.1 to the current build, back, and forward, during writes"
             }
+            Self::RollingUpgrade012 => "as rolling-upgrade-kv, from 0.1.2",
+            Self::RollingUpgrade012Database => "as rolling-upgrade-012, with STORE=database",
             Self::RollingUpgradeLatest => "as rolling-upgrade-kv, from the latest release",
             Self::RollingUpgradeDatabase => "as rolling-upgrade-latest, with STORE=database",
             Self::RollingUpgrade => {
@@ -365,6 +371,8 @@ impl Scenario {
             | Self::Containers
             | Self::RollingUpgrade
             | Self::RollingUpgradeKv
+            | Self::RollingUpgrade012
+            | Self::RollingUpgrade012Database
             | Self::RollingUpgradeLatest
             | Self::RollingUpgradeDatabase
             | Self::Strangers
@@ -395,6 +403,8 @@ impl Scenario {
             self,
             Self::RollingUpgrade
                 | Self::RollingUpgradeKv
+                | Self::RollingUpgrade012
+                | Self::RollingUpgrade012Database
                 | Self::RollingUpgradeLatest
                 | Self::RollingUpgradeDatabase
                 | Self::Containers
