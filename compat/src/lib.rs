@@ -1,16 +1,12 @@
 //! The examples and documentation programs of every release, compiled against today's crates.
 //!
-//! `cargo xtask release` adds a module. Its code never changes: if it stops compiling, the library
-//! has broken an application. The only edits are marked `UPGRADE`. They stand where the first two
-//! releases contradict each other, and apply the replacement that `docs/upgrade.md` gives.
+//! `cargo xtask compat` generates them from git into `target/compat`; in every other build, this crate is empty. If
+//! they stop compiling, the library has broken an application. The only edits are those of `upgrade.patch`.
 #![allow(
     warnings,
     clippy::all,
     reason = "frozen code uses deprecated names, and is never run"
 )]
-#[rustfmt::skip]
-mod release_f3c2f78;
-#[rustfmt::skip]
-mod release_65e241e;
-#[rustfmt::skip]
-mod release_92b8cec7;
+
+#[cfg(frozen_programs)]
+include!(env!("FROZEN_PROGRAMS"));

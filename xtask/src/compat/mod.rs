@@ -1,8 +1,9 @@
 //! `cargo xtask compat`: checks that applications written against a release still compile and run.
 //!
 //! `listing` compares today's public interface with the checked-in one; `rust` and `external` collect
-//! it. `programs` freezes the programs of a release in the package `compat`, which is compiled here.
+//! it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
 
+mod checked;
 mod external;
 mod listing;
 mod programs;
@@ -10,8 +11,7 @@ mod rust;
 
 use anyhow::Context;
 
-use crate::workspace::{AS_IN_TESTS, root, run_cargo};
-pub(crate) use programs::freeze;
+use crate::workspace::{root, run_command};
 
 /// The checked-in listing, relative to the root of the workspace.
 const LISTING: &str = "compat/interface.txt";
@@ -20,10 +20,11 @@ const LISTING: &str = "compat/interface.txt";
 /// to the listing.
 pub(crate) fn run() -> anyhow::Result<()> {
     let root = root()?;
-    let check = ["check", "--workspace", "--lib", "--locked"];
-    let compiled = run_cargo(&[&check[..], &AS_IN_TESTS].concat(), &[]);
+    let programs = programs::generate(&root)?;
+    // First, because the listing may be skipped.
+    run_command(checked::cargo_on_libraries("check")?.env("FROZEN_PROGRAMS", programs))
+        .context("the programs of the releases do not compile against the current crates")?;
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
-    listing::update(&root.join(LISTING), &current)?;
-    compiled.context("a program of a release does not compile any more")
+    listing::update(&root.join(LISTING), &current)
 }

@@ -1,29 +1,51 @@
-//! Freezes the programs of a release: copies its examples and the code of its documentation into a
-//! module of the package `compat`.
+//! Generates the frozen programs: copies the examples of each release, and the code of its documentation, from git into
+//! modules that the package `compat` includes.
 
 use std::fmt::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 
-use crate::harness::check_out;
-use crate::workspace::{root, walk};
+use crate::harness::{RELEASES, check_out};
+use crate::workspace::walk;
 
+const PATCH: &str = "compat/upgrade.patch";
 /// The library that the example binaries share.
 const LIBRARY: &str = "clusterkit-examples/src/";
 /// The service that `clusterkit new` writes.
 const TEMPLATE: &str = "clusterkit-cli/src/commands/new/template.rs";
 
-/// Writes the programs of `commit`, a short hash, to `compat/src/release_<commit>`.
-pub(crate) fn freeze(commit: &str) -> anyhow::Result<()> {
-    let root = root()?;
+/// Writes the programs of all releases to `target/compat`. Returns the file that declares their modules.
+pub(super) fn generate(root: &Path) -> anyhow::Result<PathBuf> {
+    let folder = root.join("target/compat");
+    if folder.exists() {
+        std::fs::remove_dir_all(&folder)
+            .with_context(|| format!("cannot remove {}", folder.display()))?;
+    }
+    let mut modules = String::new();
+    for commit in RELEASES {
+        // A new error, because `Skipped` would let a clone without the history pass.
+        let checkout = check_out(root, commit)
+            .map_err(|error| anyhow!("the compatibility check needs the git history: {error:#}"))?;
+        writeln!(modules, "mod {};", freeze(commit, &checkout, &folder)?)?;
+    }
+    let mut git = Command::new("git");
+    git.arg("apply").arg(root.join(PATCH)).current_dir(&folder);
+    let status = git.status().context("cannot run git")?;
+    ensure!(status.success(), "`git apply {PATCH}` ended with {status}");
+    let index = folder.join("releases.rs");
+    write(&index, &modules)?;
+    Ok(index)
+}
+
+/// Writes the programs in the `checkout` of `commit` to a module in `folder`, and returns its name.
+fn freeze(commit: &str, checkout: &Path, folder: &Path) -> anyhow::Result<String> {
     let module = format!("release_{commit}");
-    let frozen = root.join("compat/src").join(&module);
-    ensure!(!frozen.exists(), "{} exists already", frozen.display());
-    let checkout = check_out(&root, commit)?;
+    let frozen = folder.join(&module);
     let mut index = format!("//! The programs of release {commit}.\n\nmod docs;\n");
     let mut docs = format!("//! The code in the documentation of release {commit}.\n");
-    for path in walk(&checkout)? {
+    for path in walk(checkout)? {
         let Ok(text) = std::fs::read_to_string(checkout.join(&path)) else {
             continue;
         };
@@ -55,9 +77,7 @@ pub(crate) fn freeze(commit: &str) -> anyhow::Result<()> {
     }
     write(&frozen.join("mod.rs"), &index)?;
     write(&frozen.join("docs.rs"), &docs)?;
-    let lib = root.join("compat/src/lib.rs");
-    let modules = std::fs::read_to_string(&lib)?;
-    write(&lib, &format!("{modules}#[rustfmt::skip]\nmod {module};\n"))
+    Ok(module)
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -134,6 +154,18 @@ fn snippets(path: &str, text: &str) -> Vec<(usize, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::skipped::Skipped;
+    use crate::workspace::root;
+
+    #[test]
+    fn without_the_history_the_check_fails_and_is_not_skipped() {
+        let clone = tempfile::tempdir().unwrap();
+        // Keeps git from finding a repository above this directory.
+        write(&clone.path().join(".git"), "").unwrap();
+        let error = generate(clone.path()).unwrap_err();
+        assert!(!error.is::<Skipped>());
+        assert!(error.to_string().contains("needs the git history"));
+    }
 
     #[test]
     fn every_file_of_a_program_is_frozen_where_its_module_finds_it() {

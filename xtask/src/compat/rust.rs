@@ -10,11 +10,17 @@ use public_api::tokens::Token;
 use rustdoc_types::{Attribute, Crate, Id, ItemEnum, StructKind, VariantKind};
 use serde_json::Value;
 
+use super::checked::cargo_on_libraries;
 use crate::skipped::Skipped;
-use crate::workspace::{AS_IN_TESTS, metadata, run_cargo};
+use crate::workspace::{metadata, run_command};
 
 /// Libraries that applications do not depend on.
-const INTERNAL: [&str; 2] = ["clusterkit-examples", "compat"];
+const INTERNAL: [&str; 4] = [
+    "clusterkit-examples",
+    "compat",
+    "workspace-features",
+    "xtask-launcher",
+];
 
 /// Unstable traits that derives implement. They differ between compilers.
 const COMPILER_TRAITS: [&str; 2] = ["StructuralPartialEq", "TrivialClone"];
@@ -23,11 +29,11 @@ const COMPILER_TRAITS: [&str; 2] = ["StructuralPartialEq", "TrivialClone"];
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format json --document-hidden-items";
 
 pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
-    let rustdoc = root.join("xtask/rustdoc-unstable").display().to_string();
-    let doc = ["doc", "--workspace", "--lib", "--no-deps", "--locked"];
-    run_cargo(
-        &[&doc[..], &AS_IN_TESTS].concat(),
-        &[("RUSTDOC", &rustdoc), ("RUSTDOCFLAGS", RUSTDOC_FLAGS)],
+    run_command(
+        cargo_on_libraries("doc")?
+            .arg("--no-deps")
+            .env("RUSTDOC", root.join("xtask/rustdoc-unstable"))
+            .env("RUSTDOCFLAGS", RUSTDOC_FLAGS),
     )?;
     let metadata = metadata(root)?;
     let target = metadata["target_directory"].as_str();

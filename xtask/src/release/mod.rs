@@ -1,6 +1,6 @@
 //! `cargo xtask release`: freezes the checked-out commit as a release, which every later build is tested against.
 //!
-//! `data` records its data directories, and `compat` its programs.
+//! `data` records its data directories. `compat` takes its programs from git.
 
 mod data;
 
@@ -9,7 +9,6 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::compat;
 use crate::workspace::root;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -21,8 +20,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let commit = git(&root, &["rev-parse", "--short=8", "HEAD"])?;
     data::record(&root, &commit)?;
-    compat::freeze(&commit)?;
     println!("release {commit} is recorded: commit the new files, and never change them");
+    println!("add it to RELEASES in xtask/src/harness/old_builds.rs, and to docs/upgrade.md");
     Ok(())
 }
 

@@ -36,11 +36,7 @@ pub(crate) fn run(cli: &clap::Command) -> anyhow::Result<()> {
     let mut exports = BTreeMap::new();
     let mut sources = BTreeMap::new();
     let mut pages = BTreeMap::new();
-    // The programs of a release are frozen as they were.
-    for path in files
-        .iter()
-        .filter(|path| !path.starts_with("compat/src/release_"))
-    {
+    for path in &files {
         let Ok(content) = std::fs::read(root.join(path)) else {
             continue; // deleted and not yet committed
         };
