@@ -10,21 +10,30 @@ const HEADER: &str = "\
 # Delete a line by hand only if no release has had it.
 ";
 
-/// Adds the new items of `current` to the listing at `path`. Fails, and leaves the file as it is, if
-/// `current` lacks a listed item.
-pub(super) fn update(path: &Path, current: &BTreeSet<String>) -> anyhow::Result<()> {
+pub(super) fn read(path: &Path) -> anyhow::Result<BTreeSet<String>> {
     let text = std::fs::read_to_string(path);
     let text = text.with_context(|| format!("cannot read {}", path.display()))?;
     let listed = text.lines().filter(|line| !line.starts_with("# "));
-    let listed: BTreeSet<String> = listed.map(str::to_owned).collect();
+    Ok(listed.map(str::to_owned).collect())
+}
+
+/// Adds the new items of `current` to the listing at `path`. Fails, and leaves the file as it is, if
+/// `current` lacks an item that is listed or `released`.
+pub(super) fn update(
+    path: &Path,
+    released: &BTreeSet<String>,
+    current: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let listed = read(path)?;
     let lines = |sign: char, of: &BTreeSet<String>, without: &BTreeSet<String>| -> String {
         let items = of.difference(without);
         items.map(|item| format!("{sign} {item}\n")).collect()
     };
-    let (removed, added) = (lines('-', &listed, current), lines('+', current, &listed));
+    let removed = lines('-', &(&listed | released), current);
+    let added = lines('+', current, &listed);
     if !removed.is_empty() {
         bail!(
-            "items of {} were removed or changed; keep them, deprecated if need be:\n{removed}{added}",
+            "items of {} were removed, changed or marked as unstable; keep them, deprecated if need be:\n{removed}{added}",
             path.display()
         );
     }
@@ -43,11 +52,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_released_item_is_missed_even_if_its_line_was_deleted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let released = BTreeSet::from(["pub fn a()".to_owned()]);
+        let error = update(file.path(), &released, &BTreeSet::new()).unwrap_err();
+        assert!(error.to_string().ends_with("\n- pub fn a()\n"), "{error}");
+    }
+
+    #[test]
     fn an_addition_is_recorded_and_its_removal_then_fails() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let update = |items: &[&str]| {
             let items = items.iter().map(|item| (*item).to_owned());
-            update(file.path(), &items.collect())
+            update(file.path(), &BTreeSet::new(), &items.collect())
         };
         update(&["pub fn a(u32)"]).unwrap();
         update(&["pub fn a(u32)", "#[non_exhaustive] pub enum B"]).unwrap();

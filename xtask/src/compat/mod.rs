@@ -8,9 +8,11 @@ mod external;
 mod listing;
 mod programs;
 mod rust;
+mod unstable;
 
 use anyhow::Context;
 
+use crate::harness::{LATEST_RELEASE, check_out};
 use crate::workspace::{root, run_command};
 
 /// The checked-in listing, relative to the root of the workspace.
@@ -26,5 +28,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
         .context("the programs of the releases do not compile against the current crates")?;
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
-    listing::update(&root.join(LISTING), &current)
+    let released = listing::read(&check_out(&root, LATEST_RELEASE)?.join(LISTING))?;
+    listing::update(&root.join(LISTING), &released, &current)
 }

@@ -11,6 +11,7 @@ use rustdoc_types::{Attribute, Crate, Id, ItemEnum, StructKind, VariantKind};
 use serde_json::Value;
 
 use super::checked::cargo_on_libraries;
+use super::unstable;
 use crate::skipped::Skipped;
 use crate::workspace::{metadata, run_command};
 
@@ -75,8 +76,16 @@ fn of_crate(document: &Path) -> anyhow::Result<Vec<String>> {
             format!("this rustdoc writes JSON format {written}, `public-api` reads {known}");
         return Err(Skipped(reason).into());
     }
-    let krate: Crate = serde_json::from_value(json)?;
-    let api = public_api::Builder::from_rustdoc_json(document)
+    stable_lines(&serde_json::from_value(json)?)
+}
+
+fn stable_lines(krate: &Crate) -> anyhow::Result<Vec<String>> {
+    let stable = tempfile::NamedTempFile::new()?;
+    std::fs::write(
+        &stable,
+        serde_json::to_vec(&unstable::remove(krate.clone()))?,
+    )?;
+    let api = public_api::Builder::from_rustdoc_json(stable.path())
         .omit_blanket_impls(true)
         .build()?;
     let mut lines = Vec::new();
@@ -104,10 +113,11 @@ fn of_crate(document: &Path) -> anyhow::Result<Vec<String>> {
                 continue;
             }
         }
-        if is_in_trait_impl(&krate, item) {
+        if is_in_trait_impl(krate, item) {
             continue;
         }
-        if let Some(members) = closed_members(&krate, item.id()) {
+        // With the unstable members: they break a `match` or an `impl` like any other.
+        if let Some(members) = closed_members(krate, item.id()) {
             lines.push(format!("{line} {{ {} }}", members.join(", ")));
         }
         lines.push(line);
@@ -182,4 +192,62 @@ fn render(item: &PublicItem) -> String {
         };
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const UNSTABLE: &str = "A summary.\n\nUnstable: only for the crates of ClusterKit.";
+    const HIDDEN: &str = "#[doc(hidden)]";
+
+    /// Lists `pub mod wal { pub enum Mode { Fast } } pub use wal as log;`, with `docs` and `attribute` on one item.
+    fn lines_with(marked: &str, docs: &str, attribute: &str) -> Vec<String> {
+        let module = |items: &[u32]| json!({"module": {"is_crate": false, "items": items, "is_stripped": false}});
+        let generics = json!({"params": [], "where_predicates": []});
+        let mode = json!({"generics": generics, "has_stripped_variants": false, "variants": [3], "impls": []});
+        let export = json!({"source": "wal", "name": "log", "id": 1, "is_glob": false});
+        let items = [
+            ("raft", module(&[1, 4])),
+            ("wal", module(&[2])),
+            ("Mode", json!({"enum": mode})),
+            ("Fast", json!({"variant": {"kind": "plain"}})),
+            ("log", json!({"use": export})),
+        ];
+        let mut krate = json!({
+            "root": 0, "includes_private": false, "paths": {}, "external_crates": {},
+            "target": {"triple": "", "target_features": []}, "format_version": rustdoc_types::FORMAT_VERSION,
+        });
+        for (id, (name, inner)) in items.into_iter().enumerate() {
+            let mut item = json!({
+                "id": id, "crate_id": 0, "name": name, "visibility": "public", "links": {}, "attrs": [], "inner": inner,
+            });
+            if name == marked {
+                (item["docs"], item["attrs"]) = (json!(docs), json!([{"other": attribute}]));
+            }
+            krate["index"][id.to_string()] = item;
+        }
+        stable_lines(&serde_json::from_value(krate).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn an_unstable_item_is_left_out_with_its_members_and_re_exports() {
+        assert_eq!(lines_with("wal", UNSTABLE, HIDDEN), ["pub mod raft"]);
+    }
+
+    #[test]
+    fn an_item_with_half_of_the_mark_is_listed() {
+        for (docs, attribute) in [("A summary.", HIDDEN), (UNSTABLE, "#[inline]")] {
+            let lines = lines_with("wal", docs, attribute);
+            assert!(lines.contains(&"pub raft::wal::Mode::Fast".to_owned()));
+        }
+    }
+
+    #[test]
+    fn an_unstable_variant_still_changes_an_exhaustive_enum() {
+        let lines = lines_with("Fast", UNSTABLE, HIDDEN);
+        assert!(lines.contains(&"pub enum raft::wal::Mode { Fast }".to_owned()));
+    }
 }
