@@ -57,6 +57,12 @@ struct Manifest {
     deleted_data: Vec<String>,
     records: BTreeMap<String, String>,
     deleted_records: Vec<String>,
+    /// Records whose timers were pending, and are due by now.
+    #[serde(default)]
+    expired_records: Vec<String>,
+    /// The locks that were held, with their tokens.
+    #[serde(default)]
+    lock_tokens: BTreeMap<String, u64>,
 }
 
 impl Manifest {
@@ -343,6 +349,15 @@ async fn check(folder: &Path, manifest: &Manifest, etcd: Option<&str>) -> Manife
     for api in &apis {
         check_cluster(api, &manifest).await;
     }
+    for (name, token) in &mut manifest.lock_tokens {
+        // However old the sample is: the primary of a new epoch waits a whole time to live.
+        assert_eq!(
+            acquire(&apis[0], name, *token).await.status(),
+            409,
+            "{name}"
+        );
+        *token = take_over(&apis[0], name, *token).await;
+    }
     overwrite(&apis, &mut manifest).await;
     if let Some(tokens) = &manifest.tokens {
         check_tokens(folder, &cluster.addresses, tokens).await;
@@ -360,7 +375,37 @@ async fn check_backup(folder: &Path, manifest: &Manifest, etcd: Option<&str>) {
     let mut manifest = manifest.clone();
     // Revisions are those of the new cluster.
     manifest.data.values_mut().for_each(|it| it.revision = None);
-    check_contents(&cluster.apis(), &manifest).await;
+    let apis = cluster.apis();
+    check_contents(&apis, &manifest).await;
+    for (name, token) in &manifest.lock_tokens {
+        // The new cluster can have the epoch of the grant, which then expires, and the clock alone makes the next token
+        // higher. Only the state itself shows that the token was restored.
+        let again = empty.path().join(format!("backup-{token}"));
+        backups.backup(&again).await.unwrap();
+        let has_token = |file: &Vec<u8>| file.windows(8).any(|bytes| bytes == token.to_be_bytes());
+        assert!(contents(&again).values().any(has_token), "{name}");
+        take_over(&apis[0], name, *token).await;
+    }
+}
+
+/// Requests the lock `name` for another holder than that of `token`.
+async fn acquire(api: &Api<'_>, name: &str, token: u64) -> HttpResponse {
+    let name = escape(name);
+    let path = format!("/locks/acquire?name={name}&holder=after-{token}&ttl_ms=3600000");
+    api.send(HttpRequest::post(path)).await
+}
+
+/// Releases the lock `name` with its stored `token`, and returns the higher token of the next holder.
+async fn take_over(api: &Api<'_>, name: &str, token: u64) -> u64 {
+    let release = format!("/locks/release?name={}&token={token}", escape(name));
+    // A repeated release gets 409, so the next grant is what shows its success.
+    api.send(HttpRequest::post(release)).await;
+    let granted = acquire(api, name, token).await;
+    assert_eq!(granted.status(), 200, "{name}: {}", text(&granted));
+    let granted: Value = granted.json(api.address).unwrap();
+    let next = granted["token"].as_u64().unwrap();
+    assert!(next > token, "{name} has the token {next} after {token}");
+    next
 }
 
 /// Checks what both the data directories and a backup keep: settings, custom data and records.
@@ -374,7 +419,7 @@ async fn check_contents(apis: &[Api<'_>], manifest: &Manifest) {
     }
     check_records(apis, manifest).await;
 
-    // Every replica has its records, and no others.
+    // Every replica has its records, and no others. An expired record is counted until its timer has fired.
     let factor = manifest.config.get("replication_factor");
     let factor = factor.map_or(3, |factor| factor.as_u64().unwrap());
     let expected = factor.min(apis.len() as u64) * manifest.records.len() as u64;
@@ -447,7 +492,11 @@ async fn check_records(apis: &[Api<'_>], manifest: &Manifest) {
     for ((key, value), api) in manifest.records.iter().zip(apis.iter().cycle()) {
         assert_eq!(api.get(&path(key)).await["value"], **value, "{key}");
     }
-    for (key, api) in manifest.deleted_records.iter().zip(apis.iter().cycle()) {
+    let absent = manifest
+        .deleted_records
+        .iter()
+        .chain(&manifest.expired_records);
+    for (key, api) in absent.zip(apis.iter().cycle()) {
         let response = api.send(HttpRequest::get(path(key))).await;
         assert_eq!(response.status(), 404, "{key}");
     }
