@@ -1,6 +1,6 @@
 //! The interface outside of Rust: flags, variables, routes with their fields, metrics, exit codes.
 //!
-//! Flags come from the help of the built binaries. The rest comes from the reference pages and the
+//! Flags and the agent's exit codes come from the built binaries. The rest comes from the reference pages and the
 //! OpenAPI document, which tests compare with the code.
 
 use std::collections::BTreeSet;
@@ -12,15 +12,34 @@ use serde_json::Value;
 
 use crate::harness::ProgramArgs;
 
+const AGENT: &str = "clusterkit-agent";
+
+/// Why the agent exits, and the arguments that cause it before its node starts.
+const AGENT_EXITS: [(&str, &[&str]); 7] = [
+    ("an unknown flag", &["--no-such-flag"]),
+    ("another error", &["--store", "/dev/null", "--", "/bin/sh"]),
+    ("a missing command", &["--", "./missing"]),
+    ("a command that is not executable", &["--", "/dev/null"]),
+    ("the application's 0", &["--", "/bin/sh", "-c", "exit 0"]),
+    ("the application's 7", &["--", "/bin/sh", "-c", "exit 7"]),
+    (
+        "a killed application",
+        &["--", "/bin/sh", "-c", "kill -9 $$"],
+    ),
+];
+
 pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
     let page = |name: &str| {
         let text = std::fs::read_to_string(root.join("docs").join(name));
         text.with_context(|| format!("cannot read docs/{name}"))
     };
     let mut items = BTreeSet::new();
-    for name in ["kv", "clusterkit"] {
+    for name in ["kv", "clusterkit", AGENT] {
         let binary = ProgramArgs::of(false, None).prepare_program(name)?;
         command_line(&binary, &[name], &mut items)?;
+        if name == AGENT {
+            agent_exit_codes(&binary, &mut items)?;
+        }
     }
     for name in first_column(&page("options.md")?).flat_map(code_spans) {
         items.insert(format!("variable {name}"));
@@ -39,6 +58,25 @@ pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
     http("route", &openapi["paths"], &mut items);
     http("json", &openapi["components"]["schemas"], &mut items);
     Ok(items)
+}
+
+fn agent_exit_codes(binary: &Path, items: &mut BTreeSet<String>) -> anyhow::Result<()> {
+    for (cause, args) in AGENT_EXITS {
+        let directory = tempfile::tempdir()?;
+        let ended = Command::new(binary)
+            .args(["--listen", "127.0.0.1:0", "--key", "segment:0"])
+            .args(args)
+            .env_clear()
+            .envs([("NODE_ID", "node-1"), ("HTTP_ADDR", "127.0.0.1:0")])
+            .current_dir(&directory)
+            .output();
+        let status = ended.with_context(|| format!("cannot run {AGENT}"))?.status;
+        let code = status
+            .code()
+            .with_context(|| format!("{AGENT}: {status}"))?;
+        items.insert(format!("agent exit code {code} for {cause}"));
+    }
+    Ok(())
 }
 
 /// Returns the first cell of every row of the tables in `page`.

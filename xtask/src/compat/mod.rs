@@ -1,13 +1,16 @@
 //! `cargo xtask compat`: checks that applications written against a release still compile and run.
 //!
-//! `listing` compares today's public interface with the checked-in one; `rust` and `external` collect
-//! it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
+//! `listing` compares today's public interface with the checked-in one; `rust`, `external`, `served` and `python`
+//! collect it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
 
 mod checked;
 mod external;
 mod listing;
 mod programs;
+mod python;
 mod rust;
+mod served;
+mod tokens;
 mod unstable;
 
 use anyhow::Context;
@@ -28,6 +31,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
         .context("the programs of the releases do not compile against the current crates")?;
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
+    current.extend(served::items(&root)?);
+    current.extend(python::items(&root)?);
     let released = listing::read(&check_out(&root, LATEST_RELEASE)?.join(LISTING))?;
     listing::update(&root.join(LISTING), &released, &current)
 }
