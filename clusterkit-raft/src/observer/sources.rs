@@ -253,7 +253,8 @@ mod tests {
         let others: BTreeSet<u64> = (0..6).filter(|id| *id != current).collect();
         assert_eq!(heard, others);
         assert_eq!(sources.cross_check(&[]), None);
-        assert!(sources.cross_check(&candidates("2m")).is_none() || current != 2);
+        let only_current = candidates(&format!("{current}m"));
+        assert_eq!(sources.cross_check(&only_current), None);
     }
 
     #[test]
