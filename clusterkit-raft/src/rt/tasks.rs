@@ -93,6 +93,24 @@ pub(crate) fn thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Re
         .map(Worker::Thread)
 }
 
+/// Runs `work` on a new thread, and repeats `step` on this one until `work` has ended or `step` fails.
+///
+/// # Panics
+/// If `work` panics, or the system cannot start a thread.
+pub(crate) fn repeat_during<E: Send>(
+    work: impl FnOnce() -> Result<(), E> + Send,
+    mut step: impl FnMut() -> Result<(), E>,
+) -> Result<(), E> {
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        while !worker.is_finished() {
+            step()?;
+            std::thread::yield_now();
+        }
+        worker.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}
+
 /// Starts a task that does the work of a thread.
 pub(crate) fn worker(work: impl Future<Output = ()> + Send + 'static) -> Worker {
     Worker::Task(spawn_owned(work))

@@ -51,12 +51,16 @@ pub fn lock(directory: &dyn Directory, name: &str) -> Result<Box<dyn DirectoryLo
 ///   of the process, a crash of the system and a loss of power.
 /// - **Atomic and ordered.** The operations of a batch are applied in their order, as one unit. After
 ///   a crash, the storage contains the whole batch or no part of it, and never a batch without all
-///   earlier ones.
+///   earlier ones. A read that overlaps a `write` also sees the whole batch or no part of it.
 /// - **Read your writes.** After `write` returned `Ok`, every new read sees the batch.
 /// - **Errors are final.** After `write` failed, the state of its batch is unknown. The control
 ///   plane then stops this node; the storage may refuse every further call.
 /// - **No silent corruption.** A read returns the bytes that were written, or it fails. An implementation that
 ///   cannot rely on its medium must store checksums.
+/// - **Any bytes.** Records, values and snapshots are binary, and an empty one differs from a missing one. A record has
+///   up to 4 MiB plus 1 KiB. A snapshot has up to 1 GiB, and so has a value on an external control plane. A batch may
+///   have thousands of operations.
+/// - **Any index below 2^63.** The first index is 0, and each recovery from a lost quorum skips about 10^12.
 pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// Applies `batch` atomically and durably.
     ///
@@ -73,7 +77,8 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// Returns the log records with an index in `from..until`, in ascending order.
     ///
     /// Stops after the record with which the total size exceeds `max_bytes`. So it returns at least one
-    /// record if the range contains any.
+    /// record if the range contains any. No other limit applies. The size of a record is its length, to which the
+    /// storage may add a fixed overhead of up to 64 bytes. The range may be empty, or extend beyond either end of the log.
     ///
     /// # Errors
     /// [`StorageError`] when the medium fails or a record is damaged.
@@ -96,8 +101,10 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
     /// [`StorageError`] when the medium fails or the snapshot is damaged.
     fn snapshot(&self) -> Result<Option<Bytes>, StorageError>;
 
-    /// Closes the storage, so that it can be opened again. Every later call fails with
-    /// [`StorageError::Closed`]. Closing twice does nothing.
+    /// Closes the storage, so that it can be opened again while this value still exists. Every later read or write
+    /// fails with [`StorageError::Closed`]. Closing twice does nothing.
+    ///
+    /// The default leaves the storage usable, which suits only a storage that holds no lock.
     fn close(&self) {}
 
     /// Returns the path of the data, for messages.
@@ -146,11 +153,11 @@ pub struct LogRecord {
 )]
 pub enum WriteOp {
     /// Stores a record. Replaces an existing record with the same index. The log has no holes: the index
-    /// directly follows the last one, or the log is empty.
+    /// is the last one or directly follows it. An empty log accepts any index, also a purged one.
     Append(LogRecord),
-    /// Removes the record with this index and all later ones.
+    /// Removes the record with this index and all later ones. The index may be outside the log.
     TruncateFrom(u64),
-    /// Removes the record with this index and all earlier ones.
+    /// Removes the record with this index and all earlier ones. The index may be outside the log.
     PurgeThrough(u64),
     /// Stores `value` under `key`. Replaces an earlier value.
     SetMeta {

@@ -9,7 +9,7 @@ use clusterkit_core::level::FEATURE_LEVEL;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{StorageViolation, damaged, same};
+use super::{StorageViolation, damaged};
 use crate::codec::{self, CodecError, RECORD};
 use crate::disk::{Directory, OsDirectory};
 
@@ -167,4 +167,19 @@ fn with_unknown_field(record: &[u8]) -> Option<Vec<u8>> {
     newer.splice(fields..fields + header, [LONG_MAP, high, low]);
     newer.extend(b"\xa5later\x93\x01\xa1x\xc0");
     Some(newer)
+}
+
+fn same<T: PartialEq + Debug>(
+    step: &'static str,
+    found: &T,
+    expected: &T,
+) -> Result<(), StorageViolation> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(StorageViolation::Unexpected {
+        step,
+        expected: format!("{expected:?}"),
+        found: format!("{found:?}"),
+    })
 }

@@ -16,3 +16,4 @@ mod golden;
 mod lab;
 mod observers;
 mod storage;
+mod storage_suite;
