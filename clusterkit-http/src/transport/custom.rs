@@ -47,7 +47,11 @@ pub trait CustomTransport: Debug + Send + Sync + 'static {
     /// Passes `request` to the inbox at `to.address` at most once, and returns its response. Never retries.
     ///
     /// A slow or large request must not delay others; `kind` is only a hint for that. A frame with a snapshot has up to
-    /// 1 GiB, others up to 64 MiB, plus a header of at most 1 KiB. The node applies the timeouts.
+    /// 1 GiB, others up to 64 MiB, plus a header of at most 1 KiB. The same sizes apply to responses. The node applies
+    /// the timeouts.
+    ///
+    /// Only `to.address` selects the receiver: a member may return at another address, and a node may start at an
+    /// address that was unreachable. Two calls with equal frames are two requests.
     ///
     /// # Errors
     /// [`TransportError::Unreachable`] if nothing listens at the address, and only if the request was certainly not
@@ -55,7 +59,7 @@ pub trait CustomTransport: Debug + Send + Sync + 'static {
     ///
     /// # Cancel safety
     /// The future may be dropped at any time. The request may still be delivered, but its response must not reach
-    /// another caller.
+    /// another caller, and later requests must not fail because of it.
     async fn send(
         &self,
         to: &PeerAddress,

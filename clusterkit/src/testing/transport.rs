@@ -1,26 +1,30 @@
-//! [`check_transport`]: the conformance suite for peer transports. `transport/receiver.rs` has the node that it calls.
+//! [`check_transport`]: the conformance suite for peer transports.
+//!
+//! This file has the order of the rules, and the checks that stop nodes. `transport/requests.rs` has the other checks,
+//! and `transport/node.rs` the nodes on which they run.
 
+mod node;
 mod receiver;
+mod requests;
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clusterkit_core::id::{ClusterId, RaftId};
-use clusterkit_core::text::describe;
-use clusterkit_http::net::TcpNetwork;
+use clusterkit_core::id::RaftId;
 use clusterkit_http::transport::PeerTransport;
 use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport, TransportError};
 use futures_util::future::{try_join, try_join_all};
 use tokio::time::{interval, timeout};
 
 use super::{LIMIT, ReservedPort};
-use crate::config::options::validate::check_peer_transport;
-use crate::member::peer_addresses::Routes;
-use receiver::{CLUSTER, MEMBER, Order, Receiver, echo};
+use node::{Checked, Node, Pair, found};
+use receiver::Order;
 
-/// The size of a large body: above the default message limit of gRPC and of common message buses.
-const LARGE_BYTES: usize = 5 << 20;
+/// The pause between attempts, while a transport notices that a node has started or stopped.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+const CANCELLATION: &str = "a cancelled request does not affect later ones";
+const OWN_RESPONSES: &str = "concurrent requests get their own responses";
 
 /// A transport has violated its contract.
 #[derive(Debug, thiserror::Error)]
@@ -33,15 +37,16 @@ pub struct TransportViolation {
     pub found: String,
 }
 
-/// The result of one check: what was found, if it has failed.
-type Checked = Result<(), String>;
-
 /// Checks a peer transport: a [`PeerTransport`], or your own [`CustomTransport`](crate::transport::CustomTransport).
 ///
 /// `new` is called for each start of a node, and its transports must reach each other. The addresses are free ports of
-/// `127.0.0.1`. The suite sends every kind of request, large bodies and concurrent requests. It lets the receiver
-/// refuse, fail, stall, crash and restart, and cancels a request. It cannot break the medium itself, so test separately
-/// that a request on a lost connection is reported as [`TransportError::Interrupted`].
+/// `127.0.0.1`. Three nodes exchange every kind of request, in seeded random sizes and orders. The suite holds 68
+/// requests at once, and cancels others. It lets a receiver refuse, fail, crash, restart and change its address. It sends
+/// requests and responses of 64 MiB, and snapshots of 129 MiB.
+///
+/// A run takes at least 6 s, and needs about 1 GB of memory and a limit of 1,024 open files. The suite cannot break or
+/// slow down the medium, so test separately that a request on a lost connection is reported as
+/// [`TransportError::Interrupted`], and that a large transfer does not delay heartbeats.
 ///
 /// # Errors
 /// The first rule that the transport violates. A check that hangs fails after a minute.
@@ -55,39 +60,101 @@ pub async fn check_transport<T: Into<PeerTransport>>(
     mut new: impl FnMut() -> T,
 ) -> Result<(), TransportViolation> {
     let mut new = || new().into();
-    let [own_port, port, unused_port] = [(); 3].map(|()| ReservedPort::any());
-    let own = new();
-    let starting = async {
-        check_peer_transport(&own, false).map_err(|error| error.to_string())?;
-        // A transport may need its own address for responses.
-        let own = Receiver::start(&own, &own_port.address()).await?;
-        Ok((own, Receiver::start(&new(), &port.address()).await?))
-    };
-    let (_own, receiver) = check("a node can listen", starting).await?;
-    let sender = Sender {
-        routes: Routes::new(&own, &TcpNetwork::shared()),
-        to: PeerAddress::member(MEMBER, port.address()),
-    };
-    sender.routes.identify(CLUSTER, RaftId(2));
+    // Each part has new nodes, so that it meets no connection to a stopped one. The costly parts come last.
+    let ports = [(); 10].map(|()| ReservedPort::any());
+    let [unused, addresses @ ..] = ports.each_ref().map(ReservedPort::address);
+    check_delivery(start(&mut new, &addresses[..3]).await?).await?;
+    check_restarts(start(&mut new, &addresses[3..6]).await?, &mut new, &unused).await?;
+    check_capacity(start(&mut new, &addresses[6..]).await?).await
+}
 
+async fn start(
+    new: &mut impl FnMut() -> PeerTransport,
+    addresses: &[String],
+) -> Result<[Node; 3], TransportViolation> {
+    let rule = "a node can listen";
+    Ok([
+        check(rule, Node::start(new(), RaftId(1), &addresses[0])).await?,
+        check(rule, Node::start(new(), RaftId(2), &addresses[1])).await?,
+        check(rule, Node::start(new(), RaftId(3), &addresses[2])).await?,
+    ])
+}
+
+async fn check_delivery(nodes: [Node; 3]) -> Result<(), TransportViolation> {
+    let pair = nodes[0].to(&nodes[1]);
     let rule = "every kind of request gets its response";
-    check(rule, sender.every_kind()).await?;
-    check("large bodies arrive unchanged", sender.large_bodies()).await?;
-    let rule = "concurrent requests get their own responses";
-    check(rule, sender.concurrent_requests()).await?;
+    check(rule, requests::every_kind(pair)).await?;
     let rule = "the errors of the receiver keep their class";
-    check(rule, sender.receiver_errors(&receiver)).await?;
+    check(rule, requests::receiver_errors(pair)).await?;
     let rule = "a slow request does not block a heartbeat";
-    check(rule, sender.slow_requests(&receiver)).await?;
-    let rule = "a cancelled request does not affect later ones";
-    check(rule, sender.cancelled_request(&receiver)).await?;
+    check(rule, requests::slow(pair, 1)).await?;
+    check(CANCELLATION, requests::late_responses(pair)).await?;
+    check(OWN_RESPONSES, requests::random(&nodes, 0)).await?;
+    let rule = "only the node applies timeouts";
+    check(rule, requests::long_poll(pair)).await?;
+    check_no_duplicate(&nodes).await?;
+    check("equal requests are each delivered", requests::equal(pair)).await
+}
+
+async fn check_restarts(
+    [sender, receiver, other]: [Node; 3],
+    new: &mut impl FnMut() -> PeerTransport,
+    unused: &str,
+) -> Result<(), TransportViolation> {
+    let moving = "a member is reachable at a new address";
+    // From here on, the transport may have connections to reuse.
+    for node in [&receiver, &other] {
+        check(
+            moving,
+            sender.to(node).round_trip(RpcKind::Propose, Bytes::new()),
+        )
+        .await?;
+    }
     let rule = "an address without a node is unreachable";
-    check(rule, sender.unused_address(unused_port.address())).await?;
-    let rule = "a request is delivered at most once";
-    check(rule, async { receiver.has_no_duplicate() }).await?;
-    let rule = "a request that was delivered is neither retried nor reported as unreachable";
-    let _restarted = check(rule, sender.crash(receiver, new())).await?;
-    check("a restarted node is reachable", sender.recover()).await
+    check(rule, unreachable(&sender, unused)).await?;
+
+    let no_retry = "a request that was delivered is neither retried nor reported as unreachable";
+    let restarted = check(no_retry, crash(&sender, receiver, new())).await?;
+    let rule = "a restarted node is reachable";
+    check(rule, reconnect(sender.to(&restarted))).await?;
+    check(rule, reconnect(restarted.to(&sender))).await?;
+    // A transport may send its queue only when it has reconnected.
+    check(no_retry, async { lacks(&restarted, &crashing_body()) }).await?;
+
+    other.receiver.crash().await;
+    let rule = "a stopped node becomes unreachable";
+    check(rule, eventually(|| unreachable(&sender, &other.address))).await?;
+    let moved = check(moving, Node::start(new(), other.member, unused)).await?;
+    check(moving, reconnect(sender.to(&moved))).await?;
+    let rule = "a request that was reported as unreachable is never delivered";
+    check(rule, async { lacks(&moved, &Order::Echo.with(unused)) }).await
+}
+
+async fn check_capacity(nodes: [Node; 3]) -> Result<(), TransportViolation> {
+    let pair = nodes[0].to(&nodes[1]);
+    let large = "large bodies arrive unchanged";
+    check(large, requests::interleaved(pair)).await?;
+    let rule = "a request that is cancelled in transit does not affect later ones";
+    check(rule, requests::cancelled_in_transit(pair)).await?;
+    check(CANCELLATION, requests::many_cancelled(pair)).await?;
+    let rule = "slow requests do not block each other";
+    check(rule, requests::slow(pair, 4)).await?;
+    check(OWN_RESPONSES, requests::overtaken(pair)).await?;
+    for seed in 1..requests::SEEDS {
+        check(OWN_RESPONSES, requests::random(&nodes, seed)).await?;
+    }
+    for (request, response, bytes) in requests::LARGEST {
+        check(large, requests::large_request(pair, request, bytes)).await?;
+        check(large, requests::large_response(pair, response, bytes)).await?;
+    }
+    check_no_duplicate(&nodes).await
+}
+
+async fn check_no_duplicate(nodes: &[Node]) -> Result<(), TransportViolation> {
+    let checked = nodes
+        .iter()
+        .try_for_each(|node| node.receiver.has_no_duplicate());
+    check("a request is delivered at most once", async { checked }).await
 }
 
 async fn check<T>(
@@ -99,167 +166,69 @@ async fn check<T>(
     result.map_err(|found| TransportViolation { rule, found })
 }
 
-/// The sending node. No two of its requests have the same kind and body, so that the receiver can detect duplicates.
-struct Sender {
-    routes: Routes,
-    to: PeerAddress,
+async fn unreachable(sender: &Node, address: &str) -> Checked {
+    let (to, body) = (PeerAddress::seed(address), Order::Echo.with(address));
+    match sender.routes.send(&to, RpcKind::Propose, body).await {
+        Err(TransportError::Unreachable { .. }) => Ok(()),
+        other => Err(found("the request", &other)),
+    }
 }
 
-impl Sender {
-    async fn send(&self, kind: RpcKind, body: Bytes) -> Result<Bytes, TransportError> {
-        self.routes.send(&self.to, kind, body).await
-    }
+fn crashing_body() -> Bytes {
+    Order::Stall.with("crash")
+}
 
-    /// Sends `body`, and compares the response with its [`echo`].
-    async fn round_trip(&self, kind: RpcKind, body: Bytes) -> Checked {
-        let (size, expected) = (body.len(), echo(kind, &body));
-        match self.send(kind, body).await {
-            Ok(response) if response == expected => Ok(()),
-            other => Err(found(format_args!("`{kind}` with {size} bytes"), &other)),
+/// Restarts `node` with `transport` while it handles a request of each kind. A retry would succeed, or find no node.
+async fn crash(sender: &Node, node: Node, transport: PeerTransport) -> Result<Node, String> {
+    let (to, body) = (&node.peer_address(), &crashing_body());
+    let requests = RpcKind::ALL.iter().map(|&kind| async move {
+        match sender.routes.send(to, kind, body.clone()).await {
+            Err(error) if !error.had_no_effect() => Ok(()),
+            other => Err(found(
+                format_args!("`{kind}`, whose receiver crashed,"),
+                &other,
+            )),
         }
-    }
-
-    async fn every_kind(&self) -> Checked {
-        let every_byte: Vec<u8> = (0..=u8::MAX).collect();
+    });
+    let restart = async {
         for &kind in RpcKind::ALL {
-            self.round_trip(kind, Bytes::new()).await?;
-            self.round_trip(kind, Order::Echo.with(&every_byte)).await?;
+            node.receiver.received(kind, body).await;
         }
-        Ok(())
-    }
+        node.receiver.crash().await;
+        drop(node.routes);
+        let restarted = Node::start(transport, node.member, &to.address).await?;
+        restarted.receiver.release(body);
+        Ok(restarted)
+    };
+    Ok(try_join(try_join_all(requests), restart).await?.1)
+}
 
-    async fn large_bodies(&self) -> Checked {
-        // The period is a prime, so that swapped chunks change the body.
-        let period: Vec<u8> = (0..251).collect();
-        let body = Order::Echo.with(period.repeat(LARGE_BYTES / period.len()));
-        for kind in [
-            RpcKind::Append,
-            RpcKind::Snapshot,
-            RpcKind::FollowSnapshot,
-            RpcKind::Program,
-        ] {
-            self.round_trip(kind, body.clone()).await?;
+/// The first requests may fail on old connections, and each kind may have its own.
+async fn reconnect(pair: Pair<'_>) -> Checked {
+    for &kind in RpcKind::ALL {
+        eventually(|| pair.round_trip(kind, Bytes::new())).await?;
+    }
+    Ok(())
+}
+
+/// Repeats `attempt` until it succeeds. Gives up just before [`check`] would, in order to report the last failure.
+async fn eventually<F: Future<Output = Checked>>(attempt: impl Fn() -> F) -> Checked {
+    let mut ticks = interval(RETRY_INTERVAL);
+    let deadline = ticks.tick().await + LIMIT - Duration::from_secs(1);
+    loop {
+        let result = attempt().await;
+        if result.is_ok() || ticks.tick().await > deadline {
+            return result;
         }
-        Ok(())
-    }
-
-    async fn concurrent_requests(&self) -> Checked {
-        let kinds = [RpcKind::Append, RpcKind::Program].into_iter().cycle();
-        let send = |(kind, number): (_, u8)| self.round_trip(kind, Order::Echo.with([number]));
-        try_join_all(kinds.zip(0..32).map(send)).await.map(drop)
-    }
-
-    async fn receiver_errors(&self, receiver: &Receiver) -> Checked {
-        let kind = RpcKind::Vote;
-        let is_refused = |what: &str, result| match result {
-            Err(TransportError::Refused { .. }) => Ok(()),
-            other => Err(found(what, &other)),
-        };
-        is_refused(
-            "a refused request",
-            self.send(kind, Order::Refuse.with("")).await,
-        )?;
-        match self.send(kind, Order::Fail.with("")).await {
-            Err(TransportError::Remote { .. }) => {}
-            other => return Err(found("a failed request", &other)),
-        }
-        let body = Order::Echo.with("misdirected");
-        let other_member = PeerAddress::member(RaftId(7), &self.to.address);
-        let result = self.routes.send(&other_member, kind, body.clone()).await;
-        is_refused("a request for another member", result)?;
-        self.routes
-            .identify(ClusterId::from_bytes([2; 16]), RaftId(2));
-        let result = self.send(kind, body.clone()).await;
-        self.routes.identify(CLUSTER, RaftId(2));
-        is_refused("a request from another cluster", result)?;
-        match receiver.has_received(kind, &body) {
-            true => Err(String::from("a misdirected request was handled")),
-            false => Ok(()),
-        }
-    }
-
-    async fn slow_requests(&self, receiver: &Receiver) -> Checked {
-        let body = Order::Stall.with("slow");
-        let slow = RpcKind::ALL.iter();
-        let slow = try_join_all(slow.map(|&kind| self.round_trip(kind, body.clone())));
-        let heartbeat = async {
-            for &kind in RpcKind::ALL {
-                receiver.received(kind, &body).await;
-            }
-            let heartbeat = Order::Echo.with("overtaking");
-            self.round_trip(RpcKind::Heartbeat, heartbeat).await?;
-            receiver.release(&body);
-            Ok(())
-        };
-        try_join(slow, heartbeat).await.map(drop)
-    }
-
-    async fn cancelled_request(&self, receiver: &Receiver) -> Checked {
-        for kind in [RpcKind::Append, RpcKind::Program] {
-            let body = Order::Stall.with(kind.as_str());
-            tokio::select! {
-                result = self.send(kind, body.clone()) => return Err(found("a stalled request", &result)),
-                () = receiver.received(kind, &body) => receiver.release(&body),
-            }
-            for later in ["first", "second"] {
-                self.round_trip(kind, Order::Echo.with(later)).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn unused_address(&self, address: String) -> Checked {
-        let to = PeerAddress::member(MEMBER, address);
-        match self.routes.send(&to, RpcKind::Vote, Bytes::new()).await {
-            Err(TransportError::Unreachable { .. }) => Ok(()),
-            other => Err(found("the request", &other)),
-        }
-    }
-
-    /// Restarts the receiver with `transport` while it handles a request. A retry would succeed, or find no node.
-    async fn crash(
-        &self,
-        receiver: Receiver,
-        transport: PeerTransport,
-    ) -> Result<Receiver, String> {
-        let (kind, body) = (RpcKind::Propose, Order::Stall.with("crash"));
-        let request = async {
-            match self.send(kind, body.clone()).await {
-                Err(error) if !error.had_no_effect() => Ok(()),
-                other => Err(found("a request whose receiver crashed", &other)),
-            }
-        };
-        let restart = async {
-            receiver.received(kind, &body).await;
-            receiver.crash().await;
-            let restarted = Receiver::start(&transport, &self.to.address).await?;
-            restarted.release(&body);
-            Ok(restarted)
-        };
-        Ok(try_join(request, restart).await?.1)
-    }
-
-    /// The first requests may fail on connections to the crashed node.
-    async fn recover(&self) -> Checked {
-        let mut ticks = interval(Duration::from_millis(20));
-        while self
-            .round_trip(RpcKind::Propose, Bytes::new())
-            .await
-            .is_err()
-        {
-            ticks.tick().await;
-        }
-        Ok(())
     }
 }
 
-/// Describes the unexpected `result` of `request`.
-fn found(request: impl Display, result: &Result<Bytes, TransportError>) -> String {
-    match result {
-        Ok(body) => format!(
-            "{request} got an unexpected response of {} bytes",
-            body.len()
-        ),
-        Err(error) => format!("{request} ended with: {}", describe(error)),
+fn lacks(node: &Node, body: &Bytes) -> Checked {
+    match RpcKind::ALL
+        .iter()
+        .find(|&&kind| node.receiver.deliveries(kind, body) > 0)
+    {
+        Some(kind) => Err(format!("`{kind}` reached a node that started later")),
+        None => Ok(()),
     }
 }

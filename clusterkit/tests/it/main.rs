@@ -8,6 +8,7 @@
 
 mod adjust;
 mod blocked;
+mod bus;
 mod certificates;
 mod cluster;
 mod copying;
@@ -62,5 +63,6 @@ mod suspend;
 mod test_cluster;
 mod tower;
 mod traces;
+mod transport_suite;
 mod transports;
 mod work;

@@ -1,196 +1,22 @@
-//! The peer transports: the conformance suite, and clusters of real nodes over gRPC and a custom transport.
+//! Clusters of real nodes over gRPC and a custom transport. `transport_suite.rs` runs the conformance suite.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use clusterkit::net::{BoxStream, Destination, Listener, Network, Proof, TcpNetwork};
-use clusterkit::testing::{TestCluster, check_transport};
-use clusterkit::transport::{
-    CustomTransport, Inbox, PeerAddress, PeerTransport, RpcKind, TransportError,
-};
+use clusterkit::testing::TestCluster;
+use clusterkit::transport::PeerTransport;
 use clusterkit::{
     Answerer, ClusterKit, Environment, Grant, Options, Profile, RaftId, Token, describe,
 };
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 use tokio_util::io::InspectWriter;
 
+use crate::bus::Bus;
 use crate::support::{LIMIT, options};
-
-/// A request on the [`Bus`], with the channel for its response.
-type Message = (Bytes, oneshot::Sender<Bytes>);
-
-/// A message bus with one subscriber per address, written with the public API alone.
-#[derive(Clone, Debug, Default)]
-struct Bus {
-    topics: Arc<Mutex<BTreeMap<String, mpsc::UnboundedSender<Message>>>>,
-    subscribers: Arc<Mutex<JoinSet<()>>>,
-}
-
-#[async_trait]
-impl CustomTransport for Bus {
-    async fn listen(&self, address: &str, inbox: Inbox) -> io::Result<()> {
-        let (topic, mut messages) = mpsc::unbounded_channel::<Message>();
-        self.topics.lock().unwrap().insert(address.into(), topic);
-        self.subscribers.lock().unwrap().spawn(async move {
-            let respond = async |(request, response): Message| {
-                let _ = response.send(inbox.handle(request).await);
-            };
-            let mut running = FuturesUnordered::new();
-            loop {
-                tokio::select! {
-                    biased;
-                    () = inbox.closed() => return,
-                    Some(message) = messages.recv() => running.push(respond(message)),
-                    Some(()) = running.next() => {}
-                }
-            }
-        });
-        Ok(())
-    }
-
-    async fn send(
-        &self,
-        to: &PeerAddress,
-        _: RpcKind,
-        request: Bytes,
-    ) -> Result<Bytes, TransportError> {
-        let response = self.publish(to, request)?.await;
-        response.map_err(|lost| TransportError::Interrupted {
-            peer: to.clone(),
-            source: lost.into(),
-        })
-    }
-}
-
-impl Bus {
-    fn publish(
-        &self,
-        to: &PeerAddress,
-        request: Bytes,
-    ) -> Result<oneshot::Receiver<Bytes>, TransportError> {
-        let (response, responded) = oneshot::channel();
-        let topic = self.topics.lock().unwrap().get(&to.address).cloned();
-        match topic.is_some_and(|topic| topic.send((request, response)).is_ok()) {
-            true => Ok(responded),
-            false => Err(TransportError::Unreachable {
-                peer: to.clone(),
-                source: "no subscriber".into(),
-            }),
-        }
-    }
-}
-
-#[tokio::test]
-async fn http_grpc_and_a_custom_transport_pass_the_conformance_suite() {
-    let bus = Bus::default().into();
-    for transport in [PeerTransport::Http, PeerTransport::Grpc, bus] {
-        let checked = check_transport(|| transport.clone()).await;
-        checked.unwrap_or_else(|violation| panic!("{transport:?}: {violation}"));
-    }
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Flaw {
-    DropsAKind,
-    Truncates,
-    OneAtATime,
-    KeepsStaleResponses,
-    NoUnreachable,
-    Duplicates,
-    Retries,
-    LostIsUnreachable,
-    KeepsTheFirstInbox,
-}
-
-/// A [`Bus`] with a bug.
-#[derive(Clone, Debug)]
-struct Broken {
-    bus: Bus,
-    flaw: Flaw,
-    /// A connection with the responses that have not been read.
-    connection: Arc<tokio::sync::Mutex<VecDeque<oneshot::Receiver<Bytes>>>>,
-}
-
-#[async_trait]
-impl CustomTransport for Broken {
-    async fn listen(&self, address: &str, inbox: Inbox) -> io::Result<()> {
-        let is_known = self.bus.topics.lock().unwrap().contains_key(address);
-        match self.flaw {
-            Flaw::KeepsTheFirstInbox if is_known => Ok(()),
-            _ => self.bus.listen(address, inbox).await,
-        }
-    }
-
-    async fn send(
-        &self,
-        to: &PeerAddress,
-        kind: RpcKind,
-        request: Bytes,
-    ) -> Result<Bytes, TransportError> {
-        let send = || self.bus.send(to, kind, request.clone());
-        match self.flaw {
-            Flaw::DropsAKind if kind == RpcKind::Reverted => std::future::pending().await,
-            Flaw::Truncates => {
-                let part = request.slice(..request.len().min(4 << 20));
-                self.bus.send(to, kind, part).await
-            }
-            Flaw::OneAtATime => {
-                let _turn = self.connection.lock().await;
-                send().await
-            }
-            Flaw::KeepsStaleResponses if kind == RpcKind::Append => {
-                let mut unread = self.connection.lock().await;
-                unread.push_back(self.bus.publish(to, request.clone())?);
-                let response = (&mut unread[0]).await.unwrap();
-                unread.pop_front();
-                Ok(response)
-            }
-            Flaw::Duplicates if kind == RpcKind::Vote => send().await.and(send().await),
-            flaw => match (flaw, send().await) {
-                (Flaw::NoUnreachable, Err(TransportError::Unreachable { peer, source })) => {
-                    Err(TransportError::Interrupted { peer, source })
-                }
-                (Flaw::LostIsUnreachable, Err(TransportError::Interrupted { peer, source })) => {
-                    Err(TransportError::Unreachable { peer, source })
-                }
-                (Flaw::Retries, Err(TransportError::Interrupted { .. })) => send().await,
-                (_, result) => result,
-            },
-        }
-    }
-}
-
-/// The clock is paused, so that a transport that hangs costs no time.
-#[tokio::test(start_paused = true)]
-async fn the_conformance_suite_names_the_rule_that_a_broken_transport_violates() {
-    for (flaw, rule) in [
-        (Flaw::DropsAKind, "every kind"),
-        (Flaw::Truncates, "large bodies"),
-        (Flaw::OneAtATime, "does not block a heartbeat"),
-        (Flaw::KeepsStaleResponses, "a cancelled request"),
-        (Flaw::NoUnreachable, "without a node is unreachable"),
-        (Flaw::Duplicates, "at most once"),
-        (Flaw::Retries, "neither retried"),
-        (Flaw::LostIsUnreachable, "nor reported as unreachable"),
-        (Flaw::KeepsTheFirstInbox, "a restarted node"),
-    ] {
-        let broken = Broken {
-            bus: Bus::default(),
-            flaw,
-            connection: Arc::default(),
-        };
-        let violation = check_transport(|| broken.clone()).await.unwrap_err();
-        assert!(violation.rule.contains(rule), "{flaw:?}: {violation}");
-    }
-}
 
 /// TCP that counts the connections that one node opens, by their first bytes.
 #[derive(Clone, Debug, Default)]

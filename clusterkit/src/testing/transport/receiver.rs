@@ -1,5 +1,6 @@
 //! [`Receiver`]: the real server and peer endpoint of a node, in front of a handler that does what each request orders.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,9 @@ use tokio::sync::watch;
 use crate::service::bind::add_inbox;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
-pub(super) const MEMBER: RaftId = RaftId(1);
+
+/// The receiver tells requests apart by their kind and this many bytes of their body.
+const HEAD_BYTES: usize = 64;
 
 /// What the receiver does with a request. It is the first byte of the body.
 #[derive(Clone, Copy)]
@@ -37,6 +40,10 @@ pub(super) enum Order {
     Stall,
     Refuse,
     Fail,
+    /// Respond with the length of the payload, if that is a [`pattern`].
+    Measure,
+    /// Respond with a [`pattern`]. The payload is its length.
+    Produce,
 }
 
 impl Order {
@@ -50,12 +57,35 @@ impl Order {
     }
 }
 
-/// Returns the response to a request: its kind and its body, or nothing for an empty body.
-pub(super) fn echo(kind: RpcKind, body: &[u8]) -> Bytes {
-    match body.is_empty() {
-        true => Bytes::new(),
-        false => [kind.as_str().as_bytes(), body].concat().into(),
+/// Returns the response of `member` to a request: its id, the kind and the body, or nothing for an empty body.
+pub(super) fn echo(member: RaftId, kind: RpcKind, body: &[u8]) -> Bytes {
+    if body.is_empty() {
+        return Bytes::new();
     }
+    [format!("{member} {kind}").as_bytes(), body]
+        .concat()
+        .into()
+}
+
+/// The period of a [`pattern`]. It is a prime, so that swapped chunks change a body.
+const PERIOD: u8 = 251;
+
+pub(super) fn pattern(length: usize) -> Bytes {
+    let period = Vec::from_iter(0..PERIOD);
+    Bytes::from(period.repeat(length.div_ceil(period.len()))).slice(..length)
+}
+
+pub(super) fn is_pattern(bytes: &[u8]) -> bool {
+    let periods = pattern(usize::from(PERIOD) << 8);
+    bytes
+        .chunks(periods.len())
+        .all(|chunk| periods.starts_with(chunk))
+}
+
+type RequestKey = (RpcKind, Vec<u8>);
+
+fn key(kind: RpcKind, body: &[u8]) -> RequestKey {
+    (kind, body[..body.len().min(HEAD_BYTES)].to_vec())
 }
 
 pub(super) struct Receiver {
@@ -64,11 +94,19 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) async fn start(transport: &PeerTransport, address: &str) -> Result<Self, String> {
+    pub(super) async fn start(
+        transport: &PeerTransport,
+        member: RaftId,
+        address: &str,
+    ) -> Result<Self, String> {
         let server = Server::bind(address).await.map_err(|it| describe(&it))?;
         let server = add_inbox(server, transport, address).await;
         let server = server.map_err(|it| describe(&it))?;
-        let script = Script::default();
+        let script = Script {
+            member,
+            received: watch::Sender::default(),
+            released: watch::Sender::default(),
+        };
         let api = ClusterApi::new(Arc::new(script.clone()), ApiLimits::default());
         let server = server.serve(Arc::new(api), ServerLimits::default());
         Ok(Self { server, script })
@@ -76,22 +114,23 @@ impl Receiver {
 
     /// Waits until the handler has got this request.
     pub(super) async fn received(&self, kind: RpcKind, body: &Bytes) {
-        let (mut received, request) = (self.script.received.subscribe(), (kind, body.clone()));
+        let (mut received, request) = (self.script.received.subscribe(), key(kind, body));
         // `self` has the sender, so the channel stays open.
-        let _ = received.wait_for(|all| all.contains(&request)).await;
+        let _ = received.wait_for(|all| all.contains_key(&request)).await;
     }
 
-    pub(super) fn has_received(&self, kind: RpcKind, body: &Bytes) -> bool {
-        self.script
-            .received
-            .borrow()
-            .contains(&(kind, body.clone()))
+    /// Returns how often the handler has got this request.
+    pub(super) fn deliveries(&self, kind: RpcKind, body: &Bytes) -> usize {
+        let all = self.script.received.borrow();
+        all.get(&key(kind, body)).copied().unwrap_or(0)
     }
 
     pub(super) fn has_no_duplicate(&self) -> Result<(), String> {
         let all = self.script.received.borrow();
-        match (0..all.len()).find(|&at| all[..at].contains(&all[at])) {
-            Some(at) => Err(format!("a `{}` request was handled twice", all[at].0)),
+        match all.iter().find(|(_, count)| **count > 1) {
+            Some(((kind, _), count)) => {
+                Err(format!("a `{kind}` request was handled {count} times"))
+            }
             None => Ok(()),
         }
     }
@@ -100,7 +139,7 @@ impl Receiver {
     pub(super) fn release(&self, body: &Bytes) {
         self.script
             .released
-            .send_modify(|all| all.push(body.clone()));
+            .send_if_modified(|all| all.insert(body.clone()));
     }
 
     /// Closes all connections, without responses.
@@ -109,11 +148,12 @@ impl Receiver {
     }
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct Script {
-    /// The requests with a body. A transport may send empty ones of its own, as gRPC does on a new connection.
-    received: watch::Sender<Vec<(RpcKind, Bytes)>>,
-    released: watch::Sender<Vec<Bytes>>,
+    member: RaftId,
+    /// Counts the requests with a body. A transport may send empty ones of its own, as gRPC does on a new connection.
+    received: watch::Sender<BTreeMap<RequestKey, usize>>,
+    released: watch::Sender<BTreeSet<Bytes>>,
 }
 
 #[async_trait]
@@ -121,7 +161,7 @@ impl PeerHandler for Script {
     async fn handle(&self, _: &Proof, kind: RpcKind, body: Bytes) -> Result<Bytes, PeerError> {
         if !body.is_empty() {
             self.received
-                .send_modify(|all| all.push((kind, body.clone())));
+                .send_modify(|all| *all.entry(key(kind, &body)).or_default() += 1);
         }
         if Order::Stall.is_in(&body) {
             let mut released = self.released.subscribe();
@@ -132,8 +172,19 @@ impl PeerHandler for Script {
             Err(PeerError::Refused { reason: text })
         } else if Order::Fail.is_in(&body) {
             Err(PeerError::Unavailable { detail: text })
+        } else if Order::Measure.is_in(&body) {
+            if is_pattern(&body[1..]) {
+                Ok((body.len() - 1).to_string().into())
+            } else {
+                let detail = String::from("the body has changed");
+                Err(PeerError::Malformed { kind, detail })
+            }
+        } else if Order::Produce.is_in(&body) {
+            Ok(pattern(
+                String::from_utf8_lossy(&body[1..]).parse().unwrap_or(0),
+            ))
         } else {
-            Ok(echo(kind, &body))
+            Ok(echo(self.member, kind, &body))
         }
     }
 }
@@ -148,7 +199,7 @@ fn only_peers() -> ! {
 impl Backend for Script {
     fn control(&self) -> Option<Arc<dyn ControlPlane>> { None }
     fn peer(&self) -> Arc<dyn PeerHandler> { Arc::new(self.clone()) }
-    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER), raft_id: Some(MEMBER) } }
+    fn identity(&self) -> PeerIdentity { PeerIdentity { cluster: Some(CLUSTER), raft_id: Some(self.member) } }
 
     fn info(&self) -> NodeInfo { only_peers() }
     fn unready_because(&self) -> Option<String> { only_peers() }
