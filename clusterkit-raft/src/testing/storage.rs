@@ -37,14 +37,14 @@ const MANY_RECORDS: u64 = 5_000;
 /// Just above 1 MiB, a usual size of buffers and chunks.
 const LARGE_BYTES: usize = (1 << 20) + 1;
 
-/// Above 16 MiB, a usual limit of databases. An unoptimised build needs minutes for the checksums of the contract's 1 GiB.
-const SNAPSHOT_BYTES: usize = 17 << 20;
+/// Above 16 and 64 MiB, the usual limits of databases. An unoptimised build needs minutes for the checksums of the contract's 1 GiB.
+const SNAPSHOT_BYTES: usize = 65 << 20;
 
 /// Checks that the storage returned by `open` fulfils the obligations of [`Storage`].
 ///
 /// The suite writes about 200 seeded random batches, and compares the reads after each with a model. It also reopens
 /// the storage, reads during writes, and stores 5,000 records at once, a record of 4 MiB, a value of 1 MiB and a snapshot of
-/// 17 MiB. Test larger snapshots separately, and also fsync and checksums: the suite cannot crash the machine or damage
+/// 65 MiB. Test larger snapshots separately, and also fsync and checksums: the suite cannot crash the machine or damage
 /// the medium.
 ///
 /// `open` is called several times. The first call must return an empty storage. Each later call must open
@@ -194,6 +194,7 @@ fn large_values(comparison: &mut Comparison<'_>) -> Checked {
         set(KEYS[0], workload.bytes(20)),
         WriteOp::SaveSnapshot(workload.bytes(SNAPSHOT_BYTES)),
     ])?;
+    comparison.reopen()?;
     comparison.write(&[WriteOp::SaveSnapshot(workload.bytes(20))])
 }
 
