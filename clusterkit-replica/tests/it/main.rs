@@ -18,6 +18,8 @@ mod peers;
 mod policies;
 mod programs;
 mod restart;
+#[path = "../../../tests/seeds.rs"]
+mod seeds;
 mod simulated;
 mod states;
 mod tally;

@@ -15,6 +15,7 @@ use clusterkit_http::client::{HttpClient, HttpRequest};
 use futures_util::future::join_all;
 use tempfile::TempDir;
 
+use crate::seeds::repetitions;
 use child_process::ChildProcess;
 
 const NODES: usize = 3;
@@ -125,7 +126,8 @@ async fn write_notes(address: String, name: String, written: &RefCell<Vec<String
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_note_is_lost_when_nodes_are_killed() {
     const WRITERS: usize = 6;
-    let kills = std::env::var("KILLS").map_or(8, |kills| kills.parse().unwrap());
+    let kills =
+        std::env::var("KILLS").map_or_else(|_| repetitions(4, 8), |kills| kills.parse().unwrap());
     let (mut fleet, written) = (Fleet::start("notes"), RefCell::default());
     let writers = (0..WRITERS).map(|writer| {
         let address = fleet.addresses[writer % NODES].clone();
@@ -207,7 +209,8 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
     }
     let settled = HttpRequest::get("/v1/settled");
     // Each of them moves the primaries of a node to the others, and then back.
-    let handovers = std::env::var("HANDOVERS").map_or(4, |it| it.parse().unwrap());
+    let handovers =
+        std::env::var("HANDOVERS").map_or_else(|_| repetitions(2, 4), |it| it.parse().unwrap());
     for round in 0..handovers {
         // Otherwise the partitions move faster than their jobs begin.
         jobs_go_on(&fleet, 1).await;
@@ -229,7 +232,8 @@ async fn no_job_runs_on_two_nodes_while_nodes_stop_and_fail() {
         assert_eq!(fleet.ask(node, &back).await.0, 200, "{}", fleet.logs());
         assert_eq!(fleet.ask(node, &settled).await.0, 200, "{}", fleet.logs());
     }
-    let kills = std::env::var("KILLS").map_or(3, |kills| kills.parse().unwrap());
+    let kills =
+        std::env::var("KILLS").map_or_else(|_| repetitions(1, 3), |kills| kills.parse().unwrap());
     for round in 0..2 * kills {
         let node = round % NODES;
         // The jobs of a partition go on while two of its copies are complete.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use clusterkit_sim::{SimClient, Simulation, Violation};
 
+use crate::seeds::seeds;
+
 mod queue;
 mod registers;
 mod scheduler;
@@ -63,9 +65,9 @@ async fn await_progress(
     }
 }
 
-/// Runs `seeds` seeds. `SEEDS=1-100` chooses others, and `SEED=7` prints the trace of one.
+/// Runs the [`seeds`] up to `last`. `SEEDS=1-100` chooses others, and `SEED=7` prints the trace of one.
 #[allow(clippy::print_stdout, reason = "a long run says what it has done")]
-fn check(simulation: Simulation, seeds: u64) {
+fn check(simulation: Simulation, last: u64) {
     if let Ok(seed) = std::env::var("SEED") {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
         let log = tracing_subscriber::fmt().with_env_filter(filter);
@@ -73,12 +75,14 @@ fn check(simulation: Simulation, seeds: u64) {
         let report = simulation.trace().run(seed.parse().unwrap());
         panic!("{}\n{:?}", report.trace.lines().join("\n"), report.outcome);
     }
-    let (from, to) = std::env::var("SEEDS").map_or((1, seeds), |chosen| {
+    let parse = |chosen: String| {
         let (from, to) = chosen.split_once('-').expect("SEEDS has the form 1-100");
-        (from.parse().unwrap(), to.parse().unwrap())
-    });
-    match simulation.check(from..=to) {
-        Ok(totals) => println!("seeds {from} to {to}: {totals:?}"),
-        Err(failure) => panic!("{failure}"),
-    }
+        from.parse().unwrap()..=to.parse().unwrap()
+    };
+    let chosen = std::env::var("SEEDS").map_or_else(|_| seeds(last), parse);
+    let totals = simulation
+        .check(chosen.clone())
+        .unwrap_or_else(|failure| panic!("{failure}"));
+    println!("seeds {chosen:?}: {totals:?}");
+    assert_eq!(totals.open_checks.undecided, 0);
 }

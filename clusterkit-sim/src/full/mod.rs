@@ -14,7 +14,7 @@
 //! - randomness: node identities and everything else come from the seed. `fastrand`, which the Raft
 //!   layer, the client and retries use, is seeded for the thread of a run. The randomness inside
 //!   tokio (which task a `watch` wakes first, which branch of a `select!` is polled first) can be
-//!   seeded only in builds with `--cfg tokio_unstable`, which `cargo xtask sim` makes. Other builds
+//!   seeded only in builds with `--cfg tokio_unstable`, as are all in this repository. Other builds
 //!   run the same worlds, but may repeat them with small differences.
 //!
 //! This level does not use turmoil, which cannot pause a process, drift its timers, or retransmit what a network

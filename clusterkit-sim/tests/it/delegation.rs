@@ -13,6 +13,9 @@ use clusterkit_sim::{SimClient, Simulation, Violation};
 use futures_util::future::join_all;
 use tokio::time::interval;
 
+use crate::seeds::seeds;
+use crate::verdict::assert_passed;
+
 const PARTITIONS: u32 = 6;
 const RENEW_INTERVAL: Duration = Duration::from_millis(20);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
@@ -136,7 +139,7 @@ const EARLY_ENDS: [&str; 5] = [
 
 #[test]
 fn no_two_workers_overlap_under_drawn_faults() {
-    simulation(500, true).check(1..=3).unwrap();
+    simulation(500, true).check(seeds(3)).unwrap();
 }
 
 #[test]
@@ -145,7 +148,7 @@ fn a_worker_has_its_time_when_its_node_gives_up_early() {
         let simulation = simulation(1_000, true)
             .nodes(3)
             .faults(faults.parse().unwrap());
-        assert_eq!(simulation.run(1).outcome.violation, None, "{faults}");
+        assert_passed(&simulation.run(1), &[]);
     }
 }
 

@@ -2,8 +2,10 @@
 
 use clusterkit_sim::{RunOptions, full};
 
-/// Runs three nodes with exactly `faults`, and returns the trace.
-fn survives(seed: u64, faults: &str) -> String {
+use crate::verdict::{assert_lost_only_memory, assert_passed};
+
+/// Runs three nodes with exactly `faults`, and returns the trace. Only the checks in `skipped` may be skipped.
+fn survives(seed: u64, faults: &str, skipped: &[&str]) -> String {
     let options = RunOptions {
         nodes: Some(3),
         faults: Some(faults.parse().unwrap()),
@@ -11,14 +13,13 @@ fn survives(seed: u64, faults: &str) -> String {
         ..RunOptions::default()
     };
     let report = full::run_on_etcd(seed, &options);
-    assert_eq!(report.outcome.violation, None, "seed {seed}: {faults}");
-    assert_eq!(report.outcome.open_checks.excused, 0);
+    assert_passed(&report, skipped);
     report.trace.lines().join("\n")
 }
 
 #[test]
 fn the_data_is_back_after_a_start_on_the_wrong_volumes() {
-    let trace = survives(2, "2s wrong-volume nodes=1,2,3 lasts=6s");
+    let trace = survives(2, "2s wrong-volume nodes=1,2,3 lasts=6s", &[]);
     // No node takes over a secured cluster, and one in memory has nothing to lose.
     assert!(!trace.contains("TendKeys") && !trace.contains("medium: Memory"));
 }
@@ -29,14 +30,15 @@ fn a_restore_and_a_fork_of_etcd_end_with_a_recovery() {
         "2s weight node=2 weight=2\n3s restore-directory node=0 age=1.5s lasts=0.5s",
         "2s copy-directory node=0 down=false lasts=2s",
     ] {
-        assert!(survives(1, faults).contains("a recovery has skipped events"));
+        let recovered = "hooks: a recovery has skipped events";
+        assert!(survives(1, faults, &[recovered]).contains(recovered));
     }
 }
 
 #[test]
 fn a_failover_survives_requests_that_time_out_and_commit_late() {
     let faults = "2s late node=0 lasts=2s\n2.5s crash node=1 unsynced=lost operation=0 lasts=1s";
-    survives(1, faults);
+    survives(1, faults, &[]);
 }
 
 #[test]
@@ -49,5 +51,6 @@ fn a_leader_that_cannot_resign_stops_within_its_limit() {
         faults: Some(faults.parse().unwrap()),
         ..RunOptions::default()
     };
-    assert_eq!(full::run_on_etcd(1131, &options).outcome.violation, None);
+    // The only node of this seed has its store in memory.
+    assert_lost_only_memory(&full::run_on_etcd(1131, &options));
 }

@@ -1,7 +1,12 @@
 //! Runs whole clusters: with every seed they must recover, and a seed must repeat the same run.
 
+use std::collections::BTreeSet;
+
 use clusterkit::FEATURE_LEVEL;
-use clusterkit_sim::{OpenChecks, RunOptions, full};
+use clusterkit_sim::{RunOptions, SeedReport, full};
+
+use crate::seeds::seeds;
+use crate::verdict::{assert_lost_only_memory, assert_passed};
 
 /// Runs `seed` and returns its trace hash.
 fn hash(seed: u64) -> u64 {
@@ -13,25 +18,38 @@ fn hash(seed: u64) -> u64 {
 
 #[test]
 fn clusters_form_and_recover_from_faults() {
-    let hashes = [hash(1), hash(2), hash(3)];
-    assert!(hashes[0] != hashes[1] && hashes[1] != hashes[2]);
+    let hashes: BTreeSet<u64> = seeds(3).map(hash).collect();
+    assert_eq!(hashes.len(), seeds(3).count());
 }
 
 /// Runs `seed` with `nodes` nodes and exactly `faults`.
-fn survives(seed: u64, nodes: u32, faults: &str) {
+fn run(seed: u64, nodes: u32, faults: &str) -> SeedReport {
     let options = RunOptions {
         nodes: Some(nodes),
         faults: Some(faults.parse().unwrap()),
         ..RunOptions::default()
     };
-    let report = full::run(seed, &options);
-    assert_eq!(report.outcome.violation, None, "seed {seed}: {faults}");
+    full::run(seed, &options)
+}
+
+/// Expects no violation, and that no check is excused, skipped or undecided.
+fn survives(seed: u64, nodes: u32, faults: &str) {
+    assert_passed(&run(seed, nodes, faults), &[]);
+}
+
+/// The same for faults that stop all replicas of a partition, which only a store on disk can survive.
+fn survives_outage(seed: u64, nodes: u32, faults: &str) {
+    const IN_MEMORY: u64 = 3;
+    match seed {
+        IN_MEMORY => assert_lost_only_memory(&run(seed, nodes, faults)),
+        _ => survives(seed, nodes, faults),
+    }
 }
 
 /// The directory still names the removed member, which must not get the node rejected at every start.
 #[test]
 fn a_node_removed_before_it_was_active_joins_again() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         let stopped = "0.016106s restart node=2 older=false lasts=4.741874s";
         survives(seed, 3, stopped);
     }
@@ -49,7 +67,7 @@ fn a_node_that_catches_up_slowly_is_not_marked_up_and_down() {
 /// The node must not stay primary while its service accepts no writes.
 #[test]
 fn a_node_recovers_after_its_disk_was_full() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         survives(seed, 3, "2.0s full-disk node=2 lasts=0.5s");
     }
 }
@@ -57,7 +75,7 @@ fn a_node_recovers_after_its_disk_was_full() {
 /// The next leader must not commit the stale decisions of the deposed leader, which would mark all other nodes down.
 #[test]
 fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         let cut = "3s cut from=n1 to=n2 both=true lasts=3s\n\
                    3s cut from=n1 to=n3 both=true lasts=3s\n";
         survives(seed, 3, cut);
@@ -67,7 +85,7 @@ fn rule_18_no_node_is_marked_down_when_a_cut_off_leader_returns() {
 /// The leader continues in the same term after it has received no heartbeat for longer than a lease.
 #[test]
 fn no_node_is_marked_down_after_all_links_were_cut() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         for lasts in ["3s", "0.16s"] {
             let cut = format!(
                 "3s cut from=n1 to=n2 both=true lasts={lasts}\n\
@@ -82,7 +100,7 @@ fn no_node_is_marked_down_after_all_links_were_cut() {
 /// The leader reads every heartbeat only after its sender has timed out.
 #[test]
 fn no_node_is_marked_down_while_all_machines_are_overloaded() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         survives(seed, 3, "3s starve node=0 late=30 lasts=3s");
     }
 }
@@ -90,17 +108,17 @@ fn no_node_is_marked_down_while_all_machines_are_overloaded() {
 /// No node may wait for a successor that has already exited, and no second cluster may form.
 #[test]
 fn nodes_that_stop_together_end_in_time_and_lose_no_data() {
-    for seed in 1..=3 {
-        survives(seed, 3, "3s stop-many nodes=1,2,3 lasts=3s");
-        survives(seed, 5, "3s stop-many nodes=1,2,3,4 lasts=3s");
+    for seed in seeds(3) {
+        survives_outage(seed, 3, "3s stop-many nodes=1,2,3 lasts=3s");
+        survives_outage(seed, 5, "3s stop-many nodes=1,2,3,4 lasts=3s");
     }
 }
 
 /// The members can find each other only through their seeds and the addresses that they have stored.
 #[test]
 fn members_that_return_at_new_addresses_form_one_cluster_again() {
-    for seed in 1..=3 {
-        survives(seed, 3, "3s readdress nodes=1,2,3 lasts=0.5s");
+    for seed in seeds(3) {
+        survives_outage(seed, 3, "3s readdress nodes=1,2,3 lasts=0.5s");
         survives(seed, 4, "3s readdress nodes=1,4 lasts=2s");
     }
 }
@@ -108,14 +126,14 @@ fn members_that_return_at_new_addresses_form_one_cluster_again() {
 /// Two processes must never vote and serve as the same member.
 #[test]
 fn a_copied_directory_is_refused_and_the_original_continues_after_it() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         survives(seed, 3, "5s copy-directory node=2 down=false lasts=3s");
     }
 }
 
 #[test]
 fn a_copied_directory_is_refused_when_the_original_returns_beside_it() {
-    for seed in 1..=3 {
+    for seed in seeds(3) {
         survives(seed, 3, "5s copy-directory node=2 down=true lasts=4s");
     }
 }
@@ -124,15 +142,18 @@ fn a_copied_directory_is_refused_when_the_original_returns_beside_it() {
 #[test]
 fn nodes_that_stop_one_after_another_lose_no_data() {
     let stop = |node, at| format!("{at}s restart node={node} older=false lasts=4s\n");
-    for seed in 1..=3 {
-        survives(seed, 3, &[stop(1, 3), stop(2, 4), stop(3, 5)].concat());
+    for seed in seeds(3) {
+        survives_outage(seed, 3, &[stop(1, 3), stop(2, 4), stop(3, 5)].concat());
     }
 }
 
-/// The async runtime takes a seed only in builds with this switch.
-#[cfg(tokio_unstable)]
 #[test]
 fn a_seed_means_the_same_every_time() {
+    let is_seeded = cfg!(tokio_unstable);
+    assert!(
+        is_seeded,
+        "RUSTFLAGS is set, and lacks `--cfg tokio_unstable`"
+    );
     assert_eq!(hash(1), hash(1));
 }
 
@@ -145,25 +166,11 @@ fn an_older_build_is_refused_and_comes_back_as_a_newer_one() {
         ..RunOptions::default()
     };
     let report = full::run(5, &options);
-    assert_eq!(report.outcome.violation, None);
+    assert_passed(&report, &[]);
     let lines = report.trace.lines().join("\n");
     let (older, level) = (5, FEATURE_LEVEL);
     let refused = format!("node `node-2` supports feature level {older}, the cluster uses {level}");
     assert!(lines.contains(&refused), "{lines}");
-}
-
-/// Runs `faults` on five nodes with each of `seeds`, and expects that no check is excused or skipped.
-fn survives_fully_checked(seeds: std::ops::RangeInclusive<u64>, faults: &str) {
-    for seed in seeds {
-        let options = RunOptions {
-            nodes: Some(5),
-            faults: Some(faults.parse().unwrap()),
-            ..RunOptions::default()
-        };
-        let outcome = full::run(seed, &options).outcome;
-        assert_eq!(outcome.violation, None, "seed {seed}: {faults}");
-        assert_eq!(outcome.open_checks, OpenChecks::default(), "seed {seed}");
-    }
 }
 
 #[test]
@@ -171,20 +178,20 @@ fn a_write_on_two_disks_survives_the_loss_of_one_while_the_other_is_down() {
     let faults = "2s crash node=3 unsynced=lost operation=0 lasts=1.4s\n\
                   2.5s crash node=2 unsynced=lost operation=0 lasts=4s\n\
                   3.2s wipe node=4 lasts=0.4s";
-    survives_fully_checked(1..=1, faults);
+    survives(1, 5, faults);
 }
 
 #[test]
 fn a_write_that_was_read_survives_the_loss_of_the_last_replica() {
     let faults = "2s crash-many nodes=2,3 lasts=1.5s\n3.2s wipe node=4 lasts=0.4s";
-    survives_fully_checked(1..=1, faults);
+    survives(1, 5, faults);
 }
 
 #[test]
 fn partitions_take_writes_again_while_two_of_five_nodes_stay_down() {
     let faults = "2s crash node=2 unsynced=lost operation=0 lasts=13s\n\
                   2s crash node=3 unsynced=lost operation=0 lasts=13s";
-    survives_fully_checked(1..=1, faults);
+    survives(1, 5, faults);
 }
 
 /// Seed 50 uses `OnDisk`, and its bits hit records that are read.

@@ -11,4 +11,7 @@ mod etcd_model;
 mod full;
 mod owners;
 mod program;
+#[path = "../../../tests/seeds.rs"]
+mod seeds;
 mod storage;
+mod verdict;

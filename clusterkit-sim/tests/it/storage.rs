@@ -19,6 +19,8 @@ use clusterkit_raft::testing::{check_raft_storage, check_storage};
 use clusterkit_sim::disk::SimDisk;
 use clusterkit_sim::{Rng, Unsynced};
 
+use crate::seeds::{repetitions, variants};
+
 /// Timeout for every step, much longer than any of them needs.
 const LIMIT: Duration = Duration::from_secs(30);
 const WAL_FILE: &str = "clusterkit.wal";
@@ -40,7 +42,7 @@ fn open_at(disk: &SimDisk, level: u32) -> Result<RedbStorage, StorageError> {
 
 #[test]
 fn redb_on_a_simulated_disk_keeps_the_contract() {
-    for level in [0, RAFT_WAL] {
+    for level in variants([0, RAFT_WAL]) {
         let disk = disk(1);
         check_storage(|| open_at(&disk, level)).unwrap();
     }
@@ -266,7 +268,7 @@ impl Life {
 
 #[test]
 fn acknowledged_data_survives_a_crash_at_any_operation() {
-    let (mut died, seeds) = (0, seeds(120));
+    let (mut died, seeds) = (0, seeds(repetitions(30, 120)));
     for seed in 0..seeds {
         let mut life = Life::new(seed);
         for _ in 0..8 {

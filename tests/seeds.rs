@@ -1,0 +1,18 @@
+//! How often a slow test repeats. The tests of several crates include this file by path.
+
+use std::ops::RangeInclusive;
+
+/// Returns `all` if `ALL_SEEDS` is set, as in CI, and otherwise `few`.
+pub(crate) fn repetitions<T>(few: T, all: T) -> T {
+    std::env::var_os("ALL_SEEDS").map_or(few, |_| all)
+}
+
+/// Returns the first seed, or all up to `last`.
+pub(crate) fn seeds(last: u64) -> RangeInclusive<u64> {
+    1..=repetitions(1, last)
+}
+
+/// Returns the first variant of a scenario, or `all`.
+pub(crate) fn variants<T, const N: usize>(all: [T; N]) -> impl Iterator<Item = T> {
+    all.into_iter().take(repetitions(1, N))
+}
