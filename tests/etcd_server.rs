@@ -230,6 +230,18 @@ impl EtcdServer {
         self.restart_all()
     }
 
+    /// Replaces the members by one with the data of `snapshot`, and with the cluster id of an etcd without flags, which
+    /// does not depend on its ports.
+    pub(crate) fn restore_with_default_id(&mut self, snapshot: &Path) -> io::Result<()> {
+        (0..self.size()).for_each(|member| self.kill(member));
+        self.members.truncate(1);
+        fs::remove_dir_all(self.data(0))?;
+        let data = format!("--data-dir={}", self.data(0).display());
+        let arguments = ["snapshot", "restore", &snapshot.to_string_lossy(), &data];
+        self.etcdctl_at(&self.endpoint(0), &arguments, b"")?;
+        self.restart_all()
+    }
+
     /// Adds a user with a role of the same name, which has `permission` (`read` or `readwrite`) below `prefix`.
     pub(crate) fn add_user(
         &self,

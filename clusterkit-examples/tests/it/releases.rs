@@ -559,7 +559,9 @@ mod etcd {
     async fn the_data_of_every_release_opens_whole() {
         for (sample, manifest) in samples(true) {
             let mut etcd = EtcdServer::start(1, &[]).unwrap();
-            etcd.restore(&sample.folder.join("etcd.snapshot")).unwrap();
+            // Nodes halt on an etcd with another id, and a recovery would not read the stored log.
+            let snapshot = sample.folder.join("etcd.snapshot");
+            etcd.restore_with_default_id(&snapshot).unwrap();
             check(&sample.folder, &manifest, Some(&etcd.endpoints())).await;
         }
     }

@@ -26,7 +26,7 @@ const SMALL_QUOTA_BYTES: usize = 8 << 20;
 const FILLER_BYTES: usize = 512 << 10;
 const FILLER_KEY: &str = "/filler";
 
-/// A running etcd of three members. Dropping it ends them, and deletes their data.
+/// A running etcd, which starts with three members. Dropping it ends them, and deletes their data.
 pub(crate) struct Etcd(EtcdServer);
 
 /// Counters from the metrics of etcd.
@@ -69,7 +69,9 @@ impl Etcd {
 
     /// Returns the client ports, on 127.0.0.1.
     pub(super) fn ports(&self) -> Vec<u16> {
-        (0..MEMBERS).map(|member| self.0.port(member)).collect()
+        (0..self.0.size())
+            .map(|member| self.0.port(member))
+            .collect()
     }
 
     fn addresses(&self) -> Vec<String> {
@@ -85,12 +87,12 @@ impl Etcd {
 
     /// Returns the process ids of the running members.
     pub(crate) fn pids(&self) -> Vec<u32> {
-        (0..MEMBERS).filter_map(|it| self.0.pid(it)).collect()
+        (0..self.0.size()).filter_map(|it| self.0.pid(it)).collect()
     }
 
     /// Copies the logs of the members to `directory`.
     pub(super) fn copy_logs(&self, directory: &Path) {
-        for member in 0..MEMBERS {
+        for member in 0..self.0.size() {
             let copy = directory.join(format!("etcd-{member}.txt"));
             // The failure for which they are kept matters more than this one.
             let _ = std::fs::copy(self.0.log(member), copy);
@@ -114,7 +116,7 @@ impl Etcd {
 
     /// Kills every member with SIGKILL.
     pub(crate) fn kill_all(&mut self) {
-        (0..MEMBERS).for_each(|member| self.0.kill(member));
+        (0..self.0.size()).for_each(|member| self.0.kill(member));
     }
 
     /// Starts the killed members on their data, and waits until they are ready.
@@ -124,12 +126,12 @@ impl Etcd {
 
     /// Pauses every member with SIGSTOP.
     pub(crate) fn pause(&mut self) -> anyhow::Result<()> {
-        Ok((0..MEMBERS).try_for_each(|member| self.0.pause(member))?)
+        Ok((0..self.0.size()).try_for_each(|member| self.0.pause(member))?)
     }
 
     /// Continues every member with SIGCONT.
     pub(crate) fn resume(&mut self) -> anyhow::Result<()> {
-        Ok((0..MEMBERS).try_for_each(|member| self.0.resume(member))?)
+        Ok((0..self.0.size()).try_for_each(|member| self.0.resume(member))?)
     }
 
     /// Writes until etcd raises its alarm `NOSPACE`.
@@ -160,6 +162,11 @@ impl Etcd {
     /// Kills the members, and starts them on the data of `backup`.
     pub(crate) fn restore(&mut self, backup: &Path) -> anyhow::Result<()> {
         Ok(self.0.restore(backup)?)
+    }
+
+    /// Continues as one member with etcd's default cluster id, which a restore on other ports can have too.
+    pub(crate) fn use_default_id(&mut self) -> anyhow::Result<()> {
+        Ok(self.0.restore_with_default_id(&self.back_up()?)?)
     }
 
     /// Enables authentication, with a `user` that may use only the keys of ClusterKit.

@@ -79,6 +79,10 @@ async fn record_sample(
     folder: &Path,
 ) -> anyhow::Result<()> {
     let mut cluster = Cluster::new(kv, node_args)?;
+    if let Ok(etcd) = cluster.etcd_mut() {
+        // The nodes store the id, and the test must start an etcd that has it.
+        etcd.use_default_id()?;
+    }
     let join = secured.then(|| Token::generate(Grant::Join)).transpose()?;
     let join = join.map(|token| token.to_string());
     let commands = start(&mut cluster, node_args.store, join.as_deref())?;
