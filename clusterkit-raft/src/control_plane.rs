@@ -250,7 +250,7 @@ impl RaftControlPlane {
         };
         let (_, committed) = log.vote_and_committed();
         let node = Arc::new(Local {
-            raft,
+            raft: Box::new(Box::new(raft)),
             view,
             peers,
             piggyback,

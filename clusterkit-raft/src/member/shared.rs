@@ -2,6 +2,7 @@
 //!
 //! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other nodes.
 
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
@@ -23,7 +24,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// The parts that all tasks of this member share.
 pub(crate) struct Local {
-    pub(crate) raft: Raft,
+    /// Behind `dyn`, or the compiler searches all of openraft's types whenever it proves that a future with a node is `Send`.
+    pub(crate) raft: Box<dyn Deref<Target = Raft> + Send + Sync>,
     pub(crate) view: Arc<ViewCell>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) piggyback: Piggyback,
