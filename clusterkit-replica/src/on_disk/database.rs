@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clusterkit::PartitionId;
@@ -55,7 +56,7 @@ pub(super) struct Database {
     /// The name of the file.
     name: String,
     /// Exclusive while the file is compacted.
-    database: RwLock<redb::Database>,
+    database: RwLock<Opened>,
     /// Locked for the whole of each write transaction, and before `database`.
     writer: Mutex<Writer>,
     /// Never locked during IO.
@@ -113,9 +114,10 @@ impl Database {
         let file = found.map_or_else(|| directory.create(&new_name), Ok)?;
         // A process that was killed may have left writes that it did not sync. Later ones depend on them.
         file.sync()?;
-        let mut database = redb::Database::builder()
+        let database = redb::Database::builder()
             .set_cache_size(CACHE_BYTES)
             .create_with_backend(Backend(file))?;
+        let mut database = Opened(Some(database));
         let durable = add_checksums(&mut database)?;
         commit_durably(database.begin_write()?)?;
         if is_new {
@@ -139,7 +141,7 @@ impl Database {
         })
     }
 
-    fn database(&self) -> RwLockReadGuard<'_, redb::Database> {
+    fn database(&self) -> RwLockReadGuard<'_, Opened> {
         self.database.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -361,6 +363,35 @@ pub(super) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fa
     // Otherwise a start after a crash would read the whole file.
     transaction.set_quick_repair(true);
     Ok(transaction.commit()?)
+}
+
+/// An open redb. Closing it commits once more, which may panic on a damaged page.
+struct Opened(Option<redb::Database>);
+
+impl Deref for Opened {
+    type Target = redb::Database;
+
+    fn deref(&self) -> &redb::Database {
+        self.0.as_ref().expect("invariant: open until dropped")
+    }
+}
+
+impl DerefMut for Opened {
+    fn deref_mut(&mut self) -> &mut redb::Database {
+        self.0.as_mut().expect("invariant: open until dropped")
+    }
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        let closed = guarded(|| {
+            drop(self.0.take());
+            Ok(())
+        });
+        if let Err(fault) = closed {
+            tracing::warn!(%fault, "cannot close the store; the next start treats this as a crash");
+        }
+    }
 }
 
 /// Gives redb a file of the node's directory.
