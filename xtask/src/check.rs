@@ -10,6 +10,7 @@ use console::style;
 use xtask_launcher::suite::{self, MIGRATED, OUTSIDE};
 use xtask_launcher::{command, works};
 
+use crate::clippy_build::cargo_as_clippy;
 use crate::clock::{Stopwatch, human};
 use crate::harness::{ControlPlane, Etcd, ProgramArgs};
 use crate::migrate::converter_cargo;
@@ -135,7 +136,8 @@ impl Step {
             Self::Tests => Ok(suite::run(None, &[])?),
             Self::Doctests => cargo("test --workspace --doc --locked"),
             Self::Docs => run_command(
-                command("cargo doc --workspace --no-deps --locked")
+                cargo_as_clippy("doc")?
+                    .arg("--no-deps")
                     .env("RUSTDOCFLAGS", "-D warnings"),
             ),
             Self::Compat => compat::run(),

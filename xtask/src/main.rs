@@ -12,6 +12,7 @@
 mod balance;
 mod bench;
 mod check;
+mod clippy_build;
 mod clock;
 mod compat;
 mod convergence;

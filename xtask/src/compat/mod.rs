@@ -3,7 +3,6 @@
 //! `listing` compares today's public interface with the checked-in one; `rust`, `external`, `served` and `python`
 //! collect it. `programs` generates the programs of the releases for the package `compat`, which is compiled here.
 
-mod checked;
 mod external;
 mod listing;
 mod programs;
@@ -15,6 +14,7 @@ mod unstable;
 
 use anyhow::Context;
 
+use crate::clippy_build::cargo_as_clippy;
 use crate::harness::{LATEST_RELEASE, check_out};
 use crate::workspace::{root, run_command};
 
@@ -27,8 +27,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let root = root()?;
     let programs = programs::generate(&root)?;
     // First, because the listing may be skipped.
-    run_command(checked::cargo_on_libraries("check")?.env("FROZEN_PROGRAMS", programs))
-        .context("the programs of the releases do not compile against the current crates")?;
+    run_command(
+        cargo_as_clippy("check")?
+            .arg("--lib")
+            .env("FROZEN_PROGRAMS", programs),
+    )
+    .context("the programs of the releases do not compile against the current crates")?;
     let mut current = rust::items(&root)?;
     current.extend(external::items(&root)?);
     current.extend(served::items(&root)?);

@@ -10,8 +10,8 @@ use public_api::tokens::Token;
 use rustdoc_types::{Attribute, Crate, Id, ItemEnum, StructKind, VariantKind};
 use serde_json::Value;
 
-use super::checked::cargo_on_libraries;
 use super::unstable;
+use crate::clippy_build::cargo_as_clippy;
 use crate::skipped::Skipped;
 use crate::workspace::{metadata, run_command};
 
@@ -31,7 +31,8 @@ const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format json --document-
 
 pub(super) fn items(root: &Path) -> anyhow::Result<BTreeSet<String>> {
     run_command(
-        cargo_on_libraries("doc")?
+        cargo_as_clippy("doc")?
+            .arg("--lib")
             .arg("--no-deps")
             .env("RUSTDOC", root.join("xtask/rustdoc-unstable"))
             .env("RUSTDOCFLAGS", RUSTDOC_FLAGS),

@@ -10,14 +10,14 @@ use crate::workspace::cargo;
 /// `-D warnings`, as `cargo clippy` passes it to its driver. With another value, cargo checks every member again.
 const CLIPPY_ARGS: &str = "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__";
 
-/// Returns `cargo check` or `cargo doc` for all libraries, with the variables that `cargo clippy` sets: cargo keeps
+/// Returns `cargo check` or `cargo doc` for the workspace, with the variables that `cargo clippy` sets: cargo keeps
 /// separate results for each wrapper of rustc.
-pub(super) fn cargo_on_libraries(subcommand: &str) -> anyhow::Result<Command> {
+pub(crate) fn cargo_as_clippy(subcommand: &str) -> anyhow::Result<Command> {
     let sysroot = Command::new("rustc").args(["--print", "sysroot"]).output();
     let sysroot = String::from_utf8(sysroot.context("cannot run rustc")?.stdout)?;
     let driver = Path::new(sysroot.trim_end()).join("bin/clippy-driver");
     let mut command = cargo();
-    command.args([subcommand, "--workspace", "--lib", "--locked"]);
+    command.args([subcommand, "--workspace", "--locked"]);
     if driver.exists() {
         command
             .env("RUSTC_WORKSPACE_WRAPPER", driver)
