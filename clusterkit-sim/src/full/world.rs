@@ -528,7 +528,9 @@ impl World {
         };
         let is_new = view.version != node.seen;
         let turn_of_it = self.turns.wrapping_add(index).is_multiple_of(TOKENS_EVERY);
-        if (is_new || turn_of_it) && !node.machine.is_paused() {
+        // A process that stops ends its lease without a new view, and its successor follows within a few turns.
+        let is_stopping = node.returns.is_some();
+        if (is_new || turn_of_it || is_stopping) && !node.machine.is_paused() {
             let _entered = node.machine.enter();
             let asked = Asked {
                 index,
