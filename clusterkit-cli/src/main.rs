@@ -112,6 +112,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
         Command::Resume { work, dry_run } => {
             commands::change::resume(&cluster, &work, dry_run).await
         }
+        Command::Acknowledge => commands::change::acknowledge(&cluster).await,
         Command::Backup { dir } => commands::backup::backup(&cluster, &dir).await,
         Command::Restore { dir, overwrite } => {
             commands::backup::restore(&cluster, &dir, overwrite).await

@@ -77,6 +77,8 @@ pub enum Adjustment {
         /// How long the reservation lasts, as in [`Intent::Restart`].
         ttl_ms: u64,
     },
+    /// Clears the alarms about lost data and diverged replicas. It changes no data.
+    Acknowledge,
 }
 
 impl Adjustment {
@@ -88,7 +90,7 @@ impl Adjustment {
             | Self::Drain { node, .. }
             | Self::Intent { node, .. }
             | Self::ReserveStop { node, .. } => Some(node),
-            Self::Config(_) | Self::Pause { .. } | Self::Resume { .. } => None,
+            Self::Config(_) | Self::Pause { .. } | Self::Resume { .. } | Self::Acknowledge => None,
         }
     }
 
@@ -152,6 +154,7 @@ impl Adjustment {
                 at,
                 by: None,
             },
+            Self::Acknowledge => Command::Acknowledge { at, by: None },
             Self::Resume { work } => Command::Pause {
                 work: *work,
                 on: false,

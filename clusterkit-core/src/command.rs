@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::alarm::Alarm;
 use crate::config::{ClusterConfig, ConfigChange};
 use crate::event::{Event, LeaveReason, PlanTrigger};
 use crate::health::HealthReport;
@@ -20,7 +21,7 @@ use crate::id::{
 };
 use crate::intent::Intent;
 use crate::level::{
-    ACTIVATIONS_BATCHED, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, LOAD,
+    ACTIVATIONS_BATCHED, ALARMS, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, LOAD,
     OPERATORS_NAMED, STOPS_RESERVED,
 };
 use crate::load::{Balancing, LoadStep};
@@ -507,6 +508,24 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
+    /// Replaces the alarms of a process. Earlier ones that need an acknowledgement stay.
+    SetAlarms {
+        /// The node.
+        node: RaftId,
+        /// The process. A command from an earlier process is rejected.
+        incarnation: Incarnation,
+        /// At most one alarm of each kind.
+        alarms: Vec<Alarm>,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
+    /// Clears the alarms that need an acknowledgement.
+    Acknowledge {
+        /// Wall-clock time.
+        at: UnixMillis,
+        /// The operator who requested the command: see [`Self::by`].
+        by: Option<Arc<str>>,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -535,6 +554,7 @@ impl Command {
             | Self::ReserveStop { by, .. }
             | Self::SetBalancing { by, .. }
             | Self::LoadPlan { by, .. }
+            | Self::Acknowledge { by, .. }
             | Self::SetIntent { by, .. } => by.as_ref(),
             Self::Bootstrap { .. }
             | Self::Join { .. }
@@ -561,6 +581,7 @@ impl Command {
             | Self::ActivateAll { .. }
             | Self::CondenseEvents { .. }
             | Self::SetNearlyFull { .. }
+            | Self::SetAlarms { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -605,6 +626,7 @@ impl Command {
             | Self::ReserveStop { by, .. }
             | Self::SetBalancing { by, .. }
             | Self::LoadPlan { by, .. }
+            | Self::Acknowledge { by, .. }
             | Self::SetIntent { by, .. } => *by = name,
             _ => {}
         }
@@ -618,6 +640,7 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
+            Self::SetAlarms { .. } | Self::Acknowledge { .. } => ALARMS,
             Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,
             Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
             Self::ExpireLinks { .. } => LINKS_RECORDED,

@@ -38,6 +38,10 @@ pub const LEVELS: &[(u32, &str)] = &[
         8,
         "nodes report their load; balancing by load; nearly full disks; an operator moves one partition",
     ),
+    (
+        9,
+        "alarms and records of lost data; the length of leases is agreed; a restore raises the epochs",
+    ),
 ];
 
 /// From this level on, commands carry the name of the operator.
@@ -81,6 +85,12 @@ pub const REPLICA_STATES: u32 = 7;
 /// From this level on, nodes report their load, and the Raft log has the steps that balance it.
 #[doc(hidden)]
 pub const LOAD: u32 = 8;
+
+/// From this level on, the state has alarms, records of lost data, and the length of leases.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub const ALARMS: u32 = 9;
 
 /// The feature level of this build: the newest of [`LEVELS`].
 pub const FEATURE_LEVEL: u32 = LEVELS[LEVELS.len() - 1].0;

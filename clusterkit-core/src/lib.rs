@@ -30,6 +30,7 @@
 extern crate alloc;
 
 pub mod adjust;
+pub mod alarm;
 mod bytes;
 pub mod command;
 pub mod config;

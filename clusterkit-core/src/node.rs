@@ -95,6 +95,16 @@ impl NodeSpec {
         Ok(())
     }
 
+    /// Returns whether the application has declared a store that outlives its process.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_durable_store(&self) -> bool {
+        self.store
+            .is_some_and(|store| store.since != StoreSpec::VOLATILE)
+    }
+
     /// Returns the address for peer traffic.
     #[must_use]
     pub fn peer_address(&self) -> &str {

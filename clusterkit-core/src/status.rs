@@ -11,8 +11,9 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::alarm::{Alarm, AlarmKind};
 use crate::event::PlanTrigger;
-use crate::id::RaftId;
+use crate::id::{PartitionId, RaftId};
 use crate::load::PARTITIONS_PER_NODE_MIN;
 use crate::node::{Node, NodeStatus};
 use crate::operation::planned;
@@ -32,7 +33,8 @@ pub enum Verdict {
     Healthy,
     /// The same, and a rebalance is in progress.
     Moving,
-    /// Every partition accepts reads and writes, but some are under-replicated or a node is unhealthy.
+    /// Every partition accepts reads and writes, but some are under-replicated, a node is unhealthy, or an
+    /// alarm is raised.
     Degraded,
     /// Some partitions reject reads or writes, or the cluster has no quorum.
     Unavailable,
@@ -102,8 +104,10 @@ pub struct Status {
     pub may_fail: usize,
     /// Whether the Raft quorum limits `may_fail`. Otherwise the replicas do.
     pub is_limited_by_voters: bool,
-    /// What the operator should know, whatever the verdict: nearly full disks, and too few partitions.
+    /// What the operator should know, whatever the verdict, such as nearly full disks and the alarms that `text` omits.
     pub warnings: Vec<String>,
+    /// The alarms that are raised, the most urgent first.
+    pub alarms: Vec<Alarm>,
 }
 
 impl Status {
@@ -156,6 +160,7 @@ impl Status {
             may_fail,
             is_limited_by_voters: has_voters && (!votes.have_majority || may_fail < spare_copies),
             warnings: warnings(state, takers),
+            alarms: state.alarms(),
         };
         let down = |counts: &dyn Fn(RaftId) -> bool| -> Vec<&Arc<Node>> {
             let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
@@ -240,7 +245,39 @@ impl Status {
             status.next = (!notes.is_empty()).then(|| notes.join("; "));
         }
         status.next = status.next.map(|next| flapping::qualify(next, state, now));
+        status.show_alarms(state, votes, &outages);
         status
+    }
+
+    /// Makes an alarm the summary, unless something worse is going on. The others become warnings.
+    fn show_alarms(
+        &mut self,
+        state: &ClusterState,
+        votes: &Votes,
+        outages: &[(Outage, PartitionId)],
+    ) {
+        let mut is_outage_explained =
+            !votes.have_majority || outages.iter().any(|(outage, _)| !outage.is_read_only());
+        for alarm in &self.alarms {
+            let is_fine = matches!(self.verdict, Verdict::Healthy | Verdict::Moving);
+            let verdict = match alarm.kind {
+                AlarmKind::AwaitsReplica => {
+                    self.unserved = self.partitions.min(self.unserved + alarm.partitions);
+                    self.read_only = self.read_only.saturating_sub(alarm.partitions);
+                    (!core::mem::replace(&mut is_outage_explained, true))
+                        .then_some(Verdict::Unavailable)
+                }
+                AlarmKind::DataLoss if !state.has_durable_data() => None,
+                _ => is_fine.then_some(Verdict::Degraded),
+            };
+            let (text, advice) = (alarm.text.to_string(), alarm.kind.advice());
+            if let Some(verdict) = verdict {
+                (self.verdict, self.since) = (verdict, Some(alarm.since));
+                (self.text, self.next) = (text, Some(advice.into()));
+            } else {
+                self.warnings.push(format!("{text}; {advice}"));
+            }
+        }
     }
 }
 

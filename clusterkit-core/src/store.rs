@@ -26,8 +26,16 @@ pub struct StoreSpec {
     /// The identity of the store.
     pub id: StoreId,
     /// The first process start in the last unbroken sequence of starts that used the store. Writes of
-    /// earlier processes may be missing. On an external control plane, a volatile store has `u64::MAX`.
+    /// earlier processes may be missing. A volatile store has `u64::MAX`.
     pub since: u64,
+}
+
+impl StoreSpec {
+    /// The [`Self::since`] of a store that keeps nothing when its process ends.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const VOLATILE: u64 = u64::MAX;
 }
 
 /// The marker by which a node recognises the application's store.

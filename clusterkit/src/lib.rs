@@ -95,6 +95,7 @@ pub use admin::custom_data::{Cas, DataValue, DataWatch};
 pub use admin::placement::{Explained, RebalanceReport};
 pub use clusterkit_client as client;
 pub use clusterkit_core::adjust::{Adjustment, MayStop, StopRisk};
+pub use clusterkit_core::alarm;
 pub use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
 pub use clusterkit_core::control::{ControlStats, ProposeError, View};
 pub use clusterkit_core::copying::CopyProgress;

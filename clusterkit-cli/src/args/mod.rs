@@ -142,6 +142,8 @@ pub(crate) enum Command {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Acknowledge the alarms about lost data and diverged replicas.
+    Acknowledge,
     /// Back up a running cluster: its settings, custom data and replicated partitions.
     Backup {
         /// An empty or new directory on this machine.

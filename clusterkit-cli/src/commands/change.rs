@@ -535,6 +535,12 @@ pub(crate) async fn pause(
     Ok(Answer::Yes)
 }
 
+pub(crate) async fn acknowledge(cluster: &Cluster) -> Result<Answer, Failure> {
+    let text = "the alarms about lost data and diverged replicas are acknowledged";
+    done(cluster, Method::Post, "/v1/acknowledge", NONE, text).await?;
+    Ok(Answer::Yes)
+}
+
 pub(crate) async fn resume(
     cluster: &Cluster,
     work: &str,

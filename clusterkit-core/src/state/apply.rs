@@ -214,6 +214,13 @@ impl ClusterState {
                     false => self.report_unreached(*reporter, copies, &mut change),
                 }
             }
+            Command::SetAlarms {
+                node,
+                incarnation,
+                alarms,
+                ..
+            } => self.set_alarms(*node, *incarnation, alarms)?,
+            Command::Acknowledge { .. } => self.acknowledge_alarms(),
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -430,6 +437,8 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::SetBalancing { at, .. }
         | Command::SetNearlyFull { at, .. }
         | Command::LoadPlan { at, .. }
+        | Command::SetAlarms { at, .. }
+        | Command::Acknowledge { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

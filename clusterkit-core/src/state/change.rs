@@ -148,6 +148,9 @@ impl Change {
         }
         let mut events = Vec::with_capacity(self.kinds.len());
         for kind in self.kinds {
+            if let EventKind::PartitionLost(lost) = &kind {
+                state.record_loss(lost.partition, self.at);
+            }
             state.last_event = EventSeq(state.last_event.0 + 1);
             events.push(Event {
                 seq: state.last_event,

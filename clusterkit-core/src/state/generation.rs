@@ -53,6 +53,10 @@ impl ClusterState {
             if !self.partitions[index].is_unplaced() {
                 self.partitions[index].epoch = self.epoch;
                 self.partitions[index].last_event = self.last_event;
+                // A lost entry may have taken the survivors out of the ISR.
+                if !lost.is_empty() {
+                    self.record_loss(PartitionId::from_index(index), at);
+                }
             }
         }
         let mut index = LogIndex(self.generation + 1);

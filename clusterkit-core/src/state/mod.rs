@@ -4,6 +4,7 @@
 //! give the same state, events and results on every node. A rejected command changes nothing. This module
 //! computes no placements; plans arrive as commands.
 
+mod alarms;
 mod apply;
 mod cancelled_moves;
 mod change;
@@ -53,11 +54,15 @@ use crate::security::Security;
 use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
+use alarms::Alarms;
 use data::Data;
 use home::Home;
 use records::{Absence, LoadState};
 use shared::{SharedMap, SharedQueue};
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use alarms::Loss;
 pub use partitions::{Iter, Partitions};
 pub(crate) use plan::Plan;
 pub use recall::Dropped;
@@ -141,6 +146,8 @@ pub struct ClusterState {
     broken_links: Vec<BrokenLink>,
     #[serde(default, skip_serializing_if = "LoadState::is_unused")]
     load: Arc<LoadState>,
+    #[serde(default, skip_serializing_if = "Alarms::is_unused")]
+    alarms: Arc<Alarms>,
 }
 
 impl ClusterState {

@@ -25,9 +25,12 @@ pub struct StatusDocument {
     pub text: String,
     /// What happens next, or what the operator can do.
     pub next: Option<String>,
-    /// What the operator should know, whatever the state: nearly full disks, and too few partitions.
+    /// What the operator should know, whatever the state, such as nearly full disks and the alarms that `text` omits.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// The alarms that are raised, the most urgent first.
+    #[serde(default)]
+    pub alarms: Vec<AlarmDocument>,
     /// The partitions.
     pub partitions: PartitionTotals,
     /// The nodes.
@@ -44,6 +47,19 @@ pub struct StatusDocument {
     pub leader: Option<String>,
     /// The epoch of the topology that was evaluated.
     pub epoch: Epoch,
+}
+
+/// A danger to the data.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AlarmDocument {
+    /// `awaits_replica`, `data_loss`, `divergence`, `wrong_clock` or `time_ahead`. Later releases may add kinds.
+    pub kind: String,
+    /// A description for people, which names the nodes or partitions.
+    pub text: String,
+    /// When it was raised, RFC 3339.
+    pub since: String,
 }
 
 /// Numbers of nodes.
@@ -168,6 +184,11 @@ impl StatusDocument {
             text: status.text,
             next: status.next,
             warnings: status.warnings,
+            alarms: Vec::from_iter(status.alarms.iter().map(|alarm| AlarmDocument {
+                kind: alarm.kind.as_str().into(),
+                text: alarm.text.to_string(),
+                since: rfc3339(alarm.since),
+            })),
             partitions: PartitionTotals {
                 total: status.partitions,
                 full: status.partitions - status.short,

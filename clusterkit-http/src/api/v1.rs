@@ -24,8 +24,8 @@ pub use super::security::{
     TokensDocument,
 };
 pub use super::status::{
-    ControlPlaneDocument, NodeTotals, PartitionTotals, QuorumDocument, SpareDocument,
-    StatusDocument,
+    AlarmDocument, ControlPlaneDocument, NodeTotals, PartitionTotals, QuorumDocument,
+    SpareDocument, StatusDocument,
 };
 use super::topology::MemberDocument;
 

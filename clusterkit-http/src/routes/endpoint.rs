@@ -48,6 +48,7 @@ pub(super) enum Endpoint {
     Move,
     Config,
     Pauses,
+    Acknowledge,
     Settled,
     Status,
     MayStop,
@@ -106,6 +107,7 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/operations", Endpoint::Operations),
     ("/v1/may-stop", Endpoint::MayStop),
     ("/v1/pauses", Endpoint::Pauses),
+    ("/v1/acknowledge", Endpoint::Acknowledge),
     ("/v1/authority", Endpoint::Authority),
     ("/v1/authority/rotate", Endpoint::RotateAuthority),
     ("/v1/tokens", Endpoint::Tokens),
@@ -296,6 +298,7 @@ impl Endpoint {
             | Self::Recovery
             | Self::Rebalance
             | Self::Move
+            | Self::Acknowledge
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
             | Self::Verify(_)
@@ -346,6 +349,7 @@ impl Endpoint {
             | Self::LoadPlan
             | Self::Balancing
             | Self::Pauses
+            | Self::Acknowledge
             | Self::Settled
             | Self::Status
             | Self::Operation(_)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use clusterkit_core::alarm::AlarmKind;
 use clusterkit_core::control::{ControlStats, Leadership, View};
 use clusterkit_core::node::NodeStatus;
 use clusterkit_core::operation::Operation;
@@ -128,6 +129,14 @@ fn status_metrics(registry: &mut Registry, status: &StatusDocument) {
         "1 for the state of the cluster, 0 for the others",
         verdicts,
     );
+    let alarms = AlarmKind::ALL.iter().map(|kind| {
+        let raised = status
+            .alarms
+            .iter()
+            .filter(|alarm| alarm.kind == kind.as_str());
+        ([("kind", kind.as_str())], raised.count())
+    });
+    gauges(registry, "alarms", "Raised alarms by kind", alarms);
     gauge(
         registry,
         "quorum_ok",

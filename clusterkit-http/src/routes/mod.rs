@@ -34,6 +34,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::config::DATA_VALUE_MAX_BYTES;
 use clusterkit_core::control::{ControlPlane, Leadership, View};
 use clusterkit_core::coordinator::fair_shares;
@@ -303,6 +304,7 @@ impl ClusterApi {
             Endpoint::Operation(id) => self.operation(request, &id).await,
             Endpoint::Settled => Ok(self.settled()),
             Endpoint::MayStop => self.may_stop(request).await,
+            Endpoint::Acknowledge => self.adjust_cluster(request, &Adjustment::Acknowledge).await,
             Endpoint::Pauses => self.pauses().await,
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request),

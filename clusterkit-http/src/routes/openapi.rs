@@ -320,6 +320,10 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
         ),
         Endpoint::Config if posts => ("Change the settings of the cluster", done),
         Endpoint::Config => ("The settings of the cluster", schema::<ConfigDocument>(s)),
+        Endpoint::Acknowledge => (
+            "Acknowledge the alarms about lost data and diverged replicas",
+            done,
+        ),
         Endpoint::Pauses => ("The paused work", schema::<PausesDocument>(s)),
         Endpoint::Pause(_) if deletes => ("Resume work", done),
         Endpoint::Pause(_) => ("Pause work", done),

@@ -115,6 +115,16 @@ impl ClusterApi {
         self.adjust(request, &Adjustment::Pause { work, reason })
             .await
     }
+
+    /// Makes an `adjustment` that names no node.
+    pub(super) async fn adjust_cluster(
+        &self,
+        request: &Request,
+        adjustment: &Adjustment,
+    ) -> RouteResult {
+        self.formed()?;
+        self.adjust(request, adjustment).await
+    }
 }
 
 fn not_running(id: &str) -> Problem {

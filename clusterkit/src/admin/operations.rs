@@ -233,6 +233,17 @@ impl Admin<'_> {
         self.switch(&Adjustment::Resume { work }).await
     }
 
+    /// Clears the alarms about lost data and diverged replicas. It changes no data.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] when Raft is unavailable, or the feature level is below 9.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn acknowledge(self) -> Result<(), NodeError> {
+        self.switch(&Adjustment::Acknowledge).await
+    }
+
     /// Returns the pauses in force, as far as this node knows.
     #[must_use]
     pub fn paused(self) -> Vec<Pause> {

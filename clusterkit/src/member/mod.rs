@@ -1,5 +1,6 @@
 //! This node as a member: its identity and health, and the handles on core's `Member`, the control plane and its peers.
 
+pub(crate) mod alarms;
 pub(crate) mod codec;
 pub(crate) mod control;
 pub(crate) mod handle;

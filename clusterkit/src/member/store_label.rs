@@ -12,12 +12,9 @@ use clusterkit_raft::storage::Identity;
 use crate::config::options::Settings;
 use crate::error::StartError;
 
-/// The [`StoreSpec::since`] of a store that keeps nothing when its process ends.
-const VOLATILE: u64 = u64::MAX;
-
-/// Returns whether a node on an external control plane has announced `store` as volatile.
+/// Returns whether a node has announced `store` as volatile.
 pub(crate) const fn is_volatile(store: StoreSpec) -> bool {
-    store.since == VOLATILE
+    store.since == StoreSpec::VOLATILE
 }
 
 /// Renews the label in the application's store for the process of `identity`. Returns the description
@@ -30,7 +27,6 @@ pub(crate) async fn renew(
         return Ok(None);
     };
     let (disk, start) = (identity.disk, identity.incarnation.count);
-    let is_external = settings.engine.is_some();
     let renewed = settings.environment.execution.run(move || {
         let found = store.read_label().map_err(|error| ("read", error))?;
         // A text that no node has written counts as no label.
@@ -39,13 +35,12 @@ pub(crate) async fn renew(
         let written = store.write_label(&label.to_string());
         written.map_err(|error| ("written", error))?;
         let mut spec = label.spec();
-        if is_external
-            && store
-                .read_label()
-                .map_err(|error| ("read", error))?
-                .is_none()
+        if store
+            .read_label()
+            .map_err(|error| ("read", error))?
+            .is_none()
         {
-            spec.since = VOLATILE;
+            spec.since = StoreSpec::VOLATILE;
         }
         Ok::<_, (&'static str, io::Error)>(spec)
     });

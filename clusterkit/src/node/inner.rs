@@ -19,6 +19,7 @@ use tokio::sync::{Notify, watch};
 use crate::config::options::Settings;
 use crate::discovery::Discovery;
 use crate::hooks::{Copies, HookCounters};
+use crate::member::alarms::OwnAlarms;
 use crate::member::handle::MemberHandle;
 use crate::member::health::OwnHealth;
 use crate::member::local::LocalNode;
@@ -51,6 +52,7 @@ pub(crate) struct Inner {
     pub(crate) copies: Arc<Copies>,
     /// The health of this node, as the node itself knows it.
     pub(crate) health: watch::Sender<OwnHealth>,
+    pub(crate) alarms: OwnAlarms,
     pub(crate) run_queue: Arc<RunQueue>,
     /// Whether the next start of this node is ordered to recover from a lost quorum.
     pub(crate) recovery_ordered: AtomicBool,
@@ -142,6 +144,7 @@ impl Inner {
             hook_counters: Arc::default(),
             copies: Arc::default(),
             health: watch::Sender::default(),
+            alarms: OwnAlarms::default(),
             run_queue: Arc::default(),
             recovery_ordered: AtomicBool::new(false),
             fallbacks: AtomicU64::new(0),

@@ -3,6 +3,7 @@
 //! A thin handle over `inner.rs`: lookups read one snapshot, and changes are proposed to Raft. Further methods
 //! are in this folder, and in `admin/`, `service/` and `lifecycle/`.
 
+mod alarms;
 pub(crate) mod delegation;
 pub(crate) mod inner;
 mod jobs;

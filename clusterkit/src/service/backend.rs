@@ -220,6 +220,9 @@ impl Backend for NodeBackend {
         };
         let mut status = Status::of(&view.state, &votes, self.inner.clock.wall());
         votes.standbys = standbys;
+        status
+            .warnings
+            .extend(self.inner.alarms.warnings(&view.state));
         if !votes.have_majority {
             status.since = Some(self.info().last_sync);
             // Such a node asks for no lease, so it cannot tell whether there is a quorum.

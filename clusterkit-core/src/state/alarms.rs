@@ -1,0 +1,160 @@
+//! The alarms that nodes raise, and the record of lost data. `crate::status` shows them.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::ToString;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use crate::alarm::{Alarm, AlarmKind};
+use crate::command::Rejected;
+use crate::id::{Epoch, Incarnation, PartitionId, RaftId};
+use crate::level::ALARMS;
+use crate::text::counted;
+use crate::time::UnixMillis;
+
+/// How many partitions the alarm about a loss names.
+const NAMED_MAX: usize = 8;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Alarms {
+    /// The alarms that end with their cause, or with the process that has raised them.
+    current: BTreeMap<RaftId, (Incarnation, Vec<Alarm>)>,
+    /// The alarms that wait for an operator: the last one of each kind from each node.
+    unacknowledged: BTreeMap<RaftId, BTreeMap<AlarmKind, Alarm>>,
+    /// The last loss of each partition that has had one.
+    losses: BTreeMap<PartitionId, Loss>,
+    /// The losses up to this epoch are acknowledged.
+    acknowledged: Epoch,
+}
+
+/// The moment from which a partition has continued without some of its writes.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Loss {
+    pub epoch: Epoch,
+    pub at: UnixMillis,
+}
+
+impl Alarms {
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl ClusterState {
+    /// Returns the alarms that are raised, the most urgent first.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<Alarm> {
+        let live = self
+            .alarms
+            .current
+            .keys()
+            .filter(|node| self.is_live(**node));
+        let current = live.flat_map(|node| self.current_alarms(*node));
+        let waiting = self
+            .alarms
+            .unacknowledged
+            .values()
+            .flat_map(BTreeMap::values);
+        let mut alarms = Vec::from_iter(self.loss_alarm());
+        alarms.extend(current.chain(waiting).cloned());
+        alarms.sort_by_key(|alarm| alarm.kind);
+        alarms
+    }
+
+    /// Returns the alarms of the current process of `node` that end with their cause.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn current_alarms(&self, node: RaftId) -> &[Alarm] {
+        match self.alarms.current.get(&node).zip(self.node(node)) {
+            Some(((process, alarms), node)) if *process == node.incarnation => alarms,
+            _ => &[],
+        }
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_loss(&self, partition: PartitionId) -> Option<Loss> {
+        self.alarms.losses.get(&partition).copied()
+    }
+
+    /// Returns whether a loss is an accident, and not what every restart of an application in memory does.
+    pub(crate) fn has_durable_data(&self) -> bool {
+        self.nodes().any(|node| node.has_durable_store())
+    }
+
+    fn loss_alarm(&self) -> Option<Alarm> {
+        // Other applications may store nothing.
+        if !self.has_durable_data() && !self.enforces_min_in_sync {
+            return None;
+        }
+        let losses = self.alarms.losses.iter();
+        let open = losses.filter(|(_, loss)| loss.epoch > self.alarms.acknowledged);
+        let since = open.clone().map(|(_, loss)| loss.at).min()?;
+        let count = open.clone().count();
+        let named = Vec::from_iter(open.take(NAMED_MAX).map(|(id, _)| id.to_string()));
+        let text = format!(
+            "{} may have lost acknowledged writes: {}{}",
+            counted(count, "partition"),
+            named.join(", "),
+            if count > NAMED_MAX { " and more" } else { "" }
+        );
+        Some(Alarm::new(AlarmKind::DataLoss, &text, count, since))
+    }
+
+    /// Records that `partition` may lack acknowledged writes from the current epoch on.
+    pub(super) fn record_loss(&mut self, partition: PartitionId, at: UnixMillis) {
+        if self.feature_level >= ALARMS {
+            let loss = Loss {
+                epoch: self.epoch,
+                at,
+            };
+            Arc::make_mut(&mut self.alarms)
+                .losses
+                .insert(partition, loss);
+        }
+    }
+
+    pub(super) fn set_alarms(
+        &mut self,
+        node: RaftId,
+        process: Incarnation,
+        raised: &[Alarm],
+    ) -> Result<(), Rejected> {
+        self.check_process(node, process)?;
+        let (waiting, current): (Vec<_>, Vec<_>) = raised
+            .iter()
+            .cloned()
+            .partition(|alarm| alarm.kind.needs_acknowledgement());
+        let alarms = Arc::make_mut(&mut self.alarms);
+        for alarm in waiting {
+            alarms
+                .unacknowledged
+                .entry(node)
+                .or_default()
+                .insert(alarm.kind, alarm);
+        }
+        alarms.current.insert(node, (process, current));
+        alarms
+            .current
+            .retain(|node, (_, current)| !current.is_empty() && self.nodes.contains_key(node));
+        Ok(())
+    }
+
+    pub(super) fn acknowledge_alarms(&mut self) {
+        let alarms = Arc::make_mut(&mut self.alarms);
+        alarms.unacknowledged.clear();
+        alarms.acknowledged = self.epoch;
+    }
+}

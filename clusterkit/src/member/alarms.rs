@@ -1,0 +1,118 @@
+//! [`OwnAlarms`]: what this process has to tell the operator. Alarms go into the log, so that every node shows them.
+//! Warnings are about settings, and appear only in the status of this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use clusterkit_core::alarm::{Alarm, AlarmKind};
+use clusterkit_core::command::Command;
+use clusterkit_core::id::Incarnation;
+use clusterkit_core::level::ALARMS;
+use clusterkit_core::state::ClusterState;
+use tokio::sync::watch;
+
+use crate::member::raft::RaftHandle;
+use crate::rt::clock::Clock;
+
+/// The shortest time between two proposals.
+const PROPOSAL_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Default)]
+pub(crate) struct OwnAlarms {
+    /// An alarm that needs an acknowledgement is here only until it is committed.
+    raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
+    warnings: watch::Sender<BTreeSet<&'static str>>,
+}
+
+impl OwnAlarms {
+    /// Raises `alarm`, in place of an earlier one of its kind.
+    pub(crate) fn raise(&self, mut alarm: Alarm) {
+        self.raised.send_if_modified(|raised| {
+            match raised.get(&alarm.kind) {
+                Some(known) if known.text == alarm.text => return false,
+                Some(known) => alarm.since = known.since,
+                None => tracing::error!(alarm = alarm.kind.as_str(), "{}", alarm.text),
+            }
+            raised.insert(alarm.kind, alarm);
+            true
+        });
+    }
+
+    pub(crate) fn clear(&self, kind: AlarmKind) {
+        if self
+            .raised
+            .send_if_modified(|raised| raised.remove(&kind).is_some())
+        {
+            tracing::info!(alarm = kind.as_str(), "the alarm has ended");
+        }
+    }
+
+    /// Waits until the log has the last alarm of `kind`, which needs an acknowledgement.
+    pub(crate) async fn committed(&self, kind: AlarmKind) {
+        let mut raised = self.raised.subscribe();
+        drop(raised.wait_for(|raised| !raised.contains_key(&kind)).await);
+    }
+
+    /// Shows `text` in the status until the process ends.
+    pub(crate) fn warn(&self, text: &'static str) {
+        self.warnings
+            .send_if_modified(|warnings| warnings.insert(text));
+    }
+
+    /// Returns the warnings, and the alarms that `state` lacks: the cluster may have no quorum, or older members.
+    pub(crate) fn warnings(&self, state: &ClusterState) -> Vec<String> {
+        let (raised, committed) = (self.raised.borrow().clone(), state.alarms());
+        let missing = raised.values().filter(|alarm| !committed.contains(alarm));
+        let warnings = self.warnings.borrow().clone();
+        missing
+            .map(|alarm| alarm.text.to_string())
+            .chain(warnings.into_iter().map(String::from))
+            .collect()
+    }
+
+    /// Keeps the alarms in the log equal to those of the process `incarnation`. Never returns.
+    pub(crate) async fn publish(
+        &self,
+        raft: &RaftHandle,
+        incarnation: Incarnation,
+        clock: &dyn Clock,
+    ) {
+        let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
+        loop {
+            let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
+            let view = raft.view();
+            let is_announced = view
+                .state
+                .node(node)
+                .is_some_and(|me| me.incarnation == incarnation);
+            let is_due = is_announced
+                && view.state.feature_level() >= ALARMS
+                && view.state.current_alarms(node) != alarms;
+            let version = view.version;
+            drop(view);
+            if !is_due {
+                // A proposal with an unknown outcome may still change the state.
+                tokio::select! {
+                    _ = raft.control().changed_for(version, None) => {}
+                    _ = changes.changed() => {}
+                }
+                continue;
+            }
+            let command = Command::SetAlarms {
+                node,
+                incarnation,
+                alarms: alarms.clone(),
+                at: clock.wall(),
+            };
+            match raft.propose(command).await {
+                Ok(_) => self.raised.send_modify(|raised| {
+                    raised.retain(|kind, alarm| {
+                        !(kind.needs_acknowledgement() && alarms.contains(alarm))
+                    });
+                }),
+                Err(error) => tracing::debug!(%error, "could not commit the alarms yet"),
+            }
+            tokio::time::sleep(PROPOSAL_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! How `clusterkit-replica` raises alarms. `member/alarms.rs` commits them.
+
+use clusterkit_core::alarm::{Alarm, AlarmKind};
+use clusterkit_core::level::ALARMS;
+
+use crate::node::ClusterKit;
+
+impl ClusterKit {
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
+        self.inner
+            .alarms
+            .raise(Alarm::new(kind, text, partitions, self.wall()));
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn clear_alarm(&self, kind: AlarmKind) {
+        self.inner.alarms.clear(kind);
+    }
+
+    /// Waits until the last alarm of `kind`, which needs an acknowledgement, would survive a crash. Returns at once if
+    /// the feature level has no alarms.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub async fn alarm_committed(&self, kind: AlarmKind) {
+        if self.log_view().state.feature_level() >= ALARMS {
+            self.inner.alarms.committed(kind).await;
+        }
+    }
+}
