@@ -150,7 +150,7 @@ bugs! {
         AcceptRemovedKey = "accept-removed-key",
         /// A lagging node rejects the members that have joined in the meantime.
         RefuseNewerMember = "refuse-newer-member",
-        /// On etcd, a node with an empty directory replaces the members that have the data.
+        /// A node with an empty directory replaces the members that have the data.
         ReplaceLastHolder = "replace-last-holder",
         /// A node uses a copy of etcd that has another cluster id.
         IgnoreEtcdId = "ignore-etcd-id",

@@ -277,6 +277,11 @@ const TABLE: &[Row] = &[
         200,
         "a fork of etcd gets a leader of its own",
     ),
+    full(
+        "replace-last-holder",
+        300,
+        "empty nodes expel those with the data",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

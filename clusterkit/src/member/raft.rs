@@ -79,7 +79,6 @@ impl RaftHandle {
             replaces: Some(member),
             ..
         } = command
-            && control.external().is_some()
         {
             let state = &control.view().state;
             // Members of earlier releases do not announce that their store is volatile.

@@ -1,16 +1,14 @@
-//! When a new node may take the place of members, on a control plane that outlives all data directories.
+//! When a new node may take the place of members, and when a replaced one may return. The rules are the same on all control planes.
 //!
 //! A node with an empty directory cannot tell a lost disk from a volume that is not mounted, or from the members of
 //! another deployment. So it never displaces the last replica of durable data: only an operator gives that up.
 //! `lifecycle/start/external.rs` asks for the new node, `raft.rs` for the leader that admits it.
 
 use clusterkit_core::event::{Event, EventKind, LeaveReason};
-use clusterkit_core::id::RaftId;
-use clusterkit_core::node::Node;
+use clusterkit_core::id::{PartitionId, RaftId};
+use clusterkit_core::partition::Partition;
 use clusterkit_core::planted;
 use clusterkit_core::state::ClusterState;
-
-use crate::member::store_label::is_volatile;
 
 /// How many nodes a message names.
 const NAMED_MAX: usize = 5;
@@ -19,7 +17,7 @@ const NAMED_MAX: usize = 5;
 pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
     let holders = state.nodes();
-    let holders = holders.filter(|it| is_durable(it) && state.holds_anything(it.raft_id));
+    let holders = holders.filter(|it| it.has_durable_store() && state.holds_anything(it.raft_id));
     let names = Vec::from_iter(holders.take(NAMED_MAX).map(|it| it.id.as_str()));
     (!names.is_empty()).then(|| {
         format!(
@@ -32,13 +30,20 @@ pub(crate) fn forbids_adoption(state: &ClusterState) -> Option<String> {
     })
 }
 
-/// Returns why no new node may replace `member`: it is in sync for a partition without a live in-sync replica.
+/// Returns why no new node may replace `member`: it has every write of a partition, and no live node has.
 pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Option<String> {
     planted!(ReplaceLastHolder => return None);
-    let id = &state.node(member).filter(|it| is_durable(it))?.id;
+    let id = &state.node(member).filter(|it| it.has_durable_store())?.id;
     let is_live_peer = |other| other != member && state.is_live(other);
-    let held = state.partitions().iter().filter(|it| it.is_in_sync(member));
-    let count = held.filter(|it| !it.in_sync().any(is_live_peer)).count();
+    let is_last_holder = |(id, partition): &(PartitionId, &Partition)| {
+        let holders = || {
+            partition
+                .in_sync()
+                .chain(state.eligible_replicas(*id).iter().copied())
+        };
+        holders().any(|holder| holder == member) && !holders().any(is_live_peer)
+    };
+    let count = state.partitions_by_id().filter(is_last_holder).count();
     (count > 0).then(|| {
         format!(
             "node `{id}` had another data directory, with {count} partitions that no live node has in sync: \
@@ -47,14 +52,27 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
     })
 }
 
+/// Returns why the directory of the former `member` may not join as a new node: that would discard data which the cluster
+/// may lack. `moves_data`: whether the application has a hook that copies partitions.
+pub(crate) fn forbids_return(
+    state: &ClusterState,
+    member: RaftId,
+    moves_data: bool,
+) -> Option<String> {
+    planted!(ReplaceLastHolder => return None);
+    let node = state.node_record(member)?;
+    let has_data = node.has_durable_store() || (node.store.is_none() && moves_data);
+    let is_needed =
+        has_data && state.was_replaced(member) && !has_lost_nothing_since(state, member);
+    is_needed.then(|| format!(
+"{} is no longer a member: a node with another data directory has replaced it, and this directory may have \
+             writes that the cluster has lost since. Keep it, and start the node on an empty one",
+node.id))
+}
+
 /// Returns whether the cluster is known to have lost no data since it replaced the former member `member`.
-pub(crate) fn has_lost_nothing_since(state: &ClusterState, member: RaftId) -> bool {
+fn has_lost_nothing_since(state: &ClusterState, member: RaftId) -> bool {
     let is_removal = |event: &Event| matches!(&event.kind, EventKind::NodeLeft(it) if (it.node, it.reason) == (member, LeaveReason::Removed));
     let mut events = state.events();
     events.any(is_removal) && !events.any(|it| matches!(it.kind, EventKind::PartitionLost(_)))
-}
-
-/// Returns whether the application of `node` has declared a store that outlives its process.
-fn is_durable(node: &Node) -> bool {
-    node.store.is_some_and(|store| !is_volatile(store))
 }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::{Greeting, SearchState};
-use clusterkit_core::member::message::{JoinRequest, Report, ReportReply};
+use clusterkit_core::member::message::{JoinReply, JoinRequest, Refusal, Report, ReportReply};
 use clusterkit_core::member::{PeerReply, PeerRequest};
 use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
@@ -15,6 +16,7 @@ use crate::admin::load;
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
+use crate::member::takeover;
 use crate::node::inner::Inner;
 use crate::rt::runtime::run_on;
 
@@ -80,7 +82,7 @@ impl PeerHandler for Peers {
                 self.0
                     .security
                     .check_candidate(proof, &mut request.spec, request.member)?;
-                Ok(encode(kind, &self.0.member.admit(request).await))
+                Ok(encode(kind, &self.admit(request).await))
             }
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
@@ -113,6 +115,26 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
+    /// Lets the member decide about `request`, but invites no replaced node back whose data may be needed.
+    async fn admit(&self, request: JoinRequest) -> JoinReply {
+        let member = request.member;
+        let reply = self.0.member.admit(request).await;
+        let moves_data = self.0.settings.hooks.handles(HookKind::PartitionChange);
+        if let (
+            JoinReply::Refused {
+                refusal: Refusal::Dismissed,
+                ..
+            },
+            Some(member),
+        ) = (&reply, member)
+            && let Some(reason) = takeover::forbids_return(&self.0.view().state, member, moves_data)
+        {
+            let refusal = Refusal::Removed;
+            return JoinReply::Refused { refusal, reason };
+        }
+        reply
+    }
+
     fn not_on_raft(&self) -> PeerError {
         let name = self.0.settings.control_plane_name();
         let reason =

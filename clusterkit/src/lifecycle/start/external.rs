@@ -28,7 +28,6 @@ use crate::lifecycle::identity::{Forget, record_member, save};
 use crate::lifecycle::join::{check_key_hasher, request_admission, wanted};
 use crate::lifecycle::timing::Steps;
 use crate::member::control::Control;
-use crate::member::store_label::is_volatile;
 use crate::member::takeover;
 use crate::node::inner::Inner;
 use crate::rt::tasks::Task;
@@ -133,23 +132,15 @@ impl<'a> Entering<'a> {
     /// Ends the start of the former member `me`. It joins again only if that discards no data which the cluster lacks.
     fn dismissed(&self, state: &ClusterState, me: RaftId) -> Aborted {
         let (settings, spec) = (&self.inner.settings, &self.inner.local.spec);
-        let stores_nothing = match state.node_record(me).and_then(|it| it.store) {
-            Some(store) => is_volatile(store),
-            None => !settings.hooks.handles(HookKind::PartitionChange),
-        };
+        let moves_data = settings.hooks.handles(HookKind::PartitionChange);
         let mut reason = format!("{} is no longer a member", spec.id);
-        let is_replaced = state.was_replaced(me);
-        if state.failed_while_joining(me)
-            || (is_replaced && (stores_nothing || takeover::has_lost_nothing_since(state, me)))
-        {
-            return StartError::Join(JoinError::Dismissed { reason }).into();
-        }
-        if is_replaced {
-            reason.push_str(
-                ": a node with another data directory has replaced it. To continue from the old directories, stop all \
-                 nodes, delete the cluster's keys in the control plane, start the nodes on the old directories, and \
-                 run `clusterkit recover`",
+        if let Some(obstacle) = takeover::forbids_return(state, me, moves_data) {
+            reason = format!(
+                "{obstacle}. To continue from the old directories instead, stop all nodes, delete the cluster's keys \
+                 in the control plane, start the nodes on the old directories, and run `clusterkit recover`"
             );
+        } else if state.failed_while_joining(me) || state.was_replaced(me) {
+            return StartError::Join(JoinError::Dismissed { reason }).into();
         }
         StartError::Join(JoinError::Removed { reason }).into()
     }
