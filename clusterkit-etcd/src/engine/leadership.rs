@@ -103,7 +103,18 @@ impl Leadership {
             if let Ok(Some(suspicions)) = confirm(shared, record, timeout).await {
                 *lock(&self.confirmed) = Some((record.value.term, begun));
                 let (known, now) = (shared.known(), self.now());
-                for suspicion in suspicions.iter().filter(|it| it.silent) {
+                let is_announced = |member: Option<RaftId>, process| {
+                    let node = member.and_then(|member| known.state.node(member));
+                    node.is_some_and(|node| node.incarnation == process)
+                };
+                // Before its announcement, the log may lack the address of this process. A successor that is not announced
+                // either would be as unreachable, and no leader would last long enough to announce itself.
+                let counts = |suspicion: &&Suspicion| {
+                    suspicion.silent
+                        && (is_announced(known.me, context.incarnation)
+                            || is_announced(suspicion.member, suspicion.incarnation))
+                };
+                for suspicion in suspicions.iter().filter(counts) {
                     if let Some(member) = suspicion.member.filter(|it| Some(*it) != known.me) {
                         complaints.record(member, suspicion.incarnation, now);
                     }
