@@ -20,6 +20,7 @@ use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
 use crate::intent::Intent;
+use crate::lease::LeaseTerms;
 use crate::level::{
     ACTIVATIONS_BATCHED, ALARMS, ELIGIBLE_REPLICAS, EVENTS_CONDENSED, LINKS_RECORDED, LOAD,
     OPERATORS_NAMED, STOPS_RESERVED,
@@ -526,6 +527,16 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
+    /// Sets the length of leases.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    SetLeaseTerms {
+        /// The terms.
+        terms: LeaseTerms,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -582,6 +593,7 @@ impl Command {
             | Self::CondenseEvents { .. }
             | Self::SetNearlyFull { .. }
             | Self::SetAlarms { .. }
+            | Self::SetLeaseTerms { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -640,7 +652,9 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
-            Self::SetAlarms { .. } | Self::Acknowledge { .. } => ALARMS,
+            Self::SetAlarms { .. } | Self::Acknowledge { .. } | Self::SetLeaseTerms { .. } => {
+                ALARMS
+            }
             Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,
             Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
             Self::ExpireLinks { .. } => LINKS_RECORDED,

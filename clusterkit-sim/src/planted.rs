@@ -282,6 +282,11 @@ const TABLE: &[Row] = &[
         300,
         "empty nodes expel those with the data",
     ),
+    full(
+        "lease-length-is-local",
+        500,
+        "two processes hold a token of one partition",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -49,11 +49,11 @@ impl Coordinator {
         for copy in report.copies.iter().filter(|copy| copy.node == node) {
             self.handle_copy(copy.clone(), now, time.wall);
         }
-        // A node whose program reports it as down gets no lease.
-        let grant = match counts {
-            true => self.renew(&report.lease, state, now),
-            false => None,
-        };
+        // A node whose program reports it as down gets no lease, nor does one that would hold it for too long.
+        let may_hold = counts && report.applied >= state.lease_shortened_at();
+        let grant = may_hold
+            .then(|| self.renew(&report.lease, state, now))
+            .flatten();
         let copies = self.copy_news(report.copies_seen);
         (ReportReply::Counted { grant, copies }, is_news)
     }

@@ -28,6 +28,8 @@ const FIRST_TERM: u64 = 1;
 #[derive(Clone, Debug)]
 pub struct LeaseBook {
     timing: LeaseTiming,
+    /// The wait for the longest lease that any process may hold, if that is not one of `timing`.
+    agreed_wait: Duration,
     era: Option<Era>,
     /// Whether this process has formed the cluster and has not led yet since then.
     founds: bool,
@@ -230,8 +232,18 @@ impl LeaseBook {
     pub const fn new(timing: LeaseTiming) -> Self {
         Self {
             timing,
+            agreed_wait: Duration::ZERO,
             era: None,
             founds: false,
+        }
+    }
+
+    /// Makes this leader wait for each lease for at least `wait`.
+    pub(crate) fn set_agreed_wait(&mut self, wait: Duration) {
+        if core::mem::replace(&mut self.agreed_wait, wait) != wait
+            && let Some(era) = &mut self.era
+        {
+            era.lowest = None;
         }
     }
 
@@ -575,7 +587,7 @@ impl LeaseBook {
 
     fn wait(&self) -> Duration {
         planted!(ForgetMargin => return self.timing.lease);
-        self.timing.wait()
+        self.timing.wait().max(self.agreed_wait)
     }
 
     fn predecessors_wait(&self) -> Duration {

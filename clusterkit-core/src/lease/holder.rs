@@ -23,14 +23,22 @@ pub type Ownership = (PartitionId, Epoch);
 #[derive(Clone, Debug)]
 pub struct Lease {
     lease: Duration,
-    /// When the requests not yet answered were sent, oldest first.
-    asked: VecDeque<(u64, Instant, Option<UnixMillis>)>,
+    /// The requests without a grant, oldest first.
+    asked: VecDeque<Asked>,
     next: u64,
     /// The last state that this process has applied.
     state: Arc<ClusterState>,
     /// Lost ownerships whose work may still run. Each has the last epoch in which this process was the owner.
     unended: BTreeMap<Ownership, Epoch>,
     pub(super) view: LeaseView,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    number: u64,
+    sent: Instant,
+    wall: Option<UnixMillis>,
+    length: Duration,
 }
 
 /// The part of a [`Lease`] from which ownership tokens are issued, together with the applied state.
@@ -149,7 +157,7 @@ pub enum NoToken {
 
 impl Lease {
     /// Returns a lease for the process `incarnation` of node `me` that is not granted yet. Each
-    /// grant lasts `lease` ([`super::LeaseTiming::lease`], the same for all nodes).
+    /// grant lasts `lease` ([`super::LeaseTiming::lease`]), for which the leader must wait.
     #[must_use]
     pub fn new(me: RaftId, incarnation: Incarnation, lease: Duration) -> Self {
         Self {
@@ -169,6 +177,11 @@ impl Lease {
                 lost: BTreeMap::new(),
             },
         }
+    }
+
+    /// Sets the length of the leases that are requested from now on.
+    pub(crate) const fn set_length(&mut self, lease: Duration) {
+        self.lease = lease;
     }
 
     /// Returns the part that ownership tokens are issued from.
@@ -236,10 +249,15 @@ impl Lease {
             self.asked.pop_front();
         }
         debug_assert!(
-            self.asked.back().is_none_or(|(last, ..)| *last < self.next),
+            self.asked.back().is_none_or(|last| last.number < self.next),
             "a grant names exactly one request"
         );
-        self.asked.push_back((self.next, now, wall));
+        self.asked.push_back(Asked {
+            number: self.next,
+            sent: now,
+            wall,
+            length: self.lease,
+        });
         LeaseRequest {
             node: self.view.me,
             incarnation: self.view.incarnation,
@@ -256,19 +274,19 @@ impl Lease {
         }
         // The fence stays true even if this grant renews nothing.
         view.fence = view.fence.max(grant.fence);
-        let asked = self
-            .asked
-            .iter()
-            .find(|(number, ..)| *number == grant.number);
-        let Some(&(_, sent, wall)) = asked else {
+        let asked = self.asked.iter().find(|asked| asked.number == grant.number);
+        let Some(&Asked {
+            sent, wall, length, ..
+        }) = asked
+        else {
             return;
         };
-        self.asked.retain(|(number, ..)| *number > grant.number);
+        self.asked.retain(|asked| asked.number > grant.number);
         planted!(RenewAfterExpiry => let sent = now);
         if view.until.is_none_or(|until| until <= now) {
             view.begun += 1;
         }
-        let until = sent + self.lease;
+        let until = sent + length;
         view.until = Some(view.until.map_or(until, |known| known.max(until)));
         view.sent = wall.map(|wall| (sent, wall));
     }
@@ -345,6 +363,15 @@ impl LeaseView {
     #[must_use]
     pub const fn until(&self) -> Option<Instant> {
         self.until
+    }
+
+    /// Returns when the last granted request was sent.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renewed_at(&self) -> Option<Instant> {
+        self.sent.map(|(sent, _)| sent)
     }
 
     /// Returns whether the process has relinquished the lease.

@@ -24,6 +24,12 @@
 //! `W / (1 + r)`. With `W = L + margin` it waits long enough if `margin >= L * 2r / (1 - r)`, that is,
 //! `r <= margin / (2L + margin)`.
 //!
+//! # Nodes with different timings
+//! The log has `L` and `W`, and each leader changes them to its own. A holder takes `L` from the state that it has
+//! applied when it sends the request. A leader waits for the longer of its own `W` and the logged one, so it covers a
+//! longer `L` before it proposes it. A shorter `L` takes two entries. After the first, requests from earlier states are
+//! refused. The second lowers `W`, once the leader has known the first for the old `W`.
+//!
 //! # A deposed leader
 //! A grant needs a [`LeadershipProof`]: a quorum confirmed that this process is the leader, in a round
 //! that *began* after the request was received. The next leader was elected after that
@@ -105,6 +111,7 @@
 mod book;
 mod death;
 mod holder;
+mod terms;
 #[cfg(test)]
 mod tests;
 mod timing;
@@ -117,6 +124,9 @@ use crate::time::Instant;
 pub use book::{LeaseBook, LeaseRefused};
 pub use death::{DeathNotice, LockId, ProcessRecord};
 pub use holder::{Lease, LeaseView, NoToken, Ownership, OwnershipToken};
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use terms::LeaseTerms;
 pub use timing::LeaseTiming;
 
 /// A request to the leader to renew the lease of a process.

@@ -27,11 +27,12 @@ impl Member {
         if !self.leadership.is_leader || self.leading.proposes {
             return Instant::FAR_FUTURE;
         }
-        if let Some(lead) = self.coordinator.unnamed(&self.state, time.wall) {
+        let lead = self.coordinator.unnamed(&self.state, time.wall);
+        if let Some(first) = lead.or_else(|| self.change_terms(time)) {
             if self.leading.rests_until <= time.now {
                 (self.leading.proposes, self.leading.is_content) = (true, true);
                 let ticket = self.ticket(Purpose::Decision { down: Vec::new() });
-                self.put_to_log(ticket, lead);
+                self.put_to_log(ticket, first);
             }
             return self.leading.rests_until.max(time.now);
         }

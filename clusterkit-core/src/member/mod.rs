@@ -38,6 +38,7 @@ mod probe;
 mod reachability;
 mod report;
 mod stragglers;
+mod terms;
 #[cfg(test)]
 mod tests;
 
@@ -351,6 +352,7 @@ impl Member {
             self.outputs.push_back(Output::Note(note));
         }
         self.leading.take_news();
+        self.follow_terms(time.now);
         match self.state.node(me) {
             // The log names a later process of this node: this one gets no tokens any more.
             Some(node) if node.incarnation > self.incarnation() => {

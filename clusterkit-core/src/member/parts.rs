@@ -118,6 +118,8 @@ pub(super) struct Leading {
     pub(super) transfers: bool,
     pub(super) reachability: Reachability,
     pub(super) stragglers: Stragglers,
+    /// The last entry that has shortened the lease, and since when this leadership knows it.
+    pub(super) shortened: Option<(LogIndex, Instant)>,
     /// The members that should lead instead, once the queue is empty.
     pub(super) successors: Vec<RaftId>,
     /// When to decide next at the latest.

@@ -15,6 +15,8 @@ use crate::config::{
 };
 use crate::event::{EventKind, LeaderChanged, NodeJoined};
 use crate::id::{ClusterId, LogIndex, PartitionId, RaftId};
+use crate::lease::LeaseTerms;
+use crate::level::ALARMS;
 use crate::node::{Node, NodeSpec, NodeStatus};
 use crate::planted;
 use crate::time::UnixMillis;
@@ -221,6 +223,7 @@ impl ClusterState {
                 ..
             } => self.set_alarms(*node, *incarnation, alarms)?,
             Command::Acknowledge { .. } => self.acknowledge_alarms(),
+            Command::SetLeaseTerms { terms, .. } => self.set_lease_terms(*terms, index),
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -279,6 +282,7 @@ impl ClusterState {
         self.cluster = Some(cluster);
         self.config = config.clone();
         self.feature_level = spec.feature_level;
+        self.lease_terms = (spec.feature_level >= ALARMS).then(Default::default);
         self.partitions = Partitions::unplaced(config.partition_count as usize);
         let mut change = Change::new(self, index, at, None);
         let mut node = Node::new(RaftId::BOOTSTRAP, spec.clone(), at);
@@ -305,6 +309,14 @@ impl ClusterState {
             change.emit(EventKind::LeaderChanged(LeaderChanged { node, term }));
         }
         Ok(())
+    }
+
+    fn set_lease_terms(&mut self, terms: LeaseTerms, index: LogIndex) {
+        let shortened_at = match self.lease_terms {
+            Some((known, at)) if known.lease <= terms.lease => at,
+            _ => index,
+        };
+        self.lease_terms = Some((terms, shortened_at));
     }
 
     fn update_config(
@@ -439,6 +451,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::LoadPlan { at, .. }
         | Command::SetAlarms { at, .. }
         | Command::Acknowledge { at, .. }
+        | Command::SetLeaseTerms { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

@@ -46,6 +46,7 @@ use crate::event::{ClusterHealth, Event};
 use crate::health::UnhealthyReport;
 use crate::id::{ClusterId, Epoch, EventSeq, LogIndex, NodeId, PartitionId, PlanId, RaftId};
 use crate::intent::DeclaredIntent;
+use crate::lease::LeaseTerms;
 use crate::node::{Node, NodeStatus};
 use crate::partition::{Partition, Stage};
 use crate::pause::Pause;
@@ -148,6 +149,9 @@ pub struct ClusterState {
     load: Arc<LoadState>,
     #[serde(default, skip_serializing_if = "Alarms::is_unused")]
     alarms: Arc<Alarms>,
+    /// The terms, and the last entry that has shortened the lease. `None` below feature level 9.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lease_terms: Option<(LeaseTerms, LogIndex)>,
 }
 
 impl ClusterState {
@@ -183,6 +187,18 @@ impl ClusterState {
     #[must_use]
     pub const fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lease_terms(&self) -> Option<LeaseTerms> {
+        self.lease_terms.map(|(terms, _)| terms)
+    }
+
+    /// Returns the log index before which a process may request a longer lease than the current one.
+    pub(crate) fn lease_shortened_at(&self) -> LogIndex {
+        self.lease_terms.unwrap_or_default().1
     }
 
     /// Returns the last term whose leader is recorded in the Raft log, 0 if there is none.

@@ -156,10 +156,8 @@ impl OwnershipManager {
     /// last lease.
     pub(crate) fn last_contact(&self) -> Instant {
         let member = self.member.published.load();
-        let until = member.as_ref().and_then(|it| it.lease.until());
-        until.map_or(self.local.started, |until| {
-            until - self.settings.timing.leases.lease
-        })
+        let renewed_at = member.as_ref().and_then(|member| member.lease.renewed_at());
+        renewed_at.unwrap_or(self.local.started)
     }
 
     /// Proves something from the lease and the applied state, without a lock.

@@ -1,0 +1,73 @@
+//! Keeps the holder and the leader on the [`LeaseTerms`] of the log, and changes them to the timing of the leader.
+//! [`crate::lease`] says why that is safe.
+//!
+//! Builds below feature level 9 use their own profile, and do not say which. Beside them, a holder takes at most the lease of
+//! the default profile, and a leader waits for that of the slowest one.
+
+use super::{Member, Time};
+use crate::command::Command;
+use crate::lease::{LeaseTerms, LeaseTiming};
+use crate::level::ALARMS;
+use crate::planted;
+use crate::time::Instant;
+
+impl Member {
+    /// Returns the terms that are in force.
+    fn terms(&self) -> LeaseTerms {
+        let own = LeaseTerms::from(self.settings.timing);
+        planted!(LeaseLengthIsLocal => return own);
+        if let Some(agreed) = self.state.lease_terms() {
+            return agreed;
+        }
+        if self.settings.spec.feature_level < ALARMS {
+            return own;
+        }
+        let mut live = self.state.nodes().filter(|node| node.status.is_live());
+        let has_older = live.any(|node| node.feature_level < ALARMS);
+        let longest = if has_older {
+            LeaseTiming::WAN
+        } else {
+            LeaseTiming::LAN
+        };
+        LeaseTerms {
+            heartbeat: LeaseTiming::LAN.heartbeat,
+            lease: own.lease.min(LeaseTiming::LAN.lease),
+            wait: longest.wait(),
+        }
+    }
+
+    /// Applies the terms of a new state.
+    pub(super) fn follow_terms(&mut self, now: Instant) {
+        let terms = self.terms();
+        self.lease.set_length(terms.lease);
+        self.coordinator.leases().set_agreed_wait(terms.wait);
+        if !terms.heartbeat.is_zero() {
+            self.reporting.pace.interval = terms.heartbeat.min(self.settings.timing.heartbeat);
+        }
+        let index = self.state.lease_shortened_at();
+        if self
+            .leading
+            .shortened
+            .is_none_or(|(known, _)| known != index)
+        {
+            self.leading.shortened = Some((index, now));
+        }
+    }
+
+    /// Returns the command that takes the terms towards the timing of this leader, if one is due.
+    pub(super) fn change_terms(&self, time: Time) -> Option<Command> {
+        if self.state.feature_level() < ALARMS {
+            return None;
+        }
+        let (agreed, wait) = (self.state.lease_terms(), self.terms().wait);
+        let mut terms = LeaseTerms::from(self.settings.timing);
+        let (_, known_since) = self.leading.shortened?;
+        let are_longer_ones_over = agreed.is_some_and(|agreed| agreed.lease <= terms.lease)
+            && time.now >= known_since + wait;
+        if !are_longer_ones_over {
+            terms.wait = terms.wait.max(wait);
+        }
+        let at = time.wall;
+        (agreed != Some(terms)).then_some(Command::SetLeaseTerms { terms, at })
+    }
+}
