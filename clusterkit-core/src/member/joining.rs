@@ -63,7 +63,8 @@ pub const KNOWN_MAX: usize = 64;
     reason = "built by the driver, which knows every field"
 )]
 pub struct Rules {
-    /// The number of nodes expected in a new cluster. 0 and 1 set no expectation.
+    /// The number of nodes expected in a new cluster. With 0, more nodes must agree than seeds are unreachable.
+    /// 1 sets no expectation.
     pub expect: usize,
     /// Whether the node must (`true`) or must not (`false`) bootstrap the cluster. `None` leaves it
     /// open.
@@ -547,6 +548,16 @@ impl ClusterSearch {
             ));
         }
         if needed == 1 {
+            let unreachable = Vec::from_iter(silent());
+            let is_minority =
+                self.rules.expect == 0 && !self.insists() && unreachable.len() >= here;
+            planted!(TwoBootstraps => let is_minority = false);
+            if is_minority {
+                return Next::Wait(format!(
+                    "the seeds {} are unreachable and may bootstrap a cluster of their own: start them, or set EXPECT=1 to go on without them",
+                    unreachable.join(", ")
+                ));
+            }
             if let Some(other) = others.iter().find(|contact| is_recent(contact.answered_at)) {
                 let other = &other.greeting.from;
                 return Next::Wait(format!(

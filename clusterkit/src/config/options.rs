@@ -68,7 +68,7 @@ pub struct Options {
     name: Option<String>,
     seeds: Vec<String>,
     bootstrap: Option<bool>,
-    expect: usize,
+    expect: Option<usize>,
     data_dir: PathBuf,
     directory: Option<Arc<dyn Directory>>,
     config: ClusterConfig,
@@ -134,7 +134,7 @@ impl Options {
             name: None,
             seeds: Vec::new(),
             bootstrap: None,
-            expect: 1,
+            expect: None,
             data_dir: PathBuf::from("./clusterkit-data"),
             directory: None,
             config: ClusterConfig::default(),
@@ -188,7 +188,8 @@ impl Options {
     ///
     /// The node asks its seeds for a cluster to join. If no seed knows a cluster, the nodes that
     /// have discovered each other agree on one node that bootstraps it: at once when all seeds have responded,
-    /// otherwise after 3 s. With [`expect`](Self::expect), they agree as soon as more than half of
+    /// otherwise after 3 s, if they outnumber the unreachable seeds.
+    /// With [`expect`](Self::expect), they agree as soon as more than half of
     /// the expected nodes are present. A node that is in no seed list never bootstraps a cluster; it
     /// only joins one.
     pub fn join(mut self, seed: impl Into<String>) -> Self {
@@ -235,7 +236,8 @@ impl Options {
         self
     }
 
-    /// Sets the number of nodes that the cluster starts with. Default 1.
+    /// Sets the number of nodes that the cluster starts with. By default, the nodes that bootstrap it must outnumber
+    /// the unreachable seeds. With 1, a node ignores those after 3 s.
     ///
     /// With seeds, a cluster bootstraps only when more than half of these nodes agree, so a network partition cannot
     /// cause a split brain. A number below that of the starting nodes does not give this protection. Until enough nodes
@@ -248,7 +250,7 @@ impl Options {
     /// The leader places the first data when `nodes` nodes have become active, so that no partition moves while the
     /// cluster forms. A node that was active and has been removed also counts.
     pub fn expect(mut self, nodes: usize) -> Self {
-        self.expect = nodes;
+        self.expect = Some(nodes);
         self
     }
 

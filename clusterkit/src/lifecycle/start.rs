@@ -220,7 +220,11 @@ fn search(
         address: Arc::from(spec.peer_address()),
     };
     let rules = Rules {
-        expect: settings.expect,
+        expect: if settings.has_expect {
+            settings.expect
+        } else {
+            0
+        },
         bootstrap: settings.bootstrap,
         cluster_name: settings.fixed.cluster_name.clone(),
     };

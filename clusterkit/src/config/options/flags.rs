@@ -120,7 +120,7 @@ mod tests {
         let args = NodeArgs::from_arg_matches(&matches).unwrap();
         let options = args.options().unwrap();
         assert_eq!((options.id.as_str(), options.address.as_str()), ("a", ":7"));
-        assert!(options.is_secure && options.expect == 3);
+        assert!(options.is_secure && options.expect == Some(3));
         let wrong = ["x", "--node-id", "a", "--http-port", "high"];
         let matches = command.try_get_matches_from(wrong).unwrap();
         let refused = NodeArgs::from_arg_matches(&matches).unwrap().options();

@@ -41,6 +41,8 @@ pub struct Settings {
     pub(crate) seeds: Vec<HostPort>,
     pub(crate) bootstrap: Option<bool>,
     pub(crate) expect: usize,
+    /// Whether the application has set `expect`.
+    pub(crate) has_expect: bool,
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) config: ClusterConfig,
     pub(crate) fixed: Fixed,

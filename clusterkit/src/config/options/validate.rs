@@ -77,9 +77,10 @@ impl Options {
             let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
             services.insert(name.clone(), address);
         }
-        if !(1..=NODES_MAX).contains(&self.expect) {
+        let expect = self.expect.unwrap_or(1);
+        if !(1..=NODES_MAX).contains(&expect) {
             let limit = format_args!("1 to {NODES_MAX} nodes");
-            return Err(ConfigError::new("expect", self.expect, limit));
+            return Err(ConfigError::new("expect", expect, limit));
         }
         let (voters, limit) = (self.max_voters, "1, 3, 5 or 7");
         if !matches!(voters, 1 | 3 | 5 | 7) {
@@ -129,7 +130,8 @@ impl Options {
             peer_transport: self.peer_transport.clone(),
             seeds,
             bootstrap: self.bootstrap,
-            expect: self.expect,
+            expect,
+            has_expect: self.expect.is_some(),
             directory,
             config,
             fixed,
