@@ -147,7 +147,8 @@ impl RaftControlPlane {
                 WriteOp::SetMeta { key, value }
             }),
         );
-        storage.write(&emptied)
+        storage.write(&emptied)?;
+        storage.forget_lost_writes()
     }
 
     /// Opens this member on `storage`. It reaches other members over `transport`.

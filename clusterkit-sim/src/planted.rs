@@ -287,6 +287,11 @@ const TABLE: &[Row] = &[
         500,
         "two processes hold a token of one partition",
     ),
+    full(
+        "trust-raft-wal-end",
+        500,
+        "a leader lacks committed entries",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -1,7 +1,7 @@
 //! Log reversion: a member whose storage was rolled back to an earlier state, for example to a backup.
 //!
 //! Such a member has forgotten votes and acknowledgements, so it must not take part again. The leader detects it
-//! (`rpc/network.rs`), or the member itself (`divergence.rs`), or the embedding crate. The member marks its storage
+//! (`rpc/network.rs`), or the member itself (`divergence.rs`), its storage, or the embedding crate. The member marks its storage
 //! and stops. Before its next start, [`find_rejoin`] decides how it rejoins.
 
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub fn mark_reverted(storage: &dyn Storage, member: RaftId) -> Result<(), Storag
 /// [`StorageError`] when the storage fails.
 pub fn is_reverted(storage: &dyn Storage, member: RaftId) -> Result<bool, StorageError> {
     let marked = storage.meta(REVERTED_KEY)?;
-    Ok(marked.is_some_and(|id| *id == member.0.to_le_bytes()))
+    Ok(marked.is_some_and(|id| *id == member.0.to_le_bytes()) || storage.has_lost_writes()?)
 }
 
 /// Removes the mark of [`mark_reverted`], after [`Rejoin::SameMember`].
@@ -65,7 +65,8 @@ pub fn is_reverted(storage: &dyn Storage, member: RaftId) -> Result<bool, Storag
 /// [`StorageError`] when the storage fails.
 pub fn clear_reverted(storage: &dyn Storage) -> Result<(), StorageError> {
     let (key, value) = (REVERTED_KEY, Bytes::new());
-    storage.write(&[WriteOp::SetMeta { key, value }])
+    storage.write(&[WriteOp::SetMeta { key, value }])?;
+    storage.forget_lost_writes()
 }
 
 pub(crate) fn mark(member: RaftId) -> WriteOp {

@@ -123,6 +123,22 @@ pub trait Storage: fmt::Debug + Send + Sync + 'static {
         0
     }
 
+    /// Returns whether writes that were durable have been found missing.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn has_lost_writes(&self) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
+    /// Records that the lost writes no longer matter.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn forget_lost_writes(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Reports the feature level of the cluster. No build of a lower level needs to read the storage any more. Must not
     /// block.
     fn set_feature_level(&self, level: u32) {

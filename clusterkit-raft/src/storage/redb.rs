@@ -135,8 +135,10 @@ impl RedbStorage {
             Ok(database)
         })?;
         // If a later step fails, dropping `storage` closes the database, even if its file is damaged.
-        let (storage, wal) = Self::load(directory, database, Some(lock), progress)?;
-        wal.iter().try_for_each(Wal::recover).map_err(unusable)?;
+        let (storage, mut wal) = Self::load(directory, database, Some(lock), progress)?;
+        if let Some(wal) = &mut wal {
+            wal.recover(storage.recent().checkpoint).map_err(unusable)?;
+        }
         storage.writing().wal = wal;
         if !made {
             let renamed = storage.directory.rename(NEW_FILE, DATABASE_FILE);
@@ -341,6 +343,22 @@ impl Storage for RedbStorage {
         self.may_use_wal.store(level >= RAFT_WAL, Ordering::Relaxed);
     }
 
+    fn has_lost_writes(&self) -> Result<bool, StorageError> {
+        let found = self
+            .directory
+            .open(wal::LOST_FILE)
+            .map(|file| file.is_some());
+        found.map_err(|source| StorageError::of_file(&self.path, source))
+    }
+
+    fn forget_lost_writes(&self) -> Result<(), StorageError> {
+        let failed = |source| StorageError::of_file(&self.path, source);
+        if self.directory.remove(wal::LOST_FILE).map_err(failed)? {
+            self.directory.sync().map_err(failed)?;
+        }
+        Ok(())
+    }
+
     fn log_bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
         let (bounds, count) = self.read(|transaction, recent| {
             let log = transaction.open_table(LOG)?;
@@ -413,6 +431,7 @@ impl Storage for RedbStorage {
             && self.commit(&[], Some(FORMAT)).is_ok()
         {
             let _ = self.directory.remove(wal::FILE);
+            let _ = self.directory.remove(wal::END_FILE);
         }
         let open = self
             .open

@@ -5,6 +5,9 @@
 //! follows, so the next one makes it void.
 //!
 //! The file has a fixed length. So an append needs no space, and a truncated file is not taken for a torn write.
+//!
+//! Records that became zeros look as if they were never written. So a second file names the last durable record. It is
+//! written after each fsync and needs none itself: it may lag after a power failure, but is never ahead.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use clusterkit_core::planted;
 use redb::StorageBackend;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,11 +23,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::file::{Backend, is_full};
 use super::{StorageError, WriteOp};
 use crate::codec;
-use crate::disk::Directory;
 use crate::disk::wal::{HEADER_BYTES, Tail};
+use crate::disk::{Directory, DiskFile};
 
 pub(super) const FILE: &str = "clusterkit.wal";
 const NEW_FILE: &str = "clusterkit.wal.new";
+/// Names the last durable record.
+pub(super) const END_FILE: &str = "clusterkit.wal.end";
+/// Exists from the discovery of lost records until the member has rejoined its cluster.
+pub(super) const LOST_FILE: &str = "clusterkit.wal.lost";
 
 /// The length of the file. Its checkpoint must fit into the space of the ballast.
 const FILE_BYTES: usize = 256 << 10;
@@ -82,6 +90,8 @@ impl Recent {
 pub(super) struct Wal {
     tail: Tail,
     backend: Backend,
+    /// [`END_FILE`], unless the disk had no room for it.
+    end: Option<Box<dyn DiskFile>>,
 }
 
 impl Wal {
@@ -91,7 +101,11 @@ impl Wal {
             directory: Arc::clone(directory),
             progress: Arc::clone(progress),
         };
-        Self { tail, backend }
+        Self {
+            tail,
+            backend,
+            end: None,
+        }
     }
 
     /// Replaces the file by an empty one, durably. Returns `None`, and changes nothing, if the disk is full.
@@ -108,10 +122,12 @@ impl Wal {
             wal.tail.file.write(0, &content)?;
             wal.backend.sync_data().map(|()| wal)
         });
-        let wal = match created {
+        let mut wal = match created {
             Err(error) if is_full(&error) => return directory.remove(NEW_FILE).map(|_| None),
             created => created?,
         };
+        directory.remove(END_FILE)?;
+        wal.end = unless_full(directory.create(END_FILE))?;
         directory.rename(NEW_FILE, FILE)?;
         directory.sync().map(|()| Some(wal))
     }
@@ -162,8 +178,24 @@ impl Wal {
         Ok(Self::new(tail, directory, progress))
     }
 
-    /// Erases a torn write, and makes the records durable that a killed process has not synced.
-    pub(super) fn recover(&self) -> io::Result<()> {
+    /// Erases a torn write, and makes the records durable that a killed process has not synced. Leaves
+    /// [`LOST_FILE`] if durable writes after `checkpoint` are missing.
+    pub(super) fn recover(&mut self, checkpoint: u64) -> io::Result<()> {
+        let directory = &self.backend.directory;
+        let durable = directory
+            .read(END_FILE)?
+            .and_then(|bytes| decode_end(&bytes));
+        planted!(TrustRaftWalEnd => let durable = None);
+        let is_own = |(named, _): &(u64, u64)| named >> COUNT_BITS == checkpoint >> COUNT_BITS;
+        if durable.filter(is_own) > Some((checkpoint, self.tail.number)) {
+            tracing::error!(path = %directory.path().join(FILE).display(), "the WAL has lost records that were durable");
+            directory.rename(END_FILE, LOST_FILE)?;
+            directory.sync()?;
+        }
+        self.end = match directory.open(END_FILE)? {
+            None => unless_full(directory.create(END_FILE))?,
+            found => found,
+        };
         self.backend
             .write(self.tail.end, &vec![0; room(&self.tail)])?;
         self.backend.sync_data()
@@ -180,12 +212,35 @@ impl Wal {
         // A file system with copy-on-write needs space even for that.
         self.backend
             .with_space(|| self.tail.append(&pieces, false))?;
-        self.backend.sync_data().map(|()| true)
+        self.backend.sync_data()?;
+        if let Some(end) = &self.end {
+            unless_full(end.write(0, &encode_end(record.checkpoint, self.tail.number)))?;
+        }
+        Ok(true)
     }
 
     pub(super) fn is_nearly_full(&self) -> bool {
         room(&self.tail) < BATCH_MAX_BYTES
     }
+}
+
+fn unless_full<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if is_full(&error) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the content of [`END_FILE`]: the records before `next` are durable, and the last one follows `checkpoint`.
+fn encode_end(checkpoint: u64, next: u64) -> Vec<u8> {
+    let mut bytes = [checkpoint, next].map(u64::to_le_bytes).concat();
+    bytes.extend(xxh3_64(&bytes).to_le_bytes());
+    bytes
+}
+
+fn decode_end(bytes: &[u8]) -> Option<(u64, u64)> {
+    let [checkpoint, next] = bytes.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+    (encode_end(checkpoint, next) == bytes).then_some((checkpoint, next))
 }
 
 /// Returns the first bytes of the file, which tie it to its database.

@@ -145,9 +145,15 @@ impl Discovery {
         let mut why = String::from(
             "the data directory is stale, and the cluster has no quorum without this node: start all other nodes",
         );
+        if self.local.storage.has_lost_writes().unwrap_or_default() {
+            why = String::from(
+                "clusterkit.wal has lost its end, so this node does not vote: start all other nodes. Only if none of them \
+                 has an intact directory, delete the file clusterkit.wal.lost to go on without the last changes",
+            );
+        }
         if !running.is_empty() {
             why = format!(
-                "{why}. If most nodes were restored from backups, then continue from the newest data with \
+                "{why}. If most voters were restored from backups or are damaged, then continue from the newest data with \
                  `clusterkit recover --connect {}`",
                 running.join(",")
             );
