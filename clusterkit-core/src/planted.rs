@@ -154,6 +154,8 @@ bugs! {
         ReplaceLastHolder = "replace-last-holder",
         /// A node uses a copy of etcd that has another cluster id.
         IgnoreEtcdId = "ignore-etcd-id",
+        /// A replica takes the lost end of its WAL for never written.
+        TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A voter takes the lost end of its WAL for never written.
         TrustRaftWalEnd = "trust-raft-wal-end",
         /// Holder and leader each use the lease of their own profile.

@@ -292,6 +292,11 @@ const TABLE: &[Row] = &[
         500,
         "a leader lacks committed entries",
     ),
+    full(
+        "trust-replica-wal-end",
+        500,
+        "intact replicas drop acknowledged writes",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

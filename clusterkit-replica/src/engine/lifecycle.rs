@@ -28,16 +28,18 @@ impl Engine {
         let opened = execution.run(move || {
             let check = |op: &[u8]| machine.check_operation(op).map_err(|it| it.to_string());
             let (disk, indexed) = Disk::open(&directory, execution, &check)?;
+            let unsure = disk.unsure_replicas();
             let replicas = match disk.cluster() {
                 Some(_) => restore(&machine, &disk, indexed)?,
                 None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
             };
-            Ok((machine, disk, replicas))
+            Ok((machine, disk, replicas, unsure))
         });
-        let (machine, disk, mut replicas) = match opened.await.unwrap_or_else(|it| Err(it.into())) {
-            Ok(opened) => opened,
-            Err(error) => return Err(storage_error(error).into()),
-        };
+        let (machine, disk, mut replicas, unsure) =
+            match opened.await.unwrap_or_else(|it| Err(it.into())) {
+                Ok(opened) => opened,
+                Err(error) => return Err(storage_error(error).into()),
+            };
         let disk = Arc::new(disk);
         let options = options.store(disk.label());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
@@ -59,7 +61,12 @@ impl Engine {
             Ok(false) => replicas.clear(),
             Err(error) => return Err(storage_error(error).into()),
         }
-        engine.begin(node, replicas).await
+        let is_unsure = |partition| {
+            unsure
+                .as_ref()
+                .is_none_or(|unsure| unsure.contains(&partition))
+        };
+        engine.begin(node, replicas, is_unsure).await
     }
 
     pub(crate) async fn start_in_memory(
@@ -70,7 +77,7 @@ impl Engine {
         let execution = settings.execution();
         let engine = Arc::new(Self::new(machine, None, execution));
         let node = engine.start_node(options.store(Volatile)).await?;
-        engine.begin(node, BTreeMap::new()).await
+        engine.begin(node, BTreeMap::new(), |_| false).await
     }
 
     /// Runs the engine on `node`, which has just started, with the `replicas` from the WAL.
@@ -78,9 +85,18 @@ impl Engine {
         self: Arc<Self>,
         node: ClusterKit,
         replicas: BTreeMap<PartitionId, ReplicaState>,
+        is_unsure: impl Fn(PartitionId) -> bool,
     ) -> Result<Arc<Self>, Error> {
         let loaded = self.partitions.load(&node, replicas).await;
         loaded.map_err(Error::Store)?;
+        for partition in self
+            .partitions
+            .ids()
+            .filter(|partition| is_unsure(*partition))
+        {
+            self.partitions
+                .peek(partition, |local| local.replica.mark_unsure());
+        }
         self.host.metrics.sample(&self.machine);
         // Only now: hooks and handlers use the replicas as soon as the host has its node.
         self.host.attach(node);
@@ -158,13 +174,36 @@ impl Engine {
             self.partitions.flushed().await
         };
         let flushed = tokio::time::timeout(WAIT_TIMEOUT, flushing).await;
-        if let Err(error) = flushed.unwrap_or_else(|timeout| Err(timeout.into())) {
+        let flushed = flushed.unwrap_or_else(|timeout| Err(timeout.into()));
+        if let Err(error) = &flushed {
             tracing::warn!(%error, "could not flush the WAL at shutdown");
         }
         self.host.tasks.end().await;
         let _ = tokio::time::timeout(WAIT_TIMEOUT, self.machine.calls_ended()).await;
         if let Some(disk) = &self.disk {
+            if flushed.is_ok() {
+                self.mark_clean_shutdown(Arc::clone(disk)).await;
+            }
             disk.close();
+        }
+    }
+
+    async fn mark_clean_shutdown(&self, disk: Arc<Disk>) {
+        let is_unsure = |partition: &PartitionId| {
+            // A store that hangs may hold the lock.
+            let mut is_unsure = true;
+            self.partitions
+                .try_peek(*partition, |local| is_unsure = local.replica.is_unsure());
+            is_unsure
+        };
+        let unsure = self.partitions.ids().filter(is_unsure).collect();
+        if let Ok(Err(error)) = self
+            .host
+            .execution
+            .run(move || disk.mark_clean_shutdown(unsure))
+            .await
+        {
+            tracing::warn!(%error, "could not record the clean shutdown: the next start compares its logs as after a crash");
         }
     }
 }

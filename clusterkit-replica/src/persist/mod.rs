@@ -7,6 +7,7 @@ pub(crate) mod compacted;
 pub(crate) mod index;
 pub(crate) mod record;
 pub(crate) mod restore;
+mod shutdown;
 pub(crate) mod space;
 pub(crate) mod spool;
 #[cfg(test)]

@@ -327,6 +327,10 @@ impl Disk {
         }
     }
 
+    pub(super) fn owner(&self) -> Owner {
+        self.file.owner().clone()
+    }
+
     /// Returns the cluster to which the WAL belongs.
     pub(crate) fn cluster(&self) -> Option<String> {
         self.file.owner().cluster.clone()

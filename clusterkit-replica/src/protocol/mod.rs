@@ -30,6 +30,7 @@
 //! | `follower` | accepting entries, and reconciliation |
 //! | `quorum` | further rules for `Ack::Quorum`, whose writes are acknowledged before they are committed |
 //! | `minimum` | further rules while the ISR is below `min_in_sync` |
+//! | `unclean` | further rules after a crash, which may have cost the WAL its end |
 //! | `replace` | further rules for restoring a partition from a backup |
 
 mod follower;
@@ -48,6 +49,7 @@ mod replace;
 mod state;
 #[cfg(test)]
 mod tests;
+mod unclean;
 
 pub(crate) use messages::{Append, NotFollowed, Reply};
 pub(crate) use metadata::{Assignment, Checkpoint, Quorum};

@@ -31,6 +31,8 @@ pub(crate) struct ReplicaState {
     /// Whether acknowledged operations may be missing: the replica started from a WAL, or its primary acknowledges
     /// quorum writes.
     pub(super) may_be_stale: bool,
+    /// Whether the WAL may have lost its end: see `unclean`.
+    pub(super) is_unsure: bool,
     /// The number of snapshots from a backup that keep this replica from acting as primary: see `replace`.
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.

@@ -2,13 +2,15 @@
 //!
 //! Its disk may have been restored from a backup. If all nodes were stopped, the cluster cannot tell, and may name this
 //! node primary. Rule 7 of `protocol` says when reconciliation is due. It is also due after a primary that acknowledged
-//! quorum writes: see `protocol::quorum`.
+//! quorum writes: see `protocol::quorum`, and after a crash: see `protocol::unclean`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit::alarm::AlarmKind;
 use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit_core::text::counted;
 use futures_util::future::join_all;
 
 use crate::net::envelope::{Request, Response};
@@ -25,8 +27,8 @@ const STARTUP_GRACE: Duration = Duration::from_secs(3);
 /// The timeout of one request to a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time between two warnings about partitions without a read quorum.
-const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// How long partitions wait for a member before that is an alarm.
+const ALARM_DELAY: Duration = Duration::from_millis(500);
 
 /// The backoff before members are asked again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
@@ -81,7 +83,7 @@ impl Reconciliation {
 impl Replication {
     /// Reconciles partitions whenever that is due.
     pub(crate) async fn reconcile_logs(self: Arc<Self>) {
-        let (mut deadline, mut warn_at) = (None, None);
+        let (mut deadline, mut alarm_at) = (None, None);
         loop {
             self.partitions.unreconciled().filled().await;
             let due = self.partitions.unreconciled().take(usize::MAX);
@@ -101,20 +103,34 @@ impl Replication {
             let due: Vec<Reconciliation> = due.collect();
             let responses = self.query_members(&due).await;
             let (mut pending, mut without_quorum) = (Vec::new(), Vec::new());
+            let mut awaited = BTreeSet::new();
             for reconciliation in due {
                 let partition = reconciliation.partition;
                 let response = |node: &RaftId| Some((*responses.get(&(partition, *node))?, *node));
                 let found: Vec<(LogStatus, RaftId)> =
                     reconciliation.live.iter().filter_map(response).collect();
                 let intact = found.iter().filter(|(it, _)| it.is_intact).count();
-                let is_enough = self.partitions.peek(partition, |local| {
-                    reconciliation.is_due(&local.replica)
-                        && local.replica.has_read_quorum(found.len(), intact)
+                let has_responded = |node: &RaftId| responses.contains_key(&(partition, *node));
+                let missing = self.partitions.peek(partition, |local| {
+                    let witnesses = local.replica.witnesses(&view.state, partition);
+                    if !reconciliation.is_due(&local.replica) {
+                        Some(Vec::new())
+                    } else if !local.replica.has_read_quorum(found.len(), intact) {
+                        Some(view.state.partition(partition)?.members().collect())
+                    } else {
+                        (!witnesses.is_empty() && !witnesses.iter().any(has_responded))
+                            .then_some(witnesses)
+                    }
                 });
                 let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
                 // Wait for a member that is down only if no other one is live.
                 let is_alone = reconciliation.live.is_empty() && reconciliation.is_awaited;
-                if is_enough != Some(true) {
+                if let Some(missing) = missing.flatten() {
+                    awaited.extend(
+                        missing
+                            .into_iter()
+                            .filter(|node| Some(*node) != me && !has_responded(node)),
+                    );
                     without_quorum.push(partition);
                 } else if (found.len() < reconciliation.live.len() || is_alone)
                     && self.host.now() < deadline
@@ -125,17 +141,19 @@ impl Replication {
                     pending.push(partition);
                 }
             }
-            if without_quorum.is_empty() {
-                warn_at = None;
-            } else if self.host.now()
-                >= *warn_at.get_or_insert_with(|| self.host.now() + STARTUP_GRACE)
-            {
-                warn_at = Some(self.host.now() + WARN_INTERVAL);
-                tracing::warn!(
-                    partitions = without_quorum.len(), first = %without_quorum[0],
-                    "partitions are unavailable, because their last writes may be only on unreachable nodes: \
-                     start these nodes, or remove them to continue without those writes"
+            let (node, now) = (self.host.node(), self.host.now());
+            if awaited.is_empty() {
+                alarm_at = None;
+                node.clear_alarm(AlarmKind::AwaitsReplica);
+            } else if now >= *alarm_at.get_or_insert(now + ALARM_DELAY) {
+                let names = Vec::from_iter(awaited.iter().map(|node| view.state.name_of(*node)));
+                let text = format!(
+                    "{} may lack the last writes of {}, and waits for {}",
+                    node.node_id(),
+                    counted(without_quorum.len(), "partition"),
+                    names.join(" or ")
                 );
+                node.raise_alarm(AlarmKind::AwaitsReplica, &text, without_quorum.len());
             }
             pending.extend(without_quorum);
             if !pending.is_empty() {
