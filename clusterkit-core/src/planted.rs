@@ -154,6 +154,8 @@ bugs! {
         ReplaceLastHolder = "replace-last-holder",
         /// A node uses a copy of etcd that has another cluster id.
         IgnoreEtcdId = "ignore-etcd-id",
+        /// A node stamps and expires by its own wall clock, whatever the others say.
+        TrustOwnClock = "trust-own-clock",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A voter takes the lost end of its WAL for never written.

@@ -80,6 +80,7 @@ impl<S: Store> ReplicaBuilder<S> {
 
     /// Sets for how long a request id is remembered (at least 1 min, default 5 min), and how much memory the ids on this
     /// node may take before it refuses new ones (default 512 MiB). An id counts as its answer and 200 bytes.
+    /// The longest window among the nodes applies.
     pub const fn request_ids(mut self, window: Duration, max_bytes: usize) -> Self {
         self.ids = IdLimits { window, max_bytes };
         self
@@ -130,7 +131,11 @@ impl<S: Store> ReplicaBuilder<S> {
             return Err(StartError::Config(error));
         }
         let machine = Machine::new(self.states, self.ids, self.calls);
-        Ok((self.options, self.first, machine))
+        Ok((
+            self.options.request_id_window(self.ids.window),
+            self.first,
+            machine,
+        ))
     }
 }
 

@@ -297,6 +297,7 @@ const TABLE: &[Row] = &[
         500,
         "intact replicas drop acknowledged writes",
     ),
+    full("trust-own-clock", 300, "timers fire a day early or late"),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -56,7 +56,7 @@ use crate::health::{Health, HealthReport};
 use crate::id::{Incarnation, RaftId};
 use crate::lease::Lease;
 use crate::state::ClusterState;
-use crate::time::Instant;
+use crate::time::{Instant, UnixMillis};
 use message::{Probe, ProbeReply, Refusal, Report, ReportReply};
 use parts::{Admissions, Announcing, Leading, Probing, Purpose, Reporting};
 use stragglers::LAG_LEASES;
@@ -82,6 +82,8 @@ pub struct Member {
     addresses: Addresses,
     coordinator: Coordinator,
     lease: Lease,
+    /// The wall clock of the machine, if [`Time::wall`] is a corrected one.
+    system_wall: Option<UnixMillis>,
     has_owned: bool,
     announcing: Announcing,
     reporting: Reporting,
@@ -116,6 +118,7 @@ impl Member {
             addresses: Addresses::default(),
             coordinator,
             lease,
+            system_wall: None,
             has_owned: false,
             announcing: Announcing::new(&timing),
             reporting: Reporting::new(timing.heartbeat),
@@ -137,6 +140,14 @@ impl Member {
     pub const fn with_external_log(mut self, is_external: bool) -> Self {
         self.has_external_log = is_external;
         self
+    }
+
+    /// Sets the reading of the wall clock by which the lease notices a suspend, for the next inputs.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const fn set_system_wall(&mut self, wall: UnixMillis) {
+        self.system_wall = Some(wall);
     }
 
     /// Handles an input. Call [`Self::poll`] afterwards.

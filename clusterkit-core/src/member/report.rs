@@ -78,7 +78,7 @@ impl Member {
             node: self.settings.me,
             incarnation: self.settings.spec.incarnation,
             applied: self.state.applied(),
-            lease: self.lease.request_at(now, wall),
+            lease: self.lease.request_at(now, self.system_wall.unwrap_or(wall)),
             health: self.health.clone(),
             late: core::mem::take(&mut reporting.late),
             copies,
@@ -118,9 +118,10 @@ impl Member {
             ReportReply::Superseded => self.end(Participation::Superseded),
             ReportReply::Counted { grant, copies } => {
                 if let Some(grant) = grant {
-                    let now = self.lease.view().clock(time.now, time.wall);
+                    let wall = self.system_wall.unwrap_or(time.wall);
+                    let now = self.lease.view().clock(time.now, wall);
                     self.lease.handle_grant(grant, now);
-                    let now = self.lease.view().clock(time.now, time.wall);
+                    let now = self.lease.view().clock(time.now, wall);
                     let owns_all =
                         self.state.is_placed() && self.lease.is_live(now) && !self.awaits_token();
                     self.has_owned |= owns_all;

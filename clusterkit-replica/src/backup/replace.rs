@@ -300,8 +300,7 @@ impl Backups {
     }
 
     fn resume(&self, partition: PartitionId) {
-        let wall = self.host.node().wall();
         self.partitions
-            .update(partition, |local| local.replica.resume(wall));
+            .update(partition, |local| local.replica.resume());
     }
 }

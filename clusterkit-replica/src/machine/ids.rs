@@ -4,7 +4,7 @@
 //! they forget an id.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -98,6 +98,8 @@ pub(crate) struct Ids {
     pub(crate) limits: IdLimits,
     tables: PerPartition<Table>,
     bytes: AtomicUsize,
+    /// No write from this time on is forgotten, whatever the timestamps of later ones say. 0 while the WAL is replayed.
+    horizon: AtomicU64,
     filled: Notify,
 }
 
@@ -146,7 +148,11 @@ impl Ids {
     /// Returns the time of the oldest write that must be remembered at `now`.
     fn oldest_at(&self, now: UnixMillis) -> UnixMillis {
         let window = u64::try_from(self.limits.window.as_millis()).unwrap_or(u64::MAX);
-        UnixMillis(now.value().saturating_sub(window))
+        let oldest = now.value().saturating_sub(window);
+        match self.horizon.load(Ordering::Relaxed) {
+            0 => UnixMillis(oldest),
+            horizon => UnixMillis(oldest.min(horizon)),
+        }
     }
 
     fn forget_before(&self, partition: PartitionId, time: UnixMillis) {
@@ -155,10 +161,12 @@ impl Ids {
         });
     }
 
-    /// Forgets the ids whose window has ended at `now`.
-    pub(crate) fn expire(&self, now: UnixMillis) {
+    /// Forgets the ids of the writes before `horizon`, and keeps all later ones until the next call.
+    pub(crate) fn expire(&self, horizon: UnixMillis) {
+        self.horizon
+            .store(horizon.value().max(1), Ordering::Relaxed);
         for partition in self.tables.partitions() {
-            self.forget_before(partition, self.oldest_at(now));
+            self.forget_before(partition, horizon);
         }
     }
 

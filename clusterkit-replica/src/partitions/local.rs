@@ -137,7 +137,7 @@ impl LocalPartition {
         self.members = u32::try_from(assignment.members).unwrap_or(u32::MAX);
         assignment.is_shrinking = self.members > view.state.config().replication_factor;
         self.min_in_sync = view.state.config().min_in_sync;
-        self.replica.set_assignment(assignment, node.wall());
+        self.replica.set_assignment(assignment);
     }
 
     /// Appends `op` as the primary, and holds `permit` until it is complete. Also returns the receiver of its answer.

@@ -1,7 +1,7 @@
 //! Accepting entries from another replica: as a follower from the primary, or during reconciliation (rule 7) from the
 //! member with the newest log. `progress` is the primary's side.
 
-use clusterkit::{Epoch, StageId, UnixMillis};
+use clusterkit::{Epoch, StageId};
 use clusterkit_core::planted;
 
 use super::log::Entry;
@@ -103,8 +103,8 @@ impl ReplicaState {
     }
 
     /// Records that this replica has everything that the other members have, so that it can act as primary.
-    pub(crate) fn finish_reconciliation(&mut self, wall: UnixMillis) {
+    pub(crate) fn finish_reconciliation(&mut self) {
         (self.may_be_stale, self.is_unsure) = (false, false);
-        self.set_assignment(self.assignment.clone(), wall);
+        self.set_assignment(self.assignment.clone());
     }
 }

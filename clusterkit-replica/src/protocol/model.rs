@@ -190,7 +190,7 @@ impl World {
         self.trace(|| format!("node {node} sees version {version}"));
         let it = &mut self.nodes[node];
         it.seen = Some(version);
-        it.replica.set_assignment(record, WALL);
+        it.replica.set_assignment(record);
         if !it.replica.is_assigned() {
             it.reset_to(Position::default(), Vec::new());
         }
@@ -442,7 +442,7 @@ impl World {
             self.nodes[node].replica.merge_entries(end, entries);
         }
         self.trace(|| format!("node {node} has compared its copy: node {other} has {last}"));
-        self.nodes[node].replica.finish_reconciliation(WALL);
+        self.nodes[node].replica.finish_reconciliation();
         self.settle(node)
     }
 

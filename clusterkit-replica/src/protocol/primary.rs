@@ -56,7 +56,7 @@ impl ReplicaState {
     }
 
     /// Applies the current assignment from the control plane, which may promote or demote this replica.
-    pub(crate) fn set_assignment(&mut self, assignment: Assignment, wall: UnixMillis) {
+    pub(crate) fn set_assignment(&mut self, assignment: Assignment) {
         let epoch = assignment.epoch;
         let was_established = self.is_established();
         let commits_resume = self.is_held_back() && !assignment.is_below_minimum;
@@ -68,11 +68,11 @@ impl ReplicaState {
             return;
         }
         if !self.is_primary_in(epoch) {
-            self.become_primary(was_established, wall);
+            self.become_primary(was_established);
         } else if commits_resume && let Some(primary) = &mut self.primary {
             // Rule 4 of `minimum`.
             primary.noop_seq = self.log.last().seq + 1;
-            self.append(None, wall);
+            self.append(None, self.log.time());
         }
         if let Some(primary) = &mut self.primary {
             primary.update_followers(&self.assignment);
@@ -81,7 +81,7 @@ impl ReplicaState {
     }
 
     /// Starts the epoch of the assignment with a no-op entry.
-    fn become_primary(&mut self, was_established: bool, wall: UnixMillis) {
+    fn become_primary(&mut self, was_established: bool) {
         // A primary that only gets a new epoch still knows what it has acknowledged.
         let (inherited_seq, may_be_lost) = match self.primary.take() {
             Some(previous) if was_established => (self.applied.seq, previous.may_be_lost),
@@ -98,7 +98,7 @@ impl ReplicaState {
         }));
         // First, or a replica without a WAL would commit the entry alone.
         primary.update_followers(&self.assignment);
-        self.append(None, wall);
+        self.append(None, self.log.time());
     }
 
     pub(crate) const fn is_primary(&self) -> bool {

@@ -11,7 +11,7 @@
 //! After a failover in between, the new primary has either the snapshot or the earlier data. Both are allowed, as for
 //! any uncommitted entry, and rule 4 makes the other replicas follow.
 
-use clusterkit::{RaftId, UnixMillis};
+use clusterkit::RaftId;
 
 use super::state::ReplicaState;
 use crate::position::Position;
@@ -42,9 +42,9 @@ impl ReplicaState {
         self.primary = None;
     }
 
-    pub(crate) fn resume(&mut self, wall: UnixMillis) {
+    pub(crate) fn resume(&mut self) {
         self.suspensions -= 1;
-        self.set_assignment(self.assignment.clone(), wall);
+        self.set_assignment(self.assignment.clone());
     }
 
     /// Returns whether the log reaches back to the start, and has no operation.

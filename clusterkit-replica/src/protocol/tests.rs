@@ -38,7 +38,7 @@ fn assignment(
 
 fn replica(assignment: Assignment) -> ReplicaState {
     let mut replica = ReplicaState::default();
-    replica.set_assignment(assignment, WALL);
+    replica.set_assignment(assignment);
     replica
 }
 
@@ -82,7 +82,7 @@ fn an_operation_is_committed_when_the_whole_isr_has_it() {
     write(&mut primary, b"b");
     assert!(send(&mut primary, &mut second, 2));
     assert!(apply(&mut primary).is_empty());
-    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]));
     assert_eq!(apply(&mut primary), ["b"]);
 }
 
@@ -94,7 +94,7 @@ fn a_new_primary_removes_operations_that_were_never_committed() {
     assert!(send(&mut old, &mut second, 2) && send(&mut old, &mut third, 3));
     write(&mut old, b"only on 3");
     assert!(send(&mut old, &mut third, 3));
-    second.set_assignment(assignment(2, true, &[3], &[]), WALL);
+    second.set_assignment(assignment(2, true, &[3], &[]));
     assert!(!second.is_established(), "node 3 may have more");
     write(&mut second, b"next");
     assert!(send(&mut second, &mut third, 3));
@@ -151,15 +151,15 @@ fn a_diverged_follower_needs_a_snapshot() {
     write(&mut lost, b"lost");
     assert_eq!(apply(&mut lost), ["lost"]);
     let mut primary = replica(assignment(2, true, &[1], &[]));
-    lost.set_assignment(assignment(2, false, &[], &[]), WALL);
+    lost.set_assignment(assignment(2, false, &[], &[]));
     assert!(!send(&mut primary, &mut lost, 1));
 }
 
 #[test]
 fn a_commit_waits_for_the_fsync_of_the_primary() {
     let mut primary = ReplicaState::from_wal(Position::default(), Vec::new());
-    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
-    primary.finish_reconciliation(WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]));
+    primary.finish_reconciliation();
     let mut other = replica(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     let (after, entries, mark) = primary.take_unpersisted().unwrap();
@@ -180,7 +180,7 @@ fn a_commit_waits_for_the_fsync_of_the_primary() {
 #[test]
 fn an_fsync_from_before_a_truncation_is_ignored() {
     let mut third = ReplicaState::from_wal(Position::default(), Vec::new());
-    third.set_assignment(assignment(1, false, &[], &[]), WALL);
+    third.set_assignment(assignment(1, false, &[], &[]));
     let mut old = replica(assignment(1, true, &[2, 3], &[]));
     write(&mut old, b"a");
     assert!(send(&mut old, &mut third, 3));
@@ -188,7 +188,7 @@ fn an_fsync_from_before_a_truncation_is_ignored() {
     let mut new = replica(assignment(2, true, &[3], &[]));
     assert!(send(&mut new, &mut third, 3));
     // Its first primary writes nothing more. Now it is primary itself, and its disk reports the old log.
-    third.set_assignment(assignment(3, true, &[], &[]), WALL);
+    third.set_assignment(assignment(3, true, &[], &[]));
     let (.., after) = third.take_unpersisted().unwrap();
     third.handle_persisted(before);
     assert!(!third.is_established() && apply(&mut third).is_empty());
@@ -202,13 +202,13 @@ fn a_follower_that_restarts_continues_after_its_log() {
     let (stage, node) = (StageId(7), RaftId(2));
     let mut primary = replica(assignment(1, true, &[2], &[]));
     let mut other = ReplicaState::from_wal(Position::default(), Vec::new());
-    other.set_assignment(assignment(1, false, &[], &[]), WALL);
+    other.set_assignment(assignment(1, false, &[], &[]));
     write(&mut primary, b"a");
     assert!(send(&mut primary, &mut other, 2));
     let (_, entries, _) = other.take_unpersisted().unwrap();
     let mut restarted = ReplicaState::from_wal(Position::default(), entries);
-    restarted.set_assignment(assignment(1, false, &[], &[]), WALL);
-    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]), WALL);
+    restarted.set_assignment(assignment(1, false, &[], &[]));
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
     write(&mut primary, b"b");
     primary
         .handle_follow(node, stage, restarted.applied_and_last())
@@ -230,7 +230,7 @@ fn a_follower_that_restarts_continues_after_its_log() {
 fn a_stale_replica_adopts_the_newest_log_before_it_acts_as_primary() {
     let mut first = replica(assignment(1, true, &[2], &[]));
     let mut second = ReplicaState::from_wal(Position::default(), Vec::new());
-    second.set_assignment(assignment(1, false, &[], &[]), WALL);
+    second.set_assignment(assignment(1, false, &[], &[]));
     write(&mut first, b"a");
     assert!(send(&mut first, &mut second, 2));
     let (_, old, _) = second.take_unpersisted().unwrap();
@@ -240,14 +240,14 @@ fn a_stale_replica_adopts_the_newest_log_before_it_acts_as_primary() {
 
     // All nodes restart. The second one has an old WAL, and is named primary.
     let mut second = ReplicaState::from_wal(Position::default(), old);
-    second.set_assignment(assignment(2, true, &[], &[(1, 7)]), WALL);
+    second.set_assignment(assignment(2, true, &[], &[(1, 7)]));
     assert!(second.needs_reconciliation() && !second.is_primary());
     let last = first.handle_compare(Epoch(2)).unwrap();
     let (_, mine) = second.applied_and_last();
     assert!(last > mine);
     let newer = first.entries_after(mine, 1 << 20).unwrap();
     second.merge_entries(mine, newer);
-    second.finish_reconciliation(WALL);
+    second.finish_reconciliation();
     assert!(second.is_primary());
     let (.., mark) = second.take_unpersisted().unwrap();
     second.handle_persisted(mark);
@@ -274,7 +274,7 @@ fn a_late_reply_about_an_earlier_stage_does_not_end_the_next_one() {
     let late = primary.next_append(P, node, 1 << 20).unwrap();
     let (sent, reply) = (late.sent(), other.handle_append(late));
     assert!(sent.has_admission);
-    primary.set_assignment(assignment(1, true, &[], &[(2, 8)]), WALL);
+    primary.set_assignment(assignment(1, true, &[], &[(2, 8)]));
     follow(&mut primary, &other, 8);
     assert!(primary.handle_reply(node, sent, reply, now));
     assert!(send(&mut primary, &mut other, 2));
@@ -291,7 +291,7 @@ fn a_late_reply_of_a_process_that_has_ended_does_not_count_for_the_next_one() {
     let (sent, reply) = (append.sent(), other.handle_append(append));
     // Node 2 restarts without its data, and follows again before the reply is read.
     let mut other = replica(assignment(1, false, &[], &[]));
-    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]), WALL);
+    primary.set_assignment(assignment(1, true, &[], &[(2, 7)]));
     let epoch = primary
         .handle_follow(node, StageId(7), other.applied_and_last())
         .unwrap();
@@ -308,7 +308,7 @@ fn time_does_not_run_backwards_after_a_snapshot() {
     let later = UnixMillis(500);
     let mut fresh = ReplicaState::default();
     fresh.advance_time(later);
-    fresh.set_assignment(assignment(2, true, &[], &[]), WALL);
+    fresh.set_assignment(assignment(2, true, &[], &[]));
     write(&mut fresh, b"a");
     let times = std::iter::from_fn(|| fresh.next_to_apply()).map(|(_, entry)| entry.1);
     assert_eq!(times.collect::<Vec<_>>(), [later, later]);
@@ -360,7 +360,7 @@ fn a_quorum_is_not_enough_before_the_partition_gets_fewer_members() {
     assert_eq!(write_without_third(&mut primary, b"b"), ["a", "b"]);
     let mut fewer = assignment(1, true, &[2, 3], &[]);
     fewer.is_shrinking = true;
-    primary.set_assignment(fewer, WALL);
+    primary.set_assignment(fewer);
     assert!(write_without_third(&mut primary, b"c").is_empty());
 }
 
@@ -383,8 +383,8 @@ fn restarted(
         .unwrap();
     let mut next = ReplicaState::from_wal(Position::default(), entries);
     next.restore_checkpoint(checkpoint);
-    next.set_assignment(assignment, WALL);
-    next.finish_reconciliation(WALL);
+    next.set_assignment(assignment);
+    next.finish_reconciliation();
     flush(&mut next);
     next
 }
@@ -402,7 +402,7 @@ fn holding_back() -> (ReplicaState, ReplicaState) {
     assert!(send(&mut primary, &mut other, 2));
     assert_eq!(apply(&mut primary), ["old"]);
     write(&mut primary, b"new");
-    primary.set_assignment(alone(1, &[(2, 7)]), WALL);
+    primary.set_assignment(alone(1, &[(2, 7)]));
     (primary, other)
 }
 
@@ -420,7 +420,7 @@ fn the_commit_index_waits_below_min_in_sync_and_committed_data_stays_readable() 
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(StageId(7), Epoch(1)));
     assert!(apply(&mut primary).is_empty(), "not in the ISR yet");
-    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]));
     assert!(send(&mut primary, &mut other, 2));
     assert_eq!(apply(&mut primary), ["new"]);
 }
@@ -445,7 +445,7 @@ fn the_last_replica_serves_reads_after_a_restart_only_if_it_knows_what_was_ackno
     assert_eq!(apply(&mut sure), ["old"]);
     assert!(sure.is_established());
     // Once the ISR has grown, "new" may be acknowledged, and the checkpoint must not say otherwise.
-    primary.set_assignment(assignment(1, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[]));
     let mut outdated = restarted(&mut primary, checkpoint, alone(2, &[]));
     assert_eq!(apply(&mut outdated), ["old"]);
     assert!(!outdated.is_established());
@@ -466,7 +466,7 @@ fn a_primary_that_cannot_commit_admits_the_replica_that_ends_the_wait() {
     primary.handle_follow(node, stage, (at, at)).unwrap();
     assert!(send(&mut primary, &mut other, 2));
     assert!(other.is_admitted(stage, Epoch(2)));
-    primary.set_assignment(assignment(2, true, &[2], &[]), WALL);
+    primary.set_assignment(assignment(2, true, &[2], &[]));
     assert!(apply(&mut primary).is_empty() && primary.is_established());
 }
 
@@ -480,13 +480,10 @@ fn a_replica_that_catches_up_accepts_committed_entries_again() {
     }
     let mut append = primary.next_append(P, RaftId(2), 1 << 20).unwrap();
     append.commit = primary.last().seq;
-    second.set_assignment(
-        Assignment {
-            is_catching_up: true,
-            ..assignment(1, false, &[], &[])
-        },
-        WALL,
-    );
+    second.set_assignment(Assignment {
+        is_catching_up: true,
+        ..assignment(1, false, &[], &[])
+    });
     let first = second.handle_append(append.clone());
     assert_eq!(apply(&mut second).len(), 4);
     second.trim_as_follower();
@@ -513,19 +510,19 @@ fn a_replacement_is_committed_only_when_the_whole_isr_has_it() {
     let position = primary.replacement_position(40).unwrap();
     assert_eq!((position.epoch, position.seq), (Epoch(1), 41));
     primary.suspend();
-    primary.set_assignment(assignment(1, true, &[2, 3], &[]), WALL);
+    primary.set_assignment(assignment(1, true, &[2, 3], &[]));
     assert!(!primary.is_primary());
     for replica in [&mut primary, &mut second] {
         assert!(replica.accepts_replacement(position));
         replica.reset_to(position);
         assert!(!replica.accepts_replacement(position));
     }
-    primary.resume(WALL);
+    primary.resume();
     assert!(send(&mut primary, &mut second, 2));
     assert!(!send(&mut primary, &mut third, 3), "it needs a snapshot");
     apply(&mut primary);
     assert!(!primary.is_established());
-    primary.set_assignment(assignment(1, true, &[2], &[(3, 9)]), WALL);
+    primary.set_assignment(assignment(1, true, &[2], &[(3, 9)]));
     apply(&mut primary);
     assert!(primary.is_established());
     assert_eq!(primary.replacement_position(0), None, "node 3 catches up");
@@ -540,7 +537,7 @@ fn after_a_failover_no_replica_with_the_other_data_stays_in_the_isr() {
             true => second.reset_to(position),
             false => third.reset_to(position),
         }
-        second.set_assignment(assignment(2, true, &[3], &[]), WALL);
+        second.set_assignment(assignment(2, true, &[3], &[]));
         assert!(!send(&mut second, &mut third, 3), "{promoted_has_it}");
         apply(&mut second);
         assert!(!second.is_established());

@@ -225,10 +225,9 @@ impl Replication {
             tracing::debug!(%partition, %node, "fetching entries that this replica lacks");
             self.adopt_log(reconciliation, (last, node)).await?;
         }
-        let wall = self.host.node().wall();
         let finished = self.partitions.update(partition, |local| {
             (reconciliation.is_due(&local.replica) && has_all(local))
-                .then(|| local.replica.finish_reconciliation(wall))
+                .then(|| local.replica.finish_reconciliation())
         });
         Ok(finished.flatten().ok_or(CHANGED)?)
     }

@@ -93,6 +93,8 @@ pub struct Options {
     delegates_ownership: bool,
     stop_limit: Duration,
     blocked_limit: Duration,
+    lock_grace: Duration,
+    request_id_window: Duration,
     load: settings::LoadOptions,
     legacy_addresses: bool,
     hooks: Arc<dyn Subscriber>,
@@ -159,6 +161,8 @@ impl Options {
             delegates_ownership: false,
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
+            lock_grace: Duration::from_secs(60),
+            request_id_window: Duration::ZERO,
             load: settings::LoadOptions::default(),
             legacy_addresses: false,
             hooks: Arc::new(Hooks::default()),
@@ -512,6 +516,20 @@ impl Options {
     /// of one long computation; a long one leaves them on a node whose application is unresponsive.
     pub fn blocked_limit(mut self, limit: Duration) -> Self {
         self.blocked_limit = limit;
+        self
+    }
+
+    /// Sets for how long `clusterkit-replica` grants no lock in a partition that has lost data. Default 60 s. It protects the
+    /// holders of locks with at most this time to live. The longest setting among the nodes applies.
+    pub const fn lock_grace(mut self, time: Duration) -> Self {
+        self.lock_grace = time;
+        self
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const fn request_id_window(mut self, window: Duration) -> Self {
+        self.request_id_window = window;
         self
     }
 

@@ -20,6 +20,10 @@ pub(crate) const STOP_LIMITS: (Duration, Duration) =
 pub(crate) const BLOCKED_LIMITS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(3_600));
 
+/// The bounds of the periods that zero turns off.
+pub(crate) const UP_TO_A_YEAR: (Duration, Duration) =
+    (Duration::ZERO, Duration::from_hours(365 * 24));
+
 /// How fast the cluster detects failures and reacts. In each profile, the times fit together; for
 /// this reason, single values cannot be set.
 ///

@@ -4,6 +4,7 @@
 //! propose. This task feeds it inputs and executes its outputs. Other threads read the view that it publishes.
 //! The other files have the tasks that run beside it.
 
+pub(crate) mod clocks;
 mod deaths;
 pub(crate) mod hooks;
 mod load;
@@ -71,6 +72,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         }
         () = inner.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
+        () = Box::pin(inner.compare_clocks()) => {}
         () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, &*inner.clock)) => {}
         () = Box::pin(inner.balance_load()) => {}
         () = inner.abdicate_on_disk_fault() => {}
@@ -145,6 +147,8 @@ impl<'a> Driver<'a> {
             }
             // The clock first, then the proof: it must not seem younger than it is.
             let time = self.inner.time();
+            self.member
+                .set_system_wall(self.inner.cluster_clock.system.wall());
             let resumed_at = suspends.resumed_at(time.now, tolerance);
             if let Some(proof) = self.inner.proof(time.now)
                 && proof.begun_at >= resumed_at

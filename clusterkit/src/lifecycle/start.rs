@@ -29,6 +29,7 @@ use crate::lifecycle::timing::Steps;
 use crate::member::peer_addresses::Routes;
 use crate::member::store_label;
 use crate::node::inner::Inner;
+use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::runtime::Runtimes;
 use crate::rt::tasks::Task;
 use crate::security::credentials::Credentials;
@@ -108,6 +109,8 @@ async fn open(
             .check(&*storage, &settings.id, None)
             .map_err(at_storage)?;
     }
+    let clock = Arc::new(ClusterClock::new(settings.environment.clock));
+    settings.environment.clock = Arc::clone(&clock) as _;
     let credentials = Credentials::of(&settings, &storage, identity.as_ref())?;
     external_cert::load(&settings, credentials.as_deref()).map_err(StartError::Config)?;
     if let Some(credentials) = &credentials {
@@ -143,6 +146,7 @@ async fn open(
     let joining = joining.used_by(original).knowing(known);
     let inner = Arc::new(Inner::new(
         settings,
+        clock,
         runtimes,
         spec,
         Arc::clone(&storage),

@@ -7,6 +7,7 @@ pub(crate) mod handle;
 pub(crate) mod health;
 pub(crate) mod local;
 pub(crate) mod peer_addresses;
+pub(crate) mod periods;
 pub(crate) mod raft;
 pub(crate) mod store_label;
 pub(crate) mod takeover;

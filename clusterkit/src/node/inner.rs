@@ -24,9 +24,11 @@ use crate::member::handle::MemberHandle;
 use crate::member::health::OwnHealth;
 use crate::member::local::LocalNode;
 use crate::member::peer_addresses::Routes;
+use crate::member::periods::{PeriodTable, Periods};
 use crate::member::raft::RaftHandle;
 use crate::ownership::lease::OwnershipManager;
 use crate::rt::clock::Clock;
+use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::run_queue::RunQueue;
 use crate::rt::runtime::Runtimes;
 use crate::rt::signals::SignalGate;
@@ -39,7 +41,10 @@ use crate::telemetry::metrics::Measured;
 pub(crate) struct Inner {
     pub(crate) settings: Arc<Settings>,
     pub(crate) runtimes: Runtimes,
+    /// The time of the cluster. `cluster_clock` is the same value.
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) cluster_clock: Arc<ClusterClock>,
+    pub(crate) periods: PeriodTable,
     pub(crate) transport: Arc<Routes>,
     pub(crate) local: Arc<LocalNode>,
     pub(crate) raft: Arc<RaftHandle>,
@@ -85,6 +90,7 @@ impl Inner {
     )]
     pub(crate) fn new(
         settings: Settings,
+        cluster_clock: Arc<ClusterClock>,
         runtimes: Runtimes,
         spec: NodeSpec,
         storage: Arc<dyn Storage>,
@@ -118,6 +124,7 @@ impl Inner {
         );
         let ownership = OwnershipManager::new(
             Arc::clone(&settings),
+            Arc::clone(&cluster_clock),
             runtimes.clone(),
             Arc::clone(&local),
             Arc::clone(&raft),
@@ -131,6 +138,12 @@ impl Inner {
             meter: Meter::new(sketch, clock.now()),
             load_book: ArcSwapOption::empty(),
             leads: Notify::new(),
+            cluster_clock,
+            periods: PeriodTable::new(Periods {
+                lease: settings.timing.leases.lease,
+                lock_grace: settings.lock_grace,
+                request_ids: settings.request_id_window,
+            }),
             settings,
             runtimes,
             clock,

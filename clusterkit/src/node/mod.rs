@@ -525,10 +525,37 @@ impl ClusterKit {
         self.inner.raft.control().changed_for(after, key).await
     }
 
-    /// Returns the current wall-clock time.
+    /// Returns the time of the cluster: the wall clock of this machine, unless the other nodes disagree with it.
     #[must_use]
     pub fn wall(&self) -> UnixMillis {
         self.inner.clock.wall()
+    }
+
+    /// Returns [`Self::wall`], once this node has compared its clock.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn checked_wall(&self) -> Option<UnixMillis> {
+        self.inner.cluster_clock.is_checked().then(|| self.wall())
+    }
+
+    /// Returns the longest `Options::lock_grace` among the nodes.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lock_grace(&self) -> Duration {
+        self.inner.periods.longest(|periods| periods.lock_grace)
+    }
+
+    /// Returns the longest window of request ids among the nodes.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn request_id_window(&self) -> Duration {
+        self.inner.periods.longest(|periods| periods.request_ids)
     }
 
     /// Waits until this node has applied the Raft log up to `index`.

@@ -7,6 +7,7 @@ use clusterkit_core::member::Input;
 
 use crate::error::NodeError;
 use crate::ownership::lease::OwnershipManager;
+use crate::rt::clock::Clock as _;
 
 impl OwnershipManager {
     /// Reports replicas that this node, their primary, cannot reach.

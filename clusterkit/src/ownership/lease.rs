@@ -22,7 +22,8 @@ use crate::config::options::Settings;
 use crate::member::handle::MemberHandle;
 use crate::member::local::{LocalNode, Phase};
 use crate::member::raft::RaftHandle;
-use crate::rt::clock::Clock;
+use crate::rt::clock::Clock as _;
+use crate::rt::cluster_clock::ClusterClock;
 use crate::rt::guards::Guards;
 use crate::rt::runtime::Runtimes;
 
@@ -37,7 +38,7 @@ pub(crate) struct OwnershipManager {
     /// Whether the lease was ended. The member may not know: its driver stops when the control plane fails.
     has_ended: AtomicBool,
     pub(crate) settings: Arc<Settings>,
-    pub(super) clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<ClusterClock>,
     pub(super) runtimes: Runtimes,
     pub(super) local: Arc<LocalNode>,
     pub(super) raft: Arc<RaftHandle>,
@@ -47,6 +48,7 @@ pub(crate) struct OwnershipManager {
 impl OwnershipManager {
     pub(crate) fn new(
         settings: Arc<Settings>,
+        clock: Arc<ClusterClock>,
         runtimes: Runtimes,
         local: Arc<LocalNode>,
         raft: Arc<RaftHandle>,
@@ -56,7 +58,7 @@ impl OwnershipManager {
             guards: Arc::default(),
             is_down: AtomicBool::new(false),
             has_ended: AtomicBool::new(false),
-            clock: Arc::clone(&settings.environment.clock),
+            clock,
             settings,
             runtimes,
             local,
@@ -149,7 +151,7 @@ impl OwnershipManager {
 
     /// Returns the time against which to check `lease`.
     fn lease_clock(&self, lease: &LeaseView) -> Instant {
-        lease.clock(self.clock.now(), self.clock.wall())
+        lease.clock(self.clock.now(), self.clock.system.wall())
     }
 
     /// Returns when this node was last in contact with the cluster: when it sent the heartbeat for which it got its
@@ -165,7 +167,8 @@ impl OwnershipManager {
         &self,
         proof: impl Fn(&LeaseView, &ClusterState, Instant) -> Result<T, NoToken>,
     ) -> Result<T, NoToken> {
-        if self.is_down.load(Ordering::SeqCst) {
+        // An owner stamps and expires data, so it must have compared its clock.
+        if self.is_down.load(Ordering::SeqCst) || !self.clock.is_checked() {
             return Err(NoToken::LeaseOver);
         }
         loop {

@@ -11,6 +11,7 @@ use clusterkit_core::lease::{NoToken, OwnershipToken};
 
 use crate::error::GuardError;
 use crate::ownership::lease::OwnershipManager;
+use crate::rt::clock::Clock as _;
 use crate::rt::guards::Running;
 
 /// How long before its token expires a job is stopped.

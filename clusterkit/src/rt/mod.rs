@@ -1,6 +1,7 @@
 //! Threads, tasks, clocks and signals, and the count of the work that is running.
 
 pub(crate) mod clock;
+pub(crate) mod cluster_clock;
 pub(crate) mod guards;
 pub(crate) mod run_queue;
 pub(crate) mod runtime;

@@ -13,6 +13,7 @@ use clusterkit_core::security::{Proof, Standing};
 use clusterkit_raft::transport::{PeerError, PeerHandler, RpcKind};
 
 use crate::admin::load;
+use crate::driver::clocks;
 use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
@@ -87,6 +88,12 @@ impl PeerHandler for Peers {
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
                 self.check_sender(proof, from)?;
+                if protocol == clocks::PROTOCOL {
+                    return Ok(encode(
+                        kind,
+                        &self.0.handle_clock_request(from, decode(kind, &message)?),
+                    ));
+                }
                 if protocol == load::PROTOCOL && self.0.local.phase() == Phase::Member {
                     return Ok(self.0.handle_load_request(decode(kind, &message)?).await);
                 }

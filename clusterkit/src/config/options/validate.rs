@@ -15,7 +15,7 @@ use clusterkit_raft::disk::OsDirectory;
 use super::load::LOAD_INTERVALS;
 use super::{Options, Protection, Settings};
 use crate::config::address::HostPort;
-use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, check_time, grace};
+use crate::config::profile::{BLOCKED_LIMITS, STOP_LIMITS, UP_TO_A_YEAR, check_time, grace};
 use crate::hooks::HookSettings;
 
 /// The most hooks that may run at once.
@@ -96,6 +96,7 @@ impl Options {
         }
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
+        check_time("lock_grace", self.lock_grace, UP_TO_A_YEAR)?;
         check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
         self.load.balancing.unwrap_or_default().validate()?;
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
@@ -151,6 +152,8 @@ impl Options {
             delegates_ownership: self.delegates_ownership,
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
+            lock_grace: self.lock_grace,
+            request_id_window: self.request_id_window,
             load: self.load,
             legacy_addresses: self.legacy_addresses,
             hooks: Arc::clone(&self.hooks),

@@ -227,6 +227,8 @@ variables! {
     "CLUSTERKIT_STOP_LIMIT_MS" "MS" "Timeout of a graceful shutdown", |it, value| it.stop_limit(value.millis()?);
     "CLUSTERKIT_BLOCKED_LIMIT_MS" "MS" "How long the application may block its runtime before other nodes take over. Default: 10000",
         |it, value| it.blocked_limit(value.millis()?);
+    "CLUSTERKIT_LOCK_GRACE_MS" "MS" "For how long no lock is granted after a loss of data. Default: 60000",
+        |options, value| options.lock_grace(value.millis()?);
     "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
     "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether responses to clients of the Go library show addresses as `:port`",
         |it, value| it.legacy_addresses(value.is_true()?);

@@ -1,0 +1,222 @@
+//! The task that compares the wall clock of this node with those of the other members. `rt/cluster_clock.rs` decides
+//! whose time is valid. The same messages carry the [`Periods`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit_core::alarm::{Alarm, AlarmKind};
+use clusterkit_core::control::View;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::level::ALARMS;
+use clusterkit_core::node::Node;
+use clusterkit_core::time::{Instant, UnixMillis};
+use clusterkit_raft::transport::{PeerAddress, RpcKind, Transport as _, TransportError};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use crate::member::codec::{decode, encode, write_message};
+use crate::member::periods::Periods;
+use crate::node::inner::Inner;
+use crate::rt::cluster_clock::{Offset, Reading, vote};
+
+/// The name under which members exchange these messages. The request is the sender's [`Periods`].
+pub(crate) const PROTOCOL: &str = "clusterkit-clock-1";
+
+/// How often the node looks for a step of its clock, and compares a clock that is in doubt.
+const TICK: Duration = Duration::from_millis(250);
+
+/// How often it compares a clock that was right, with one member in turn.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A slower response says too little about the other clock.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
+
+/// How many members are asked about a clock that is in doubt. With this node, they outvote two wrong ones.
+const VOTERS: usize = 4;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ClockReply {
+    system: UnixMillis,
+    cluster: Option<UnixMillis>,
+    periods: Periods,
+}
+
+enum NoReading {
+    OlderBuild,
+    Silent,
+}
+
+impl Inner {
+    pub(crate) fn handle_clock_request(&self, from: RaftId, periods: Periods) -> ClockReply {
+        if let Some(control) = self.raft.try_control() {
+            self.periods.record(from, periods, &control.view().state);
+        }
+        ClockReply {
+            system: self.cluster_clock.system.wall(),
+            cluster: self.cluster_clock.is_checked().then(|| self.clock.wall()),
+            periods: self.periods.own,
+        }
+    }
+
+    /// Keeps the time of this node that of the cluster. Never returns.
+    pub(super) async fn compare_clocks(&self) {
+        let (clock, control) = (&self.cluster_clock, self.raft.control());
+        let (mut due, mut turn, mut members) = (Instant::ZERO, 0, 0);
+        loop {
+            let (view, was_checked) = (self.view(), clock.is_checked());
+            let is_right = clock
+                .anchor()
+                .is_some_and(|anchor| anchor.agrees(clock.reading().system));
+            // A node that was alone has followed its own clock so far.
+            let has_grown = std::mem::replace(&mut members, view.state.nodes().len()) < members
+                && members <= VOTERS;
+            let is_in_doubt = !was_checked || has_grown || (!is_right && clock.anchor().is_some());
+            if view.state.node(control.raft_id()).is_some()
+                && (is_in_doubt || self.clock.now() >= due)
+            {
+                turn += 1;
+                let others = self.others_in_turn(&view, turn);
+                if is_in_doubt || self.ask_for_time(others.iter().take(1)).await.is_some() {
+                    self.vote_on_time(&view, &others).await;
+                }
+                due = self.clock.now() + INTERVAL;
+            }
+            self.report_clock();
+            let version = view.version;
+            drop(view);
+            if !clock.is_checked() {
+                let heartbeat = self.settings.timing.leases.heartbeat;
+                let _ = timeout(heartbeat, control.changed_for(version, None)).await;
+                continue;
+            }
+            if !was_checked {
+                // Ownership tokens have waited for this.
+                self.member.changes.send_replace(());
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Returns the live members to ask, beginning with the one whose `turn` it is.
+    fn others_in_turn(&self, view: &View, turn: usize) -> Vec<Arc<Node>> {
+        let me = self.raft.control().raft_id();
+        let others = view
+            .state
+            .nodes()
+            .filter(|node| node.raft_id != me && node.status.is_live());
+        let mut others = Vec::from_iter(others.cloned());
+        let first = others.partition_point(|node| node.raft_id < me) + turn;
+        let first = first.checked_rem(others.len()).unwrap_or(0);
+        others.rotate_left(first);
+        others.truncate(VOTERS);
+        others
+    }
+
+    /// Asks `others` at the same time. Returns `None` as soon as one of them confirms the clock of this machine.
+    async fn ask_for_time(
+        &self,
+        others: impl Iterator<Item = &Arc<Node>>,
+    ) -> Option<Vec<Result<Reading, NoReading>>> {
+        let (mut requests, mut results) = (FuturesUnordered::new(), Vec::new());
+        for node in others {
+            requests.push(self.read_clock_of(node));
+        }
+        while let Some(result) = requests.next().await {
+            let own = self.cluster_clock.reading().system;
+            if let Ok(Reading {
+                system,
+                cluster: Some(cluster),
+            }) = result
+                && own.agrees(system)
+                && own.agrees(cluster)
+            {
+                self.cluster_clock.set_anchor(Some(own));
+                return None;
+            }
+            results.push(result);
+        }
+        Some(results)
+    }
+
+    async fn vote_on_time(&self, view: &View, others: &[Arc<Node>]) {
+        let Some(results) = self.ask_for_time(others.iter()).await else {
+            return;
+        };
+        let clock = &self.cluster_clock;
+        let has_older = results
+            .iter()
+            .any(|result| matches!(result, Err(NoReading::OlderBuild)));
+        let mut readings = vec![clock.reading()];
+        readings.extend(results.into_iter().flatten());
+        if readings.len() > 1 {
+            let reached = view.state.events().next_back().map(|event| event.at);
+            clock.set_anchor(vote(
+                &readings,
+                Offset::of(reached.unwrap_or_default(), self.clock.now()),
+            ));
+        } else if has_older || view.state.nodes().len() == 1 {
+            clock.set_anchor(None);
+        } else if others.is_empty() && self.ownership.has_lease() {
+            // The lease shows that the state is current, so the other members are down.
+            clock.set_anchor(clock.anchor());
+        }
+    }
+
+    async fn read_clock_of(&self, node: &Node) -> Result<Reading, NoReading> {
+        let (kind, sent) = (RpcKind::Program, self.clock.now());
+        let peer = PeerAddress::member(node.raft_id, node.peer_address());
+        let request = write_message(
+            self.raft.control().raft_id(),
+            PROTOCOL,
+            &encode(kind, &self.periods.own),
+        );
+        let reply: ClockReply =
+            match timeout(ROUND_TRIP_MAX, self.transport.send(&peer, kind, request)).await {
+                Ok(Ok(reply)) => decode(kind, &reply).map_err(|_| NoReading::Silent)?,
+                Ok(Err(error))
+                    if node.feature_level < ALARMS
+                        && !matches!(error, TransportError::Unreachable { .. }) =>
+                {
+                    return Err(NoReading::OlderBuild);
+                }
+                _ => return Err(NoReading::Silent),
+            };
+        self.periods
+            .record(node.raft_id, reply.periods, &self.view().state);
+        // The process may have been paused, which no timeout prevents.
+        let took = self.clock.now().saturating_since(sent);
+        let offset = |wall| Offset::of(wall, sent + took / 2);
+        let reading = Reading {
+            system: offset(reply.system),
+            cluster: reply.cluster.map(offset),
+        };
+        (took <= ROUND_TRIP_MAX)
+            .then_some(reading)
+            .ok_or(NoReading::Silent)
+    }
+
+    fn report_clock(&self) {
+        let Reading { system, cluster } = self.cluster_clock.reading();
+        let Some(cluster) = cluster.filter(|cluster| !cluster.agrees(system)) else {
+            return self.alarms.clear(AlarmKind::WrongClock);
+        };
+        // Without the exact error, which would change the alarm with every comparison.
+        let side = if system > cluster {
+            "ahead of"
+        } else {
+            "behind"
+        };
+        let text = format!(
+            "the clock of {} is more than 2 s {side} the other nodes",
+            self.local.spec.id
+        );
+        self.alarms.raise(Alarm::new(
+            AlarmKind::WrongClock,
+            &text,
+            0,
+            self.clock.wall(),
+        ));
+    }
+}

@@ -1,0 +1,59 @@
+//! [`PeriodTable`]: the periods that each node sets itself, and of which the longest in the cluster is the safe one.
+//! `driver/clocks.rs` exchanges them.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use clusterkit_core::id::RaftId;
+use clusterkit_core::state::ClusterState;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Periods {
+    /// It matters only below feature level 9. Later, the log has the length of leases.
+    pub(crate) lease: Duration,
+    pub(crate) lock_grace: Duration,
+    pub(crate) request_ids: Duration,
+}
+
+pub(crate) struct PeriodTable {
+    pub(crate) own: Periods,
+    others: Mutex<BTreeMap<RaftId, Periods>>,
+}
+
+impl PeriodTable {
+    pub(crate) fn new(own: Periods) -> Self {
+        let others = Mutex::default();
+        Self { own, others }
+    }
+
+    fn others(&self) -> MutexGuard<'_, BTreeMap<RaftId, Periods>> {
+        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn record(&self, node: RaftId, periods: Periods, state: &ClusterState) {
+        let mut others = self.others();
+        others.insert(node, periods);
+        others.retain(|node, _| state.node(*node).is_some());
+    }
+
+    pub(crate) fn longest(&self, period: fn(&Periods) -> Duration) -> Duration {
+        self.others()
+            .values()
+            .map(period)
+            .fold(period(&self.own), Duration::max)
+    }
+
+    /// Returns the warning about a member with another profile, while the log cannot have the length of leases.
+    pub(crate) fn warning(&self, state: &ClusterState) -> Option<String> {
+        let others = self.others();
+        let (node, _) = others
+            .iter()
+            .find(|(_, periods)| periods.lease != self.own.lease)?;
+        state.lease_terms().is_none().then(|| format!(
+            "{} has another profile: below feature level 9, a partition can then have two owners; finish the upgrade first",
+            state.name_of(*node)))
+    }
+}
