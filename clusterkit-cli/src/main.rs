@@ -113,6 +113,7 @@ async fn run(Cli { common, command }: Cli) -> Result<Answer, Failure> {
             commands::change::resume(&cluster, &work, dry_run).await
         }
         Command::Acknowledge => commands::change::acknowledge(&cluster).await,
+        Command::ResetTime => commands::change::reset_time(&cluster).await,
         Command::Backup { dir } => commands::backup::backup(&cluster, &dir).await,
         Command::Restore { dir, overwrite } => {
             commands::backup::restore(&cluster, &dir, overwrite).await

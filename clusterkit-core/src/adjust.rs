@@ -79,6 +79,8 @@ pub enum Adjustment {
     },
     /// Clears the alarms about lost data and diverged replicas. It changes no data.
     Acknowledge,
+    /// Lets the replicated partitions whose timestamps are in the future return to the present.
+    ResetTime,
 }
 
 impl Adjustment {
@@ -90,7 +92,11 @@ impl Adjustment {
             | Self::Drain { node, .. }
             | Self::Intent { node, .. }
             | Self::ReserveStop { node, .. } => Some(node),
-            Self::Config(_) | Self::Pause { .. } | Self::Resume { .. } | Self::Acknowledge => None,
+            Self::Config(_)
+            | Self::Pause { .. }
+            | Self::Resume { .. }
+            | Self::ResetTime
+            | Self::Acknowledge => None,
         }
     }
 
@@ -155,6 +161,7 @@ impl Adjustment {
                 by: None,
             },
             Self::Acknowledge => Command::Acknowledge { at, by: None },
+            Self::ResetTime => Command::ResetTime { at, by: None },
             Self::Resume { work } => Command::Pause {
                 work: *work,
                 on: false,

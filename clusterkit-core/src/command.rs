@@ -537,6 +537,13 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
+    /// Lets the partitions whose timestamps are in the future return to the present.
+    ResetTime {
+        /// Wall-clock time.
+        at: UnixMillis,
+        /// The operator who requested the command: see [`Self::by`].
+        by: Option<Arc<str>>,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -566,6 +573,7 @@ impl Command {
             | Self::SetBalancing { by, .. }
             | Self::LoadPlan { by, .. }
             | Self::Acknowledge { by, .. }
+            | Self::ResetTime { by, .. }
             | Self::SetIntent { by, .. } => by.as_ref(),
             Self::Bootstrap { .. }
             | Self::Join { .. }
@@ -639,6 +647,7 @@ impl Command {
             | Self::SetBalancing { by, .. }
             | Self::LoadPlan { by, .. }
             | Self::Acknowledge { by, .. }
+            | Self::ResetTime { by, .. }
             | Self::SetIntent { by, .. } => *by = name,
             _ => {}
         }

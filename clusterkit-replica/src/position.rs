@@ -40,7 +40,8 @@ pub struct Write<Op> {
     /// Its position.
     pub position: Position,
     /// The time at which the primary accepted it, in milliseconds since 1970 ([`UnixMillis::value`]). It never
-    /// decreases from one operation to the next. Use it in place of a clock, which differs between replicas.
+    /// decreases from one operation to the next, unless an operator runs `clusterkit reset-time`.
+    /// Use it in place of a clock, which differs between replicas.
     pub time: UnixMillis,
     /// The operation.
     pub op: Op,

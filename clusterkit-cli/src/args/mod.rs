@@ -144,6 +144,8 @@ pub(crate) enum Command {
     },
     /// Acknowledge the alarms about lost data and diverged replicas.
     Acknowledge,
+    /// Let partitions with timestamps in the future return to the present.
+    ResetTime,
     /// Back up a running cluster: its settings, custom data and replicated partitions.
     Backup {
         /// An empty or new directory on this machine.

@@ -541,6 +541,12 @@ pub(crate) async fn acknowledge(cluster: &Cluster) -> Result<Answer, Failure> {
     Ok(Answer::Yes)
 }
 
+pub(crate) async fn reset_time(cluster: &Cluster) -> Result<Answer, Failure> {
+    let text = "partitions with timestamps in the future return to the present";
+    done(cluster, Method::Post, "/v1/reset-time", NONE, text).await?;
+    Ok(Answer::Yes)
+}
+
 pub(crate) async fn resume(
     cluster: &Cluster,
     work: &str,

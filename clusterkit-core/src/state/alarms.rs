@@ -30,6 +30,8 @@ pub(super) struct Alarms {
     losses: BTreeMap<PartitionId, Loss>,
     /// The losses up to this epoch are acknowledged.
     acknowledged: Epoch,
+    /// When an operator last asked partitions to return to the present.
+    time_reset_at: Option<UnixMillis>,
 }
 
 /// The moment from which a partition has continued without some of its writes.
@@ -150,6 +152,17 @@ impl ClusterState {
             .current
             .retain(|node, (_, current)| !current.is_empty() && self.nodes.contains_key(node));
         Ok(())
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn time_reset_at(&self) -> Option<UnixMillis> {
+        self.alarms.time_reset_at
+    }
+
+    pub(super) fn reset_time(&mut self, at: UnixMillis) {
+        Arc::make_mut(&mut self.alarms).time_reset_at = Some(at);
     }
 
     pub(super) fn acknowledge_alarms(&mut self) {

@@ -224,6 +224,7 @@ impl ClusterState {
             } => self.set_alarms(*node, *incarnation, alarms)?,
             Command::Acknowledge { .. } => self.acknowledge_alarms(),
             Command::SetLeaseTerms { terms, .. } => self.set_lease_terms(*terms, index),
+            Command::ResetTime { at, .. } => self.reset_time(*at),
             Command::EnforceMinInSync { .. } => self.enforces_min_in_sync = true,
             Command::ExpireLinks { until, .. } => self.expire_links(*until),
             Command::CondenseEvents { .. } => self.condense_events(self.events.len()),
@@ -452,6 +453,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::SetAlarms { at, .. }
         | Command::Acknowledge { at, .. }
         | Command::SetLeaseTerms { at, .. }
+        | Command::ResetTime { at, .. }
         | Command::ExpireIntents { at } => *at,
         Command::SetData { .. } | Command::DeleteData { .. } => UnixMillis(0),
     }

@@ -49,6 +49,7 @@ pub(super) enum Endpoint {
     Config,
     Pauses,
     Acknowledge,
+    ResetTime,
     Settled,
     Status,
     MayStop,
@@ -107,6 +108,7 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/operations", Endpoint::Operations),
     ("/v1/may-stop", Endpoint::MayStop),
     ("/v1/pauses", Endpoint::Pauses),
+    ("/v1/reset-time", Endpoint::ResetTime),
     ("/v1/acknowledge", Endpoint::Acknowledge),
     ("/v1/authority", Endpoint::Authority),
     ("/v1/authority/rotate", Endpoint::RotateAuthority),
@@ -299,6 +301,7 @@ impl Endpoint {
             | Self::Rebalance
             | Self::Move
             | Self::Acknowledge
+            | Self::ResetTime
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
             | Self::Verify(_)
@@ -349,6 +352,7 @@ impl Endpoint {
             | Self::LoadPlan
             | Self::Balancing
             | Self::Pauses
+            | Self::ResetTime
             | Self::Acknowledge
             | Self::Settled
             | Self::Status

@@ -324,6 +324,10 @@ fn describe(endpoint: &Endpoint, method: Method, schemas: &mut SchemaGenerator) 
             "Acknowledge the alarms about lost data and diverged replicas",
             done,
         ),
+        Endpoint::ResetTime => (
+            "Let partitions with timestamps in the future return to the present",
+            done,
+        ),
         Endpoint::Pauses => ("The paused work", schema::<PausesDocument>(s)),
         Endpoint::Pause(_) if deletes => ("Resume work", done),
         Endpoint::Pause(_) => ("Pause work", done),

@@ -65,6 +65,9 @@ pub(crate) struct Slice {
     /// The last position of each earlier epoch. It tells the positions of this log from those of a lost one.
     pub(crate) ends: Vec<Position>,
     pub(crate) records: VecDeque<Arc<Record>>,
+    /// The number of each record in the order of their arrival on this node.
+    #[serde(skip)]
+    pub(crate) arrivals: VecDeque<u64>,
 }
 
 /// What a replica has after a position.
@@ -134,8 +137,8 @@ pub(crate) struct History {
 #[derive(Default)]
 struct Inner {
     slices: BTreeMap<PartitionId, Slice>,
-    /// The time of the first record of each slice.
-    oldest: BTreeSet<(UnixMillis, PartitionId)>,
+    /// The arrival of the first record of each slice. By timestamps, records from the future would displace all others.
+    oldest: BTreeSet<(u64, PartitionId)>,
     bytes: usize,
     /// Rises with every change that a subscriber must see.
     version: u64,
@@ -162,9 +165,11 @@ impl History {
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut Slice) -> (usize, usize)) {
         let mut guard = self.inner();
         let inner = &mut *guard;
-        let first = |slice: &Slice, partition| slice.records.front().map(|it| (it.time, partition));
+        let first =
+            |slice: &Slice, partition| slice.arrivals.front().map(|arrival| (*arrival, partition));
         let slice = inner.slices.entry(partition).or_default();
         let (before, (added, removed)) = (first(slice, partition), change(slice));
+        slice.arrivals.resize(slice.records.len(), inner.version);
         if before != first(slice, partition) {
             before.map(|it| inner.oldest.remove(&it));
             inner.oldest.extend(first(slice, partition));
@@ -176,8 +181,10 @@ impl History {
             && let Some(evicted) = slice.records.pop_front()
         {
             slice.base = evicted.at;
+            slice.arrivals.pop_front();
             if slice.records.len() < slice.records.capacity() / 4 {
                 slice.records.shrink_to(slice.records.len() * 2);
+                slice.arrivals.shrink_to(slice.records.len() * 2);
             }
             inner.bytes -= evicted.size();
             inner.oldest.extend(first(slice, partition));
@@ -241,6 +248,7 @@ impl History {
                 head,
                 ends: std::mem::take(&mut ends),
                 records,
+                arrivals: VecDeque::new(),
             });
             if older.peek().is_none() || !has_all {
                 return slices;

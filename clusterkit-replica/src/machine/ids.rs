@@ -130,6 +130,15 @@ impl Ids {
             let freed = match table.get_mut(write.id).filter(|it| it.at == write.at) {
                 Some(pending) => std::mem::replace(pending, write).size(),
                 None => {
+                    // After a reset of the time, the earlier writes would keep all later ones from expiring.
+                    for earlier in table
+                        .writes
+                        .iter_mut()
+                        .rev()
+                        .take_while(|earlier| earlier.time > write.time)
+                    {
+                        earlier.time = write.time;
+                    }
                     let number = table.forgotten + table.writes.len();
                     table.numbers.insert(write.id, number);
                     table.writes.push_back(write);
@@ -240,13 +249,12 @@ mod tests {
         let seq = |id| ids.get(P, [id, 0]).map(|it| it.at.seq);
         ids.insert(P, write(1, 1, 10));
         ids.insert(P, write(2, 2, 10 + WINDOW));
-        ids.expire(UnixMillis(10 + WINDOW));
         assert_eq!((seq(1), seq(2)), (Some(1), Some(2)));
         ids.insert(P, write(2, 3, 11 + WINDOW));
         assert_eq!((seq(1), seq(2)), (None, Some(3)));
-        ids.expire(UnixMillis(11 + 2 * WINDOW));
+        ids.expire(UnixMillis(11 + WINDOW));
         assert_eq!((seq(2), ids.bytes()), (Some(3), ID_BYTES + 6));
-        ids.expire(UnixMillis(12 + 2 * WINDOW));
+        ids.expire(UnixMillis(12 + WINDOW));
         assert_eq!((seq(2), ids.bytes()), (None, 0));
     }
 
@@ -263,5 +271,17 @@ mod tests {
         assert!(pages.count() > 1);
         assert!((0..count).all(|it| copy.get(P, [it, 0]).unwrap().at.seq == it));
         assert_eq!(copy.bytes(), ids.bytes());
+    }
+
+    #[test]
+    fn a_write_from_the_future_neither_expires_nor_pins_other_ids() {
+        let ids = Ids::default();
+        ids.insert(P, write(1, 1, 10));
+        ids.expire(UnixMillis(5));
+        ids.insert(P, write(2, 2, 1_000 * WINDOW));
+        assert!(ids.get(P, [1, 0]).is_some());
+        ids.insert(P, write(3, 3, 20));
+        ids.expire(UnixMillis(21));
+        assert_eq!(ids.bytes(), 0);
     }
 }

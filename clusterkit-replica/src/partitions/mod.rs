@@ -15,6 +15,7 @@ pub(crate) mod install;
 pub(crate) mod local;
 mod orphans;
 mod reads;
+pub(crate) mod time;
 mod timers;
 
 use std::collections::BTreeMap;

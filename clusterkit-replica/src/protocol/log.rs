@@ -48,7 +48,7 @@ pub(crate) struct Log {
     bytes: usize,
     /// The last entry that [`Self::take_unpersisted`] has returned.
     submitted: u64,
-    /// The lower bound for the timestamps of later entries.
+    /// The lower bound for the timestamp of the next entry, while there is none.
     time: UnixMillis,
     /// [`Self::trim`] drops no entry after this one.
     pub(super) retained_after: Option<u64>,
@@ -100,8 +100,7 @@ impl Log {
 
     /// Returns the lower bound for the timestamp of the next entry.
     pub(crate) fn time(&self) -> UnixMillis {
-        let last = self.entries.back().map(Entry::time);
-        last.unwrap_or_default().max(self.time)
+        self.entries.back().map_or(self.time, Entry::time)
     }
 
     /// Records that an entry before this log has the timestamp `time`.
@@ -170,7 +169,7 @@ impl Log {
                 return;
             };
             self.bytes -= entry.size();
-            self.advance_time(entry.time());
+            self.time = entry.time();
             let seq = self.base.seq + 1;
             self.base = Position {
                 epoch: entry.epoch(),

@@ -55,6 +55,14 @@ impl ReplicaState {
         self.log.last()
     }
 
+    /// Appends a no-op entry after which timestamps continue from `wall`, even if that is earlier.
+    pub(crate) fn reset_time(&mut self, wall: UnixMillis) {
+        if self.is_primary() {
+            self.log.push(Entry(self.assignment.epoch, wall, None));
+            self.advance_commit();
+        }
+    }
+
     /// Applies the current assignment from the control plane, which may promote or demote this replica.
     pub(crate) fn set_assignment(&mut self, assignment: Assignment) {
         let epoch = assignment.epoch;

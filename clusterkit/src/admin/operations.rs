@@ -244,6 +244,17 @@ impl Admin<'_> {
         self.switch(&Adjustment::Acknowledge).await
     }
 
+    /// Lets the replicated partitions whose timestamps are in the future return to the present.
+    ///
+    /// # Errors
+    /// [`NodeError::Propose`] when Raft is unavailable, or the feature level is below 9.
+    ///
+    /// # Cancel safety
+    /// Dropping the future leaves the outcome unknown.
+    pub async fn reset_time(self) -> Result<(), NodeError> {
+        self.switch(&Adjustment::ResetTime).await
+    }
+
     /// Returns the pauses in force, as far as this node knows.
     #[must_use]
     pub fn paused(self) -> Vec<Pause> {

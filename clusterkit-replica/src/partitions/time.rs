@@ -1,0 +1,61 @@
+//! Finds the partitions whose timestamps are in the future, and takes them back to the present if an operator asks for it.
+//!
+//! That takes most clocks to be wrong together, a single node, or data of an earlier release. Only an operator can tell it
+//! from clocks that are behind now.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit_core::text::counted;
+
+use crate::partitions::Partitions;
+
+/// Clocks that agree with the time of the cluster differ by less.
+pub(crate) const AHEAD_MAX: Duration = Duration::from_secs(5);
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Partitions {
+    pub(crate) async fn watch_time(self: Arc<Self>) {
+        let node = self.host.node();
+        loop {
+            let (mut view, wall) = (node.log_view(), node.wall());
+            let reset_at = view.state.time_reset_at();
+            // The order is about the present, not about later accidents.
+            let resets =
+                reset_at.is_some_and(|at| wall < at + 2 * CHECK_INTERVAL && at < wall + AHEAD_MAX);
+            let mut count = 0;
+            for partition in self.ids() {
+                let mut is_ahead = false;
+                self.try_peek(partition, |local| {
+                    is_ahead = local.replica.time() > wall + AHEAD_MAX
+                });
+                if !is_ahead || node.ownership(partition).is_err() {
+                    continue;
+                }
+                if resets {
+                    self.update(partition, |local| local.replica.reset_time(node.wall()));
+                } else {
+                    count += 1;
+                }
+            }
+            if count == 0 {
+                node.clear_alarm(AlarmKind::TimeAhead);
+            } else {
+                let text = format!(
+                    "timers fire late in {} on {}, whose timestamps are in the future",
+                    counted(count, "partition"),
+                    node.node_id()
+                );
+                node.raise_alarm(AlarmKind::TimeAhead, &text, count);
+            }
+            let ordered = async {
+                while view.state.time_reset_at() == reset_at {
+                    view = node.log_changed_for(view.version, None).await;
+                }
+            };
+            let _ = tokio::time::timeout(CHECK_INTERVAL, ordered).await;
+        }
+    }
+}
