@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Rejected};
 use crate::config::ConfigChange;
-use crate::id::{LogIndex, NodeId};
+use crate::id::{Epoch, LogIndex, NodeId};
 use crate::intent::Intent;
 use crate::level::STOPS_RESERVED;
 use crate::pause::Work;
@@ -81,6 +81,11 @@ pub enum Adjustment {
     Acknowledge,
     /// Lets the replicated partitions whose timestamps are in the future return to the present.
     ResetTime,
+    /// Raises the epochs for a restore: see [`Command::RaiseEpochs`].
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    RaiseEpochs { above: Epoch },
 }
 
 impl Adjustment {
@@ -95,6 +100,7 @@ impl Adjustment {
             Self::Config(_)
             | Self::Pause { .. }
             | Self::Resume { .. }
+            | Self::RaiseEpochs { .. }
             | Self::ResetTime
             | Self::Acknowledge => None,
         }
@@ -162,6 +168,7 @@ impl Adjustment {
             },
             Self::Acknowledge => Command::Acknowledge { at, by: None },
             Self::ResetTime => Command::ResetTime { at, by: None },
+            &Self::RaiseEpochs { above } => Command::RaiseEpochs { above, at },
             Self::Resume { work } => Command::Pause {
                 work: *work,
                 on: false,

@@ -544,6 +544,13 @@ pub enum Command {
         /// The operator who requested the command: see [`Self::by`].
         by: Option<Arc<str>>,
     },
+    /// Gives every partition a new epoch for a restore, above those of the cluster that the backup is from.
+    RaiseEpochs {
+        /// The epoch of that cluster at the time of the backup.
+        above: Epoch,
+        /// Wall-clock time.
+        at: UnixMillis,
+    },
 }
 
 /// The longest operator name in [`Command::by`], in bytes.
@@ -602,6 +609,7 @@ impl Command {
             | Self::SetNearlyFull { .. }
             | Self::SetAlarms { .. }
             | Self::SetLeaseTerms { .. }
+            | Self::RaiseEpochs { .. }
             | Self::Lead { .. } => None,
         }
     }
@@ -661,9 +669,11 @@ impl Command {
     #[must_use]
     pub const fn needs_level(&self) -> u32 {
         match self {
-            Self::SetAlarms { .. } | Self::Acknowledge { .. } | Self::SetLeaseTerms { .. } => {
-                ALARMS
-            }
+            Self::ResetTime { .. }
+            | Self::RaiseEpochs { .. }
+            | Self::SetAlarms { .. }
+            | Self::Acknowledge { .. }
+            | Self::SetLeaseTerms { .. } => ALARMS,
             Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,
             Self::EnforceMinInSync { .. } => ELIGIBLE_REPLICAS,
             Self::ExpireLinks { .. } => LINKS_RECORDED,

@@ -30,6 +30,8 @@ pub(super) struct Alarms {
     losses: BTreeMap<PartitionId, Loss>,
     /// The losses up to this epoch are acknowledged.
     acknowledged: Epoch,
+    /// The last restore from a backup.
+    restore: Option<Loss>,
     /// When an operator last asked partitions to return to the present.
     time_reset_at: Option<UnixMillis>,
 }
@@ -126,6 +128,17 @@ impl ClusterState {
                 .losses
                 .insert(partition, loss);
         }
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_restore(&self) -> Option<Loss> {
+        self.alarms.restore
+    }
+
+    pub(super) fn record_restore(&mut self, restore: Loss) {
+        Arc::make_mut(&mut self.alarms).restore = Some(restore);
     }
 
     pub(super) fn set_alarms(

@@ -1,11 +1,12 @@
 //! Recovery from permanent quorum loss: the cluster continues in a new generation, from the state of one survivor.
 //!
-//! The survivor may lack the last Raft entries, so the indexes and epochs that they may have used are skipped.
+//! The survivor may lack the last Raft entries, so the indexes and epochs that they may have used are skipped. A restore
+//! from a backup skips epochs for the same reason.
 
 use alloc::vec::Vec;
 
-use super::ClusterState;
 use super::change::Change;
+use super::{ClusterState, Loss};
 use crate::command::Command;
 use crate::event::LeaveReason;
 use crate::id::{Epoch, EventSeq, LogIndex, PartitionId, RaftId};
@@ -29,6 +30,26 @@ impl ClusterState {
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation
+    }
+
+    /// Lets the epochs skip all that another cluster may have used since it had `above`.
+    pub(super) fn raise_epochs(&mut self, above: Epoch, change: &mut Change) {
+        // With the time in microseconds, they also pass those of an earlier restore. They stay exact in JSON.
+        let floor = above
+            .0
+            .saturating_add(1)
+            .max(change.at.0.saturating_mul(1_000));
+        change.next = change.next.max(Epoch(floor));
+        change.published = true;
+        for index in 0..self.partitions.len() {
+            if !self.partitions[index].is_unplaced() {
+                self.partitions[index].epoch = change.next;
+            }
+        }
+        self.record_restore(Loss {
+            epoch: change.next,
+            at: change.at,
+        });
     }
 
     /// Begins a new generation without the nodes `lost`. Returns the last log index that it uses. `last` is the last

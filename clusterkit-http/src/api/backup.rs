@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use clusterkit_core::id::ClusterId;
+use clusterkit_core::id::{ClusterId, Epoch};
 use clusterkit_core::load::Balancing;
 use clusterkit_core::state::ClusterState;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,9 @@ pub struct ManifestDocument {
     pub format: u32,
     /// The id of the cluster.
     pub cluster: ClusterId,
+    /// Its epoch. 0 in the backups of release 0.1.3 and earlier.
+    #[serde(default)]
+    pub epoch: Epoch,
     /// When the backup began, in the form of RFC 3339.
     pub created_at: String,
     /// The settings of the cluster.

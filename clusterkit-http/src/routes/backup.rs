@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use clusterkit_core::adjust::Adjustment;
 use clusterkit_core::control::View;
-use clusterkit_core::id::PartitionId;
+use clusterkit_core::id::{Epoch, PartitionId};
 
 use super::{ClusterApi, RouteResult, params};
 use crate::Method;
@@ -24,6 +25,7 @@ impl ClusterApi {
         let config = view.state.config();
         let document = ManifestDocument {
             format: FORMAT,
+            epoch: view.state.epoch(),
             cluster: view.topology.cluster(),
             created_at: rfc3339(self.backend.info().now),
             settings: config.into(),
@@ -35,6 +37,15 @@ impl ClusterApi {
                 .then(|| view.state.balancing()),
         };
         Ok(Response::json(200, &document))
+    }
+
+    /// `POST /v1/backup/epochs`.
+    pub(super) async fn raise_epochs(&self, request: &Request) -> RouteResult {
+        /// Far below the first number that JSON does not keep exact.
+        const EPOCH_MAX: u64 = 1 << 52;
+        let above = Epoch(params::number(request, "above", 0, &(0..=EPOCH_MAX))?);
+        self.adjust_cluster(request, &Adjustment::RaiseEpochs { above })
+            .await
     }
 
     /// `GET /v1/backup/data`.

@@ -50,6 +50,7 @@ pub(super) enum Endpoint {
     Pauses,
     Acknowledge,
     ResetTime,
+    RestoreEpochs,
     Settled,
     Status,
     MayStop,
@@ -108,6 +109,7 @@ pub(super) static FIXED: &[(&str, Endpoint)] = &[
     ("/v1/operations", Endpoint::Operations),
     ("/v1/may-stop", Endpoint::MayStop),
     ("/v1/pauses", Endpoint::Pauses),
+    ("/v1/backup/epochs", Endpoint::RestoreEpochs),
     ("/v1/reset-time", Endpoint::ResetTime),
     ("/v1/acknowledge", Endpoint::Acknowledge),
     ("/v1/authority", Endpoint::Authority),
@@ -302,6 +304,7 @@ impl Endpoint {
             | Self::Move
             | Self::Acknowledge
             | Self::ResetTime
+            | Self::RestoreEpochs
             | Self::RotateAuthority
             | Self::CheckSnapshot(_)
             | Self::Verify(_)
@@ -335,6 +338,7 @@ impl Endpoint {
             Self::Explain => &["key", "node", "partition"],
             Self::Node(_) | Self::Config | Self::Pause(_) | Self::Recovery => &["dry_run"],
             Self::MayStop => &["nodes"],
+            Self::RestoreEpochs => &["above"],
             Self::Operations | Self::Load | Self::LoadKeys => &["limit"],
             Self::Move => &["dry_run", "from", "key", "partition", "to"],
             Self::DataList => &["after", "limit", "prefix"],

@@ -306,6 +306,7 @@ impl ClusterApi {
             Endpoint::MayStop => self.may_stop(request).await,
             Endpoint::Acknowledge => self.adjust_cluster(request, &Adjustment::Acknowledge).await,
             Endpoint::ResetTime => self.adjust_cluster(request, &Adjustment::ResetTime).await,
+            Endpoint::RestoreEpochs => self.raise_epochs(request).await,
             Endpoint::Pauses => self.pauses().await,
             Endpoint::Pause(work) => self.pause(request, work).await,
             Endpoint::DataList => self.data_list(request),
