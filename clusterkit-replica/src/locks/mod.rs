@@ -5,9 +5,11 @@
 
 // This folder owns only its state. It reads and writes through `Replica`, and uses the engine only to wait.
 
+mod holdback;
 mod state;
 
 use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
@@ -18,7 +20,8 @@ use axum::routing::post;
 use clusterkit::{OwnedKey, OwnerLayer, PartitionId};
 use clusterkit_http::query::Query;
 
-use self::state::{Action, Locks};
+use self::holdback::{Holdback, Promise};
+use self::state::{Action, Locks, Standing};
 use crate::error::Error;
 use crate::partitions::local::LocalPartition;
 use crate::replica::{Fresh, Replica};
@@ -34,7 +37,16 @@ const TTL_MS: RangeInclusive<u64> = 100..=24 * 3_600_000;
 /// A forwarded request must get its response within 30 s.
 const WAIT_MS: RangeInclusive<u64> = 0..=20_000;
 
-type Node = Replica<InMemory<Locks>>;
+struct Service {
+    node: Replica<InMemory<Locks>>,
+    holdback: Mutex<Holdback>,
+}
+
+impl Service {
+    fn holdback(&self) -> MutexGuard<'_, Holdback> {
+        self.holdback.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl<S: Store> ReplicaBuilder<S> {
     /// Adds the state `locks`, which [`routes`] serves.
@@ -59,28 +71,60 @@ pub fn routes<S: Store, T: Clone + Send + Sync + 'static>(
         .route("/locks/acquire", post(acquire))
         .route("/locks/renew", post(renew))
         .route("/locks/release", post(release));
-    Ok(router.route_layer(to_owner).with_state(node.state(NAME)?))
+    let service = Service {
+        node: node.state(NAME)?,
+        holdback: Mutex::default(),
+    };
+    Ok(router.route_layer(to_owner).with_state(Arc::new(service)))
 }
 
-async fn acquire(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Response, Error> {
+async fn acquire(
+    State(service): State<Arc<Service>>,
+    key: OwnedKey,
+    uri: Uri,
+) -> Result<Response, Error> {
     let (name, holder) = (text(&uri, "name")?, text(&uri, "holder")?);
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     let wait = Duration::from_millis(number(&uri, "wait_ms", WAIT_MS, Some(0))?);
-    let (partition, deadline) = (key.partition(), node.0.engine.host().now() + wait);
+    let (node, cluster) = (&service.node, service.node.cluster());
+    let (partition, deadline) = (key.partition(), cluster.now() + wait);
+    let mut has_written = false;
     loop {
-        let lock = (name.clone(), holder.clone());
-        let is_free = move |locks: &Locks| locks.is_free_for(&lock.0, &lock.1);
-        let read = node.read_with_position(partition, Fresh::Latest, is_free);
-        let (seen, is_free) = read.await?;
-        if is_free {
+        let (lock, wall) = ((name.clone(), holder.clone()), cluster.wall());
+        let find = move |locks: &Locks| locks.standing(&lock.0, &lock.1, wall);
+        let (seen, standing) = node
+            .read_with_position(partition, Fresh::Latest, find)
+            .await?;
+        let mut held_back = Duration::ZERO;
+        let may_write = match standing {
+            Standing::Free => {
+                held_back = service.holdback().left(
+                    cluster,
+                    partition,
+                    &name,
+                    Duration::from_millis(ttl_ms),
+                );
+                held_back.is_zero()
+            }
+            Standing::Own => true,
+            Standing::Taken => false,
+            Standing::TakenInFuture => !has_written,
+        };
+        if may_write {
+            has_written = true;
             let holder = holder.clone();
-            let response =
-                write(&node, partition, &name, Action::Acquire { holder, ttl_ms }).await?;
+            let response = write(
+                &service,
+                partition,
+                &name,
+                Action::Acquire { holder, ttl_ms },
+            )
+            .await?;
             if response.status().is_success() {
                 return Ok(response);
             }
         }
-        let left = deadline.saturating_since(node.0.engine.host().now());
+        let left = deadline.saturating_since(cluster.now());
         let has_changed =
             |local: &mut LocalPartition| (local.replica.applied() > seen).then_some(());
         let has_changed = !left.is_zero()
@@ -88,19 +132,32 @@ async fn acquire(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Re
                 biased;
                 // A handover waits for this request.
                 () = key.releasing() => false,
+                () = tokio::time::sleep(held_back), if !held_back.is_zero() => true,
                 changed = node.0.engine.partitions().wait_for(partition, left, has_changed) => changed.is_some(),
             };
         if !has_changed {
-            return Ok((StatusCode::CONFLICT, "the lock has another holder\n").into_response());
+            let text = if held_back.is_zero() {
+                String::from("the lock has another holder\n")
+            } else {
+                format!(
+                    "the lock may have another holder for {} s: data was lost or restored, or the time has jumped\n",
+                    held_back.as_secs() + 1
+                )
+            };
+            return Ok((StatusCode::CONFLICT, text).into_response());
         }
     }
 }
 
-async fn renew(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Response, Error> {
+async fn renew(
+    State(service): State<Arc<Service>>,
+    key: OwnedKey,
+    uri: Uri,
+) -> Result<Response, Error> {
     let (name, token) = (text(&uri, "name")?, token(&uri)?);
     let ttl_ms = number(&uri, "ttl_ms", TTL_MS, None)?;
     write(
-        &node,
+        &service,
         key.partition(),
         &name,
         Action::Renew { token, ttl_ms },
@@ -108,18 +165,50 @@ async fn renew(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Resp
     .await
 }
 
-async fn release(State(node): State<Node>, key: OwnedKey, uri: Uri) -> Result<Response, Error> {
+async fn release(
+    State(service): State<Arc<Service>>,
+    key: OwnedKey,
+    uri: Uri,
+) -> Result<Response, Error> {
     let (name, token) = (text(&uri, "name")?, token(&uri)?);
-    write(&node, key.partition(), &name, Action::Release { token }).await
+    write(&service, key.partition(), &name, Action::Release { token }).await
 }
 
 async fn write(
-    node: &Node,
+    service: &Service,
     partition: PartitionId,
     name: &str,
     action: Action,
 ) -> Result<Response, Error> {
-    let written = node.write(partition, (name.to_owned(), action)).await?;
+    let now = service.node.cluster().now();
+    let until = match action {
+        Action::Acquire { ttl_ms, .. } | Action::Renew { ttl_ms, .. } => {
+            Some(now + Duration::from_millis(ttl_ms))
+        }
+        // Before the write, which wakes the waiters.
+        Action::Release { token } => {
+            service.holdback().release(name, token);
+            None
+        }
+        Action::Expire => None,
+    };
+    let written = service
+        .node
+        .write(partition, (name.to_owned(), action))
+        .await?;
+    if let Some((token, until)) = written.answer.zip(until) {
+        let epoch = written.position.epoch;
+        service.holdback().promise(
+            name,
+            Promise {
+                token,
+                epoch,
+                until,
+                is_released: false,
+            },
+            now,
+        );
+    }
     Ok(written.answer.map_or_else(conflict, |token| {
         let json = [(header::CONTENT_TYPE, "application/json")];
         (json, format!(r#"{{"token":{token}}}"#)).into_response()

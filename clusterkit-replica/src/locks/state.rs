@@ -6,6 +6,7 @@ use clusterkit::{Epoch, UnixMillis};
 use clusterkit_core::planted;
 use serde::{Deserialize, Serialize};
 
+use crate::partitions::time::AHEAD_MAX;
 use crate::position::Write;
 use crate::store::State;
 use crate::timers::Timers;
@@ -35,9 +36,32 @@ pub(super) enum Action {
     Expire,
 }
 
+/// What a lock is to a caller that wants it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Free,
+    Own,
+    Taken,
+    /// It was taken at a time in the future. After a reset of the time, an attempt to acquire it corrects its expiry.
+    TakenInFuture,
+}
+
 impl Locks {
-    pub(super) fn is_free_for(&self, name: &str, holder: &str) -> bool {
-        self.grants.get(name).is_none_or(|it| it.holder == holder)
+    pub(super) fn standing(&self, name: &str, holder: &str, now: UnixMillis) -> Standing {
+        match self.grants.get(name) {
+            None => Standing::Free,
+            Some(grant) if grant.holder == holder => Standing::Own,
+            Some(grant) if self.expiries.get(name) > Some(grant.expiry(now + AHEAD_MAX)) => {
+                Standing::TakenInFuture
+            }
+            Some(_) => Standing::Taken,
+        }
+    }
+}
+
+impl Grant {
+    const fn expiry(&self, renewed: UnixMillis) -> UnixMillis {
+        UnixMillis(renewed.0.saturating_add(self.ttl_ms))
     }
 }
 
@@ -65,6 +89,13 @@ impl State for Locks {
             (Action::Acquire { holder, ttl_ms }, Some(grant)) if grant.holder == holder => {
                 (grant, ttl_ms)
             }
+            (Action::Acquire { .. }, Some(grant)) => {
+                let latest = grant.expiry(write.time);
+                if self.expiries.get(&name) > Some(latest) {
+                    self.expiries.set(name, latest);
+                }
+                return None;
+            }
             (Action::Renew { token, ttl_ms }, Some(grant)) if grant.token == token => {
                 planted!(LockIgnoresRenewal => return Some(token));
                 (grant, ttl_ms)
@@ -79,11 +110,10 @@ impl State for Locks {
                 self.expiries.cancel(&name);
                 return self.grants.remove(&name).map(|it| it.token);
             }
-            (Action::Acquire { .. } | Action::Renew { .. }, _) => return None,
+            (Action::Renew { .. }, _) => return None,
         };
         (grant.ttl_ms, grant.epoch) = (ttl_ms, epoch);
-        let expiry = UnixMillis(write.time.0.saturating_add(ttl_ms));
-        self.expiries.set(name, expiry);
+        self.expiries.set(name, grant.expiry(write.time));
         Some(grant.token)
     }
 
