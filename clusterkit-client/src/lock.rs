@@ -22,9 +22,10 @@ use clusterkit_core::config::ConfigError;
 use clusterkit_http::client::{HttpClient, HttpError, HttpRequest};
 use clusterkit_http::query::escape;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use crate::call::request_id;
+use crate::clock::Stamp;
 use crate::{CallError, Client, clock, tasks};
 
 /// The limits of a node for the time to live.
@@ -39,6 +40,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The backoff after a call has failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The longest sleep of a guard, after which it notices a suspend.
+const SLEEP_MAX: Duration = Duration::from_millis(250);
 
 /// A request for a lock. Created by [`Client::lock`]; nothing happens before [`Self::acquire`].
 #[derive(Clone, Debug)]
@@ -115,11 +119,11 @@ impl Lock {
         let holder = format!("holder={holder:032x}&ttl_ms={}", self.ttl.as_millis());
         let mut was_granted = false;
         loop {
-            let sent = clock::now();
-            let wait = until.saturating_duration_since(sent).min(POLL);
+            let sent = Stamp::now();
+            let wait = until.saturating_duration_since(sent.at).min(POLL);
             let query = format!("{holder}&wait_ms={}", wait.as_millis());
             let error = match self.send(http, "acquire", &query, wait).await {
-                Ok(Some(token)) if was_granted || sent.elapsed() < self.ttl / 3 => {
+                Ok(Some(token)) if was_granted || sent.age() < self.ttl / 3 => {
                     return Ok(self.hold(http.clone(), token, sent));
                 }
                 // The time to live counts from the request, so after a wait the holder asks again.
@@ -170,21 +174,22 @@ impl Lock {
         }
     }
 
-    /// Returns until when a request that was `sent` has secured the lock. The margin is for clocks that drift.
-    fn valid_until(&self, sent: Instant) -> Instant {
-        sent + self.ttl - self.ttl / 10
+    /// Returns for how long after its request a grant is valid. The margin is for clocks that drift.
+    fn validity(&self) -> Duration {
+        self.ttl - self.ttl / 10
     }
 
-    fn hold(self, http: HttpClient, token: u64, sent: Instant) -> LockGuard {
-        let (validity, valid_until) = watch::channel(Some(self.valid_until(sent)));
+    fn hold(self, http: HttpClient, token: u64, sent: Stamp) -> LockGuard {
+        let (renewals, renewed) = watch::channel(Some(sent));
+        let validity = self.validity();
         let (release, is_released) = oneshot::channel();
         tasks::spawn_detached(async move {
             tokio::select! {
                 biased;
                 _ = is_released => {}
-                () = self.renew(&http, token, sent, &validity) => {}
+                () = self.renew(&http, token, sent, &renewals) => {}
             }
-            validity.send_replace(None);
+            renewals.send_replace(None);
             let query = format!("token={token}");
             if let Err(error) = self.send(&http, "release", &query, Duration::ZERO).await {
                 tracing::debug!(%error, "could not release a lock; it will expire");
@@ -192,7 +197,8 @@ impl Lock {
         });
         LockGuard {
             token,
-            valid_until,
+            renewed,
+            validity,
             release,
         }
     }
@@ -202,23 +208,27 @@ impl Lock {
         &self,
         http: &HttpClient,
         token: u64,
-        mut renewed: Instant,
-        validity: &watch::Sender<Option<Instant>>,
+        mut renewed: Stamp,
+        renewals: &watch::Sender<Option<Stamp>>,
     ) {
         let query = format!("token={token}&ttl_ms={}", self.ttl.as_millis());
         loop {
-            sleep_until(renewed + self.ttl / 3).await;
-            let (sent, until) = (clock::now(), self.valid_until(renewed));
-            match timeout_at(until, self.send(http, "renew", &query, Duration::ZERO)).await {
-                Ok(Ok(Some(_))) if clock::now() < until => {
+            while let pause = (self.ttl / 3).saturating_sub(renewed.age())
+                && !pause.is_zero()
+            {
+                sleep(pause.min(SLEEP_MAX)).await;
+            }
+            let (sent, left) = (Stamp::now(), self.validity().saturating_sub(renewed.age()));
+            match timeout(left, self.send(http, "renew", &query, Duration::ZERO)).await {
+                Ok(Ok(Some(_))) if renewed.age() < self.validity() => {
                     renewed = sent;
-                    validity.send_replace(Some(self.valid_until(sent)));
+                    renewals.send_replace(Some(sent));
                 }
-                Ok(Err(_)) if clock::now() < until => sleep(RETRY_BACKOFF).await,
+                Ok(Err(_)) if renewed.age() < self.validity() => sleep(RETRY_BACKOFF).await,
                 _ => break,
             }
         }
-        validity.send_replace(None);
+        renewals.send_replace(None);
         // The holder may still be at work, so the lock is not released for it.
         std::future::pending().await
     }
@@ -229,8 +239,9 @@ impl Lock {
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     token: u64,
-    /// `None`: the lock is lost. Closed when the release has ended.
-    valid_until: watch::Receiver<Option<Instant>>,
+    /// When the last granted request was sent. `None` once the lock may be lost.
+    renewed: watch::Receiver<Option<Stamp>>,
+    validity: Duration,
     release: oneshot::Sender<()>,
 }
 
@@ -245,9 +256,9 @@ impl LockGuard {
     /// Returns whether nobody else can have the lock now. Once false, it stays false.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.valid_until
+        self.renewed
             .borrow()
-            .is_some_and(|it| clock::now() < it)
+            .is_some_and(|renewed| renewed.age() < self.validity)
     }
 
     /// Waits until the lock may be lost: a renewal was refused, or none has succeeded in time. Stop the work then.
@@ -255,8 +266,8 @@ impl LockGuard {
     /// # Cancel safety
     /// Dropping the future changes nothing.
     pub async fn lost(&self) {
-        let mut valid_until = self.valid_until.clone();
-        drop(valid_until.wait_for(Option::is_none).await);
+        let mut renewed = self.renewed.clone();
+        drop(renewed.wait_for(Option::is_none).await);
     }
 
     /// Releases the lock, and waits up to 5 s for the cluster. If that fails, the lock expires.
@@ -265,6 +276,6 @@ impl LockGuard {
     /// Dropping the future does not cancel the release.
     pub async fn release(mut self) {
         drop(self.release);
-        while self.valid_until.changed().await.is_ok() {}
+        while self.renewed.changed().await.is_ok() {}
     }
 }
