@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 use clusterkit::{Epoch, PartitionId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 
-use super::format::{encode_chunk, encode_header};
 use super::transfers::Download;
 use super::{Backups, try_again};
 use crate::machine::chunks::Chunks;
+use crate::machine::format::{encode_chunk, encode_header};
 use crate::machine::pages::Purpose;
 use crate::position::Position;
 use crate::protocol::NotFollowed;

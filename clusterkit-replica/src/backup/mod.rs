@@ -11,7 +11,6 @@
 mod compare;
 mod download;
 mod fence;
-mod format;
 mod replace;
 mod split;
 mod transfers;
@@ -30,11 +29,11 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, oneshot};
 
-use self::format::{PageDecoder, Split};
 use self::replace::Replacement;
 use self::transfers::{Digest, Download, Job, Transfers, Upload, stopped};
 use crate::host::Host;
 use crate::machine::Machine;
+use crate::machine::format::{PageDecoder, Split};
 use crate::partitions::Partitions;
 use crate::position::Position;
 use crate::replication::Replication;

@@ -88,7 +88,19 @@ impl Backups {
             ..position
         };
         let (mut previous, mut copied_at) = (FetchedSnapshot::empty_at(fallback, data.time), None);
+        let mut aside = None;
         if !upload.is_checked && !self.machine.is_damaged(partition) {
+            // The store may still reject the snapshot, and a crash then loses the copy in memory.
+            if partitions
+                .peek(partition, |local| local.replica.last_write())
+                .flatten()
+                .is_some()
+            {
+                aside = partitions
+                    .set_aside(partition)
+                    .await
+                    .map_err(|error| self.store_problem(partition, &error))?;
+            }
             let copied = self.copy_replica(partition, fallback).await;
             let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
             (previous, copied_at) = (copy, Some(at));
@@ -109,9 +121,11 @@ impl Backups {
             Some(true)
         });
         if suspended.await != Some(true) {
+            partitions.remove_aside(aside).await;
             return Err(self.not_ready(partition));
         }
         let installed = self.install_replacement(partition, data, previous).await;
+        partitions.remove_aside(aside).await;
         let found = partitions.peek(partition, |local| {
             (local.replica.last(), local.replica.promotable().to_vec())
         });

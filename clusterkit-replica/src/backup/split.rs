@@ -12,7 +12,7 @@ use clusterkit_http::api::backup::SPLIT_PREFIX;
 use clusterkit_http::api::{Problem, ProblemCode};
 
 use super::Backups;
-use super::format::Split;
+use crate::machine::format::Split;
 
 impl Backups {
     /// Takes the prefix from the first bytes of an upload, if it has one.

@@ -9,8 +9,8 @@ use clusterkit_core::time::Instant;
 use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::sync::oneshot;
 
-use super::format::{PageDecoder, Split};
 use crate::machine::chunks::Chunks;
+use crate::machine::format::{PageDecoder, Split};
 use crate::partitions::fetched::FetchedSnapshot;
 
 /// How long the other side may take to send its next request.

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use clusterkit::{PartitionId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 
-use super::format::{PageDecoder, decode_header};
 use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
 use super::{Backups, try_again};
+use crate::machine::format::{PageDecoder, decode_header};
 use crate::machine::pages::{is_tagged, lists_names};
 use crate::partitions::fetched::FetchedSnapshot;
 

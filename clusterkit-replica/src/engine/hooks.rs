@@ -78,6 +78,10 @@ impl ReplicationHooks {
                 engine.host.tasks.spawn(catching_up);
             }
             ChangeStage::Cleanup | ChangeStage::Reverted => {
+                // If the primary cannot tell yet whether it has all writes, the replica is deleted later, as an orphan.
+                if engine.replication.salvage(change.partition).await.is_err() {
+                    return Ok(());
+                }
                 let emptied = partitions.install_snapshot(
                     change.partition,
                     FetchedSnapshot::default(),

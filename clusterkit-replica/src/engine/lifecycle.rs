@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use clusterkit::alarm::AlarmKind;
 use clusterkit::{ClusterKit, Options, PartitionId, StartError, Volatile};
 
 use crate::compaction::Compactor;
@@ -12,6 +13,9 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
+use crate::machine::chunks::Chunks;
+use crate::machine::pages::Purpose;
+use crate::persist::aside::{ADVICE, set_aside};
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
@@ -44,12 +48,8 @@ impl Engine {
         let options = options.store(disk.label());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         let node = engine.start_node(options).await?;
-        let partitions = (0..node.topology().partition_count()).map(PartitionId);
         if disk.cluster().as_deref() != Some(&node.cluster().id)
-            && let Err(error) = engine
-                .machine
-                .call_store(|machine| expect_empty(machine, partitions))
-                .await
+            && let Err(error) = engine.leave_other_cluster(&node, &disk, &replicas).await
         {
             node.shutdown().await;
             disk.close();
@@ -67,6 +67,39 @@ impl Engine {
                 .is_none_or(|unsure| unsure.contains(&partition))
         };
         engine.begin(node, replicas, is_unsure).await
+    }
+
+    /// Prepares the deletion of `replicas`, which belong to another cluster than `node`.
+    async fn leave_other_cluster(
+        &self,
+        node: &ClusterKit,
+        disk: &Disk,
+        replicas: &BTreeMap<PartitionId, ReplicaState>,
+    ) -> Result<(), StoreError> {
+        let count = node.topology().partition_count();
+        self.machine
+            .call_store(move |machine| expect_empty(machine, (0..count).map(PartitionId)))
+            .await?;
+        for (&partition, replica) in replicas {
+            let Some(position) = replica.last_write() else {
+                continue;
+            };
+            let (directory, time) = (Arc::clone(disk.directory()), replica.time());
+            let writing = self.machine.call_store(move |machine| {
+                let chunks =
+                    Chunks::new(machine.snapshot(partition, Purpose::Backup, Some(count), &[]))?;
+                set_aside(&*directory, partition, position, time, chunks)
+            });
+            writing.await.map_err(|error| {
+                format!("cannot set the data of another cluster aside: {error}")
+            })?;
+            let text = format!(
+                "{} had the data of another cluster: {ADVICE}",
+                node.node_id()
+            );
+            node.raise_alarm(AlarmKind::DataLoss, &text, 0);
+        }
+        Ok(())
     }
 
     pub(crate) async fn start_in_memory(
@@ -122,7 +155,7 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.replication).reconcile_logs());
         tasks.spawn(Arc::clone(&self.partitions).keep_checkpoints());
         tasks.spawn(Arc::clone(&self.peers).maintain_routes());
-        tasks.spawn(Arc::clone(&self.partitions).delete_orphans());
+        tasks.spawn(Arc::clone(&self.replication).delete_orphans());
         tasks.spawn(Arc::clone(self).watch_peers());
         tasks.spawn(Arc::clone(&self.monitor).report_lost_replicas());
         tasks.spawn(Arc::clone(self).stop_when_failed());

@@ -10,6 +10,7 @@
 pub(crate) mod adapter;
 pub(crate) mod chunks;
 mod due;
+pub(crate) mod format;
 pub(crate) mod history;
 pub(crate) mod ids;
 pub(crate) mod operation;

@@ -49,6 +49,8 @@ pub(crate) enum Request {
     Stranded(Vec<(PartitionId, Epoch, Position)>),
     /// Several replicas ask to follow this primary.
     FollowAll(Vec<Follow>),
+    /// Asks the primary of this epoch whether a position is part of its history. Sent from feature level 9 on.
+    HasPassed(PartitionId, Epoch, Position),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -81,4 +83,6 @@ pub(crate) enum Response {
     GivenUp(Vec<PartitionId>),
     /// For each replica, the epoch of the primary that it follows.
     FollowingAll(Vec<Result<Epoch, NotFollowed>>),
+    /// `None`: the primary no longer knows.
+    HasPassed(Option<bool>),
 }

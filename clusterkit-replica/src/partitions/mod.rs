@@ -13,7 +13,6 @@ mod checkpoints;
 pub(crate) mod fetched;
 pub(crate) mod install;
 pub(crate) mod local;
-mod orphans;
 mod reads;
 pub(crate) mod time;
 mod timers;
@@ -53,6 +52,8 @@ pub(crate) struct Partitions {
     backlog: watch::Sender<usize>,
     /// Held while pages in memory are restored: each takes twice its size meanwhile.
     filling: AsyncMutex<()>,
+    /// Held while a replica is set aside.
+    setting_aside: AsyncMutex<()>,
     /// The partitions whose primary is this node, and that may not be idle.
     active: PartitionQueue,
     /// The partitions that must be reconciled before this node acts as their primary.
@@ -79,6 +80,7 @@ impl Partitions {
             unapplied: PartitionQueue::default(),
             backlog: watch::Sender::new(0),
             filling: AsyncMutex::new(()),
+            setting_aside: AsyncMutex::new(()),
             active: PartitionQueue::default(),
             unreconciled: PartitionQueue::default(),
             uncheckpointed: PartitionQueue::default(),
@@ -255,6 +257,12 @@ impl Partitions {
         match &self.disk {
             Some(disk) => disk.flushed().await.map_err(|error| (*error).into()),
             None => Ok(()),
+        }
+    }
+
+    pub(crate) fn request_compaction(&self) {
+        if let Some(disk) = &self.disk {
+            disk.space().request_compaction();
         }
     }
 

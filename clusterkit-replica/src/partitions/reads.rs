@@ -12,6 +12,7 @@ use crate::machine::chunks::Chunks;
 use crate::machine::pages::Purpose;
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
+use crate::persist::aside::set_aside;
 use crate::position::Position;
 use crate::protocol::{NotFollowed, ReplicaState};
 use crate::store::{Snapshot, StoreError};
@@ -150,5 +151,44 @@ impl Partitions {
             })
         });
         opening.await
+    }
+
+    /// Writes the replica of `partition` to a file, and returns its name. Returns `None` on a node without a WAL.
+    pub(crate) async fn set_aside(
+        self: &Arc<Self>,
+        partition: PartitionId,
+    ) -> Result<Option<String>, StoreError> {
+        let Some(disk) = &self.disk else {
+            return Ok(None);
+        };
+        let directory = Arc::clone(disk.directory());
+        let _alone = self.setting_aside.lock().await;
+        let OpenSnapshot {
+            position,
+            time,
+            chunks,
+        } = self
+            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .await?;
+        let writing = self
+            .host
+            .execution
+            .run(move || set_aside(&*directory, partition, position, time, chunks));
+        writing.await?.map(Some)
+    }
+
+    /// Deletes a file of [`Self::set_aside`].
+    pub(crate) async fn remove_aside(&self, name: Option<String>) {
+        let Some((disk, name)) = self.disk.clone().zip(name) else {
+            return;
+        };
+        if let Ok(Err(error)) = self
+            .host
+            .execution
+            .run(move || disk.directory().remove(&name))
+            .await
+        {
+            tracing::warn!(%error, "could not delete a replica that was set aside");
+        }
     }
 }

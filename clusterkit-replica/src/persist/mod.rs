@@ -3,6 +3,7 @@
 //! [`Disk`](writer::Disk) owns the files, the changes that wait for an fsync, and the accounting of space. It calls the
 //! stores only at startup, and reaches no running replica: callers submit their changes, and learn what is durable.
 
+pub(crate) mod aside;
 pub(crate) mod compacted;
 pub(crate) mod index;
 pub(crate) mod record;

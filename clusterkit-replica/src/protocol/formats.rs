@@ -190,6 +190,7 @@ fn queries_and_pages_of_every_level_are_read() {
     check("query-reply", &replies);
     check("ids", &[vec![write]]);
     let slice = Slice {
+        arrivals: [].into(),
         base: Position::START,
         head: AT,
         ends: vec![Position::START],

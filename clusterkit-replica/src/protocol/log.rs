@@ -14,6 +14,9 @@ const TAIL_BYTES: usize = 64 * 1024;
 /// The limit for the tails of all replicas on a node, in bytes.
 const TAILS_BYTES: usize = 64 << 20;
 
+/// For how many trimmed epochs a log remembers where they ended.
+const EPOCH_ENDS_MAX: usize = 8;
+
 /// A log entry: epoch, timestamp and encoded operation. A no-op entry has no operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Entry(
@@ -44,6 +47,8 @@ impl Entry {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
     base: Position,
+    /// The last positions of the epochs before that of `base`, as far as they are known.
+    epoch_ends: VecDeque<Position>,
     entries: VecDeque<Entry>,
     bytes: usize,
     /// The last entry that [`Self::take_unpersisted`] has returned.
@@ -170,11 +175,27 @@ impl Log {
             };
             self.bytes -= entry.size();
             self.time = entry.time();
+            if entry.epoch() != self.base.epoch {
+                if self.epoch_ends.len() == EPOCH_ENDS_MAX {
+                    self.epoch_ends.pop_front();
+                }
+                self.epoch_ends.push_back(self.base);
+            }
             let seq = self.base.seq + 1;
             self.base = Position {
                 epoch: entry.epoch(),
                 seq,
             };
+        }
+    }
+
+    /// Returns whether the entry at `position` is part of the history of this log, or `None` if that is no longer known.
+    pub(crate) fn has_passed(&self, position: Position) -> Option<bool> {
+        let retained = (self.base.seq..=self.last().seq).filter_map(|seq| self.position(seq));
+        let mut known = self.epoch_ends.iter().copied().chain(retained);
+        match known.rfind(|known| known.epoch <= position.epoch) {
+            Some(end) => Some(position <= end),
+            None => (self.last().seq < position.seq).then_some(false),
         }
     }
 
@@ -207,5 +228,30 @@ mod tests {
             log.trim(1_000, replicas);
             assert_eq!(log.entries.len(), tail / entry.size());
         }
+    }
+
+    #[test]
+    fn a_trimmed_log_tells_its_history_from_another_one() {
+        let at = |epoch, seq| Position {
+            epoch: Epoch(epoch),
+            seq,
+        };
+        let mut log = Log::after(at(2, 10));
+        for epoch in [2, 4, 4, 6] {
+            log.push(Entry(
+                Epoch(epoch),
+                UnixMillis(0),
+                Some(vec![0; TAIL_BYTES].into()),
+            ));
+        }
+        log.trim(14, 1);
+        assert_eq!(log.base(), at(6, 14));
+        for own in [at(2, 11), at(4, 12), at(6, 14)] {
+            assert_eq!(log.has_passed(own), Some(true));
+        }
+        for lost in [at(2, 12), at(3, 12), at(4, 14), at(7, 14), at(1, 15)] {
+            assert_eq!(log.has_passed(lost), Some(false));
+        }
+        assert_eq!(log.has_passed(at(1, 3)), None);
     }
 }

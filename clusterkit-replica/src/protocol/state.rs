@@ -219,6 +219,25 @@ impl ReplicaState {
         self.log.position(position.seq) == Some(position)
     }
 
+    /// See [`Log::has_passed`].
+    pub(crate) fn has_passed(&self, position: Position) -> Option<bool> {
+        self.log.has_passed(position)
+    }
+
+    /// Returns the position of the last applied operation, or of the snapshot that has it. `None`: there is none.
+    pub(crate) fn last_write(&self) -> Option<Position> {
+        let base = self.log.base().seq;
+        let is_write = |seq: &u64| {
+            self.log
+                .entry(*seq)
+                .is_some_and(|entry| entry.op().is_some())
+        };
+        let seq = (base + 1..=self.applied.seq)
+            .rfind(is_write)
+            .unwrap_or(base);
+        self.log.position(seq).filter(|_| seq > 0)
+    }
+
     /// Returns about `max_bytes` of the entries after `position`, or `None` if the log does not contain `position`.
     pub(crate) fn entries_after(&self, position: Position, max_bytes: usize) -> Option<Vec<Entry>> {
         self.log_contains(position)

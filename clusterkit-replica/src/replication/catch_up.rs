@@ -133,6 +133,7 @@ impl Replication {
         stage: StageId,
     ) -> Result<(Position, Position), StoreError> {
         let partitions = &self.partitions;
+        self.salvage(partition).await?;
         let _slot = self.fetch_slot().await?;
         if self.host.primary(partition) != Some(primary) {
             return Err(REPLACED.into());

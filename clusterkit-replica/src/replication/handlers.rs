@@ -98,6 +98,18 @@ impl Replication {
                 });
                 Response::Entries(entries.flatten())
             }
+            Request::HasPassed(partition, epoch, position) => {
+                let found = self.partitions.update(partition, |local| {
+                    local
+                        .replica
+                        .is_primary_in(epoch)
+                        .then(|| local.replica.has_passed(position))
+                });
+                found.flatten().map_or(
+                    Response::NotFollowed(NotFollowed::NotPrimary),
+                    Response::HasPassed,
+                )
+            }
             Request::Newest(partition) => {
                 let newest = self
                     .partitions

@@ -8,8 +8,10 @@
 
 mod catch_up;
 pub(crate) mod handlers;
+mod orphans;
 mod read_index;
 mod reconcile;
+mod salvage;
 mod sender;
 mod snapshots;
 

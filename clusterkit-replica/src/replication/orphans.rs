@@ -9,15 +9,15 @@ use std::time::Duration;
 use clusterkit::{PartitionId, View};
 use futures_util::future::join_all;
 
-use crate::partitions::Partitions;
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
+use crate::replication::Replication;
 
 /// The backoff after a deletion has failed.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
-impl Partitions {
+impl Replication {
     /// Deletes orphans from the store and the WAL, whenever the state shows some.
     pub(crate) async fn delete_orphans(self: Arc<Self>) {
         let node = self.host.node();
@@ -30,7 +30,7 @@ impl Partitions {
                     let changed = view.state.partitions().unshared(checked.state.partitions());
                     changed.map(|(partition, ..)| partition).collect()
                 }
-                None => self.ids().collect(),
+                None => self.partitions.ids().collect(),
             };
             orphans.retain(|it| self.has_moved_away(&view, *it) && self.has_data(*it));
             if !orphans.is_empty() && !self.delete(&orphans).await {
@@ -58,22 +58,23 @@ impl Partitions {
         let has_data = |local: &mut LocalPartition| {
             local.is_restoring || local.replica.last() != Position::default()
         };
-        self.peek(partition, has_data) == Some(true)
+        self.partitions.peek(partition, has_data) == Some(true)
     }
 
     /// Returns whether all `orphans` were deleted.
     async fn delete(self: &Arc<Self>, orphans: &[PartitionId]) -> bool {
-        let deletions = orphans.iter().map(|&partition| {
+        let deletions = orphans.iter().map(|&partition| async move {
+            self.salvage(partition).await?;
             // Checked again under the lock of the replica: the partition may have come back.
-            self.install_snapshot(partition, FetchedSnapshot::default(), move |_| {
-                self.has_moved_away(&self.host.node().log_view(), partition)
-            })
+            self.partitions
+                .install_snapshot(partition, FetchedSnapshot::default(), move |_| {
+                    self.has_moved_away(&self.host.node().log_view(), partition)
+                })
+                .await
         });
         let deleted = join_all(deletions).await.into_iter().flatten().count();
         if deleted > 0 {
-            if let Some(disk) = &self.disk {
-                disk.space().request_compaction();
-            }
+            self.partitions.request_compaction();
             tracing::info!(
                 partitions = deleted,
                 "deleted replicas of partitions that have moved to other nodes"

@@ -26,10 +26,10 @@ const SNAPSHOT_ENDS: u8 = 2;
 
 /// The number of partitions in the backup, of which the cluster has a multiple.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Split(pub(super) u32);
+pub(crate) struct Split(pub(crate) u32);
 
 /// Returns the header of the snapshot at `position`. No operation in it is later than `time`.
-pub(super) fn encode_header(position: Position, time: UnixMillis) -> BytesMut {
+pub(crate) fn encode_header(position: Position, time: UnixMillis) -> BytesMut {
     let mut encoded = BytesMut::new();
     encoded.put_u8(VERSION);
     encoded.put_u64(position.epoch.value());
@@ -38,7 +38,7 @@ pub(super) fn encode_header(position: Position, time: UnixMillis) -> BytesMut {
     encoded
 }
 
-pub(super) fn encode_chunk(chunk: &Chunk, encoded: &mut BytesMut) {
+pub(crate) fn encode_chunk(chunk: &Chunk, encoded: &mut BytesMut) {
     encoded.put_u8(if chunk.ends_page {
         PAGE_ENDS
     } else {
@@ -53,7 +53,7 @@ pub(super) fn encode_chunk(chunk: &Chunk, encoded: &mut BytesMut) {
 }
 
 /// Takes the header from the first bytes of a snapshot.
-pub(super) fn decode_header(encoded: &mut Bytes) -> Result<(Position, UnixMillis), String> {
+pub(crate) fn decode_header(encoded: &mut Bytes) -> Result<(Position, UnixMillis), String> {
     if encoded.len() < HEADER_BYTES {
         return Err(format!(
             "it must begin with a header of {HEADER_BYTES} bytes"
@@ -78,19 +78,19 @@ pub(super) fn decode_header(encoded: &mut Bytes) -> Result<(Position, UnixMillis
 
 /// Reassembles the pages from the bytes after the header, which may be cut anywhere.
 #[derive(Default)]
-pub(super) struct PageDecoder {
+pub(crate) struct PageDecoder {
     input: BytesMut,
     page: BytesMut,
     has_ended: bool,
 }
 
 impl PageDecoder {
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
     /// Returns the next page, or `None` if the bytes so far have no further one.
-    pub(super) fn next_page(&mut self) -> Result<Option<Bytes>, String> {
+    pub(crate) fn next_page(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(mut header) = self.input.get(..FRAME_HEADER_BYTES) {
             let (kind, length) = (header.get_u8(), header.get_u32() as usize);
             if self.has_ended || kind > SNAPSHOT_ENDS || length > FRAME_MAX_BYTES {
@@ -113,7 +113,7 @@ impl PageDecoder {
     }
 
     /// Returns whether the bytes so far were exactly one snapshot.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.has_ended && self.input.is_empty() && self.page.is_empty()
     }
 }

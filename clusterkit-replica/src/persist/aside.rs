@@ -1,0 +1,74 @@
+//! Sets a replica aside before it is deleted: as a file in the data directory, in the format of a backup.
+
+use clusterkit::disk::Directory;
+use clusterkit::{PartitionId, UnixMillis};
+
+use crate::machine::chunks::Chunks;
+use crate::machine::format::{encode_chunk, encode_header};
+use crate::position::Position;
+use crate::store::StoreError;
+
+/// Tells the operator where the data is.
+pub(crate) const ADVICE: &str =
+    "see the files aside-* in its data directory, and docs/backups.md for how to restore them";
+
+/// How many files a partition may have.
+const FILES_MAX: u32 = 3;
+
+/// The space that must stay available, besides that for a replica of the same size.
+const RESERVE_BYTES: u64 = 16 << 20;
+
+/// Writes the snapshot of `partition` at `position` durably, and returns the name of the file. Blocks.
+pub(crate) fn set_aside(
+    directory: &dyn Directory,
+    partition: PartitionId,
+    position: Position,
+    time: UnixMillis,
+    mut chunks: Chunks,
+) -> Result<String, StoreError> {
+    let mut encoded = encode_header(position, time);
+    let name = free_name(directory, partition, &encoded)?;
+    let unfinished = format!("{name}.new");
+    let mut write = || -> Result<(), StoreError> {
+        let (file, mut length) = (directory.create(&unfinished)?, 0);
+        loop {
+            let chunk = chunks.next_chunk()?;
+            encode_chunk(&chunk, &mut encoded);
+            let end = length + encoded.len() as u64;
+            if directory
+                .available_space()?
+                .is_some_and(|available| available < end + RESERVE_BYTES)
+            {
+                return Err("the disk has too little space".into());
+            }
+            file.write(std::mem::replace(&mut length, end), &encoded.split())?;
+            file.sync()?;
+            if chunk.is_last {
+                return Ok(());
+            }
+        }
+    };
+    write().inspect_err(|_| drop(directory.remove(&unfinished)))?;
+    directory.rename(&unfinished, &name)?;
+    directory.sync()?;
+    Ok(name)
+}
+
+/// Returns a name that is unused, or whose file is from an earlier attempt: it has the same `header`.
+fn free_name(
+    directory: &dyn Directory,
+    partition: PartitionId,
+    header: &[u8],
+) -> Result<String, StoreError> {
+    for number in 1..=FILES_MAX {
+        let name = format!("aside-{number}.partition-{:05}", partition.value());
+        let mut found = vec![0; header.len()];
+        if directory
+            .open(&name)?
+            .is_none_or(|file| file.read(0, &mut found).is_ok() && found == header)
+        {
+            return Ok(name);
+        }
+    }
+    Err(format!("the partition has {FILES_MAX} such files already").into())
+}

@@ -1,0 +1,92 @@
+//! The check before a replica is replaced or deleted: if it has committed writes that the cluster has lost, they are set
+//! aside first, with an alarm.
+
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit::{PartitionId, describe};
+use clusterkit_core::level::ALARMS;
+
+use crate::net::envelope::{Request, Response};
+use crate::persist::aside::ADVICE;
+use crate::position::Position;
+use crate::replication::Replication;
+use crate::store::StoreError;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The backoff after a replica could not be set aside. Each attempt may write most of it.
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
+
+impl Replication {
+    /// Returns once the replica of `partition` may be discarded. After an error, it must stay.
+    pub(crate) async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let last_write = self.partitions.peek(partition, |local| {
+            local.replica.last_write().filter(|_| !local.is_restoring)
+        });
+        let Some(position) = last_write.flatten() else {
+            return Ok(());
+        };
+        if self.machine.is_damaged(partition) || !self.may_be_lost(partition, position).await? {
+            return Ok(());
+        }
+        let (node, saved) = (self.host.node(), self.partitions.set_aside(partition).await);
+        let outcome = match &saved {
+            Ok(Some(file)) => {
+                tracing::error!(%partition, %position, file, "set a replica aside whose writes the cluster may have lost");
+                String::from(ADVICE)
+            }
+            Ok(None) => String::from("it has no WAL, and discards them"),
+            Err(error) => format!(
+                "its replicas stay out of sync until it can set them aside ({}): add space, or move the files aside-* away",
+                describe(&**error)
+            ),
+        };
+        let text = format!(
+            "{} had writes that the cluster may have lost: {outcome}",
+            node.node_id()
+        );
+        node.raise_alarm(AlarmKind::DataLoss, &text, 0);
+        node.alarm_committed(AlarmKind::DataLoss).await;
+        if saved.is_err() {
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+        saved.map(drop)
+    }
+
+    /// Returns whether the history of `partition` lacks the write at `position`, or may lack it after a known loss.
+    async fn may_be_lost(
+        &self,
+        partition: PartitionId,
+        position: Position,
+    ) -> Result<bool, StoreError> {
+        let view = self.host.node().log_view();
+        let is_overwritten = view
+            .state
+            .last_restore()
+            .is_some_and(|restore| position.epoch < restore.epoch);
+        if view.state.feature_level() < ALARMS || is_overwritten || self.host.awaits_restore() {
+            return Ok(false);
+        }
+        let record = view
+            .state
+            .partition(partition)
+            .ok_or("there is no such partition")?;
+        let primary = record.primary.ok_or("the partition has no primary")?;
+        let request = Request::HasPassed(partition, record.epoch, position);
+        // Thousands of replicas may be due at once.
+        let _slot = self.fetch_slot().await?;
+        match self
+            .peers
+            .request(primary, &request, REQUEST_TIMEOUT)
+            .await?
+        {
+            Response::HasPassed(Some(has_passed)) => Ok(!has_passed),
+            Response::HasPassed(None) => Ok(view
+                .state
+                .last_loss(partition)
+                .is_some_and(|loss| position.epoch < loss.epoch)),
+            other => Err(format!("unexpected response: {other:?}").into()),
+        }
+    }
+}
