@@ -141,6 +141,7 @@ impl RaftControlPlane {
                 PURGED_KEY,
                 ORDER_KEY,
                 REVERTED_KEY,
+                divergence::DIVERGED_KEY,
             ]
             .map(|key| {
                 let value = Bytes::new();
@@ -263,6 +264,7 @@ impl RaftControlPlane {
             heard: Mutex::default(),
             failure: watch::Sender::new(None),
             reverted: watch::Sender::new(None),
+            has_diverged: false.into(),
             unaudited: watch::Sender::new(committed.map(|id| id.index())),
             headroom: tokio::sync::Mutex::default(),
         });

@@ -3,6 +3,7 @@
 //! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other nodes.
 
 use std::ops::Deref;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
@@ -42,6 +43,7 @@ pub(crate) struct Local {
     pub(crate) failure: watch::Sender<Option<String>>,
     /// The reason, if the log is found to have reverted or diverged.
     pub(crate) reverted: watch::Sender<Option<String>>,
+    pub(crate) has_diverged: AtomicBool,
     /// The committed index up to which the log must still be compared with the leader's.
     pub(crate) unaudited: watch::Sender<Option<u64>>,
     pub(crate) headroom: tokio::sync::Mutex<Headroom>,

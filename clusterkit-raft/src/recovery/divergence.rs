@@ -5,16 +5,20 @@
 //! It stops instead: see `reversion.rs`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use clusterkit_core::state::ClusterState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
 
 use crate::frames;
+use crate::log::state_machine;
 use crate::member::shared::Local;
 use crate::options::REQUEST_TIMEOUT;
 use crate::rpc::messages::{FollowAnswer, FollowRequest, News};
 use crate::rt::clock;
+use crate::storage::{Storage, StorageError};
 use crate::transport::{PeerError, RpcKind};
 use crate::types::{Entry, LogId, Vote};
 
@@ -23,6 +27,19 @@ const AUDITED: u64 = 4;
 
 /// The pause between two attempts of an audit.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The storage key whose value is not empty once the log has diverged.
+pub(crate) const DIVERGED_KEY: &str = "diverged";
+
+/// Returns the state in `storage`, if it has committed entries that the cluster has lost.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub fn diverged_state(storage: &dyn Storage) -> Result<Option<ClusterState>, StorageError> {
+    let mark = storage.meta(DIVERGED_KEY)?.filter(|mark| !mark.is_empty());
+    mark.map(|_| Ok(state_machine::replay(storage)?.0))
+        .transpose()
+}
 
 impl Local {
     /// Checks the vote of a leader, and `ids` from its log, against the vote and the committed entries of this member.
@@ -63,6 +80,7 @@ impl Local {
     }
 
     fn diverged(&self, detail: &str) {
+        self.has_diverged.store(true, Ordering::Relaxed);
         self.report_reversion(format!(
             "the Raft log of this node has diverged from the leader's, probably because most nodes were restored from \
              backups: {detail}"

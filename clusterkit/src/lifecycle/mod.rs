@@ -1,6 +1,7 @@
 //! The life of a process: start-up, joining and graceful shutdown.
 
 mod api;
+mod aside;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod shutdown;

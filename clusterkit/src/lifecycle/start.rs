@@ -13,6 +13,7 @@ mod settle;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::id::{DiskId, Incarnation};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
@@ -24,6 +25,7 @@ use crate::config::address::{self, HostPort};
 use crate::config::environment::Environment;
 use crate::config::options::Settings;
 use crate::error::StartError;
+use crate::lifecycle::aside::set_aside;
 use crate::lifecycle::identity::{claim_for_control_plane, forget_member};
 use crate::lifecycle::timing::Steps;
 use crate::member::peer_addresses::Routes;
@@ -60,7 +62,7 @@ async fn start_on(
     settings: &Settings,
     runtimes: &Runtimes,
 ) -> Result<Started, StartError> {
-    let mut known = Vec::new();
+    let (mut known, mut aside) = (Vec::new(), None);
     loop {
         let opened = open(
             settings.clone(),
@@ -70,7 +72,21 @@ async fn start_on(
         )
         .await;
         let forget = match opened {
-            Ok(started) => return Ok(started),
+            Ok(started) => {
+                if let Some(file) = aside {
+                    let text = format!(
+                        "{} had Raft entries that the cluster has lost: see the file {file} in its data directory, and docs/backups.md for how to restore it",
+                        settings.id
+                    );
+                    started.0.alarms.raise(Alarm::new(
+                        AlarmKind::DataLoss,
+                        &text,
+                        0,
+                        started.0.clock.wall(),
+                    ));
+                }
+                return Ok(started);
+            }
             Err(Aborted::Failed(error)) => return Err(error),
             Err(Aborted::JoinAsNew(forget)) => forget,
             Err(Aborted::Retry) => {
@@ -78,7 +94,10 @@ async fn start_on(
                 continue;
             }
         };
-        let forgotten = forget_member(&**storage, forget);
+        let forgotten = set_aside(&**storage, &*settings.directory).and_then(|file| {
+            aside = file.or_else(|| aside.take());
+            forget_member(&**storage, forget)
+        });
         known = forgotten.map_err(|source| StartError::Storage {
             path: storage.location(),
             source: Box::new(source),
