@@ -37,7 +37,7 @@ impl Backups {
             .await
     }
 
-    async fn compare_replicas(
+    pub(super) async fn compare_replicas(
         &self,
         partition: PartitionId,
         transfer: u64,

@@ -12,6 +12,7 @@ mod compare;
 mod download;
 mod fence;
 mod replace;
+mod scrub;
 mod split;
 mod transfers;
 mod upload;

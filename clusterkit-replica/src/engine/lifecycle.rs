@@ -161,6 +161,7 @@ impl Engine {
         tasks.spawn(Arc::clone(self).stop_when_failed());
         tasks.spawn(Arc::clone(self).submit_timers());
         tasks.spawn(Arc::clone(self).expire_ids());
+        tasks.spawn(Arc::clone(&self.backups).scrub(Arc::clone(&self.monitor), self.disk.clone()));
         tasks.spawn(Arc::clone(&self.partitions).watch_time());
         tasks.spawn(Arc::clone(&self.monitor).report_sizes());
     }

@@ -40,7 +40,7 @@ impl Monitor {
         listed
     }
 
-    async fn read_all(&self, partition: PartitionId) -> Result<(), StoreError> {
+    pub(crate) async fn read_all(&self, partition: PartitionId) -> Result<(), StoreError> {
         let snapshot = self
             .partitions
             .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))

@@ -8,6 +8,7 @@ pub(crate) mod compacted;
 pub(crate) mod index;
 pub(crate) mod record;
 pub(crate) mod restore;
+mod scrub;
 mod shutdown;
 pub(crate) mod space;
 pub(crate) mod spool;

@@ -72,7 +72,7 @@ pub(crate) fn restore(
     }
     spools.into_iter().for_each(Spool::delete);
 
-    let (mut reader, mut number, count) = (disk.wal().reader()?, 0, replicas.len());
+    let (mut reader, mut number, count) = (disk.wal().reader()?.0, 0, replicas.len());
     while let Some(bytes) = reader.read()? {
         let changes = record::decode(&bytes)?;
         drop(bytes);

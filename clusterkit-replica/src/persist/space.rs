@@ -255,6 +255,11 @@ impl Space {
         self.is_requested = true;
     }
 
+    /// Requests a compaction even if it frees nothing.
+    pub(super) const fn request_rewrite(&mut self) {
+        (self.is_dirty, self.is_requested) = (true, true);
+    }
+
     /// Starts a compaction if one is due. Returns whether it has.
     pub(crate) fn start_compaction(&mut self) -> bool {
         let is_large = self.wal > SMALL_WAL_BYTES + 2 * self.compacted;

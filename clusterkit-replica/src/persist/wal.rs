@@ -167,9 +167,9 @@ impl Wal {
         }
     }
 
-    /// Returns a reader of the current file, at its first record.
-    pub(super) fn reader(&self) -> Result<Tail, StorageError> {
-        self.with(|files| Ok(files.current.rewound()))
+    /// Returns a reader of the current file, at its first record, and where the last record ends.
+    pub(super) fn reader(&self) -> Result<(Tail, u64), StorageError> {
+        self.with(|files| Ok((files.current.rewound(), files.current.end)))
     }
 
     /// As [`Self::try_append`], but a full disk is an error.

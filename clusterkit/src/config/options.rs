@@ -93,6 +93,7 @@ pub struct Options {
     delegates_ownership: bool,
     stop_limit: Duration,
     blocked_limit: Duration,
+    scrub_interval: Duration,
     lock_grace: Duration,
     request_id_window: Duration,
     load: settings::LoadOptions,
@@ -161,6 +162,7 @@ impl Options {
             delegates_ownership: false,
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
+            scrub_interval: Duration::from_hours(1),
             lock_grace: Duration::from_secs(60),
             request_id_window: Duration::ZERO,
             load: settings::LoadOptions::default(),
@@ -530,6 +532,13 @@ impl Options {
     #[doc(hidden)]
     pub const fn request_id_window(mut self, window: Duration) -> Self {
         self.request_id_window = window;
+        self
+    }
+
+    /// Sets the shortest time in which `clusterkit-replica` checks all data of this node for damage and divergence. Default
+    /// 1 hour; zero turns that off. A pass takes longer if it would otherwise slow the node down.
+    pub const fn scrub_interval(mut self, time: Duration) -> Self {
+        self.scrub_interval = time;
         self
     }
 

@@ -540,6 +540,13 @@ impl ClusterKit {
         self.inner.cluster_clock.is_checked().then(|| self.wall())
     }
 
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn scrub_interval(&self) -> Duration {
+        self.inner.settings.scrub_interval
+    }
+
     /// Returns the longest `Options::lock_grace` among the nodes.
     ///
     /// Unstable: only for the crates of ClusterKit.

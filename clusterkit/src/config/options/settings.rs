@@ -63,6 +63,7 @@ pub struct Settings {
     pub(crate) delegates_ownership: bool,
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
+    pub(crate) scrub_interval: Duration,
     pub(crate) lock_grace: Duration,
     pub(crate) request_id_window: Duration,
     pub(crate) load: LoadOptions,

@@ -97,6 +97,7 @@ impl Options {
         check_time("stop_limit", self.stop_limit, STOP_LIMITS)?;
         check_time("blocked_limit", self.blocked_limit, BLOCKED_LIMITS)?;
         check_time("lock_grace", self.lock_grace, UP_TO_A_YEAR)?;
+        check_time("scrub_interval", self.scrub_interval, UP_TO_A_YEAR)?;
         check_time("load_interval", self.load.interval, LOAD_INTERVALS)?;
         self.load.balancing.unwrap_or_default().validate()?;
         // `fixed` keeps the name as given: in a rolling upgrade, an older node compares it exactly.
@@ -152,6 +153,7 @@ impl Options {
             delegates_ownership: self.delegates_ownership,
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
+            scrub_interval: self.scrub_interval,
             lock_grace: self.lock_grace,
             request_id_window: self.request_id_window,
             load: self.load,

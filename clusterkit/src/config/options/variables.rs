@@ -229,6 +229,8 @@ variables! {
         |it, value| it.blocked_limit(value.millis()?);
     "CLUSTERKIT_LOCK_GRACE_MS" "MS" "For how long no lock is granted after a loss of data. Default: 60000",
         |options, value| options.lock_grace(value.millis()?);
+    "CLUSTERKIT_SCRUB_INTERVAL_MS" "MS" "Shortest time for one check of all replicated data; 0 turns the scrub off. Default: 3600000",
+        |options, value| options.scrub_interval(value.millis()?);
     "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
     "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether responses to clients of the Go library show addresses as `:port`",
         |it, value| it.legacy_addresses(value.is_true()?);

@@ -1,0 +1,108 @@
+//! The background scrub: reads all data of this node slowly, so that damage is found while other replicas are intact.
+//!
+//! A primary compares the replicas of its partitions, which makes each store verify its checksums; `monitor::repair`
+//! replaces a damaged one. Replicas that differ only raise an alarm, because no node can tell which one is right. A damaged
+//! WAL is written again from the stores.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit::{Instant, PartitionId, describe};
+use clusterkit_http::api::{Problem, ProblemCode};
+use tokio::time::sleep;
+
+use super::Backups;
+use crate::monitor::Monitor;
+use crate::persist::writer::Disk;
+use crate::store::StoreError;
+
+/// The scrub rests for this many times as long as it has worked. Three replicas then spend 1 % of their time on it.
+const REST_FACTOR: u32 = 300;
+
+/// A longer rest would follow a step that has waited for a timeout, or for a suspend.
+const REST_MAX: Duration = Duration::from_hours(1);
+
+impl Backups {
+    pub(crate) async fn scrub(self: Arc<Self>, monitor: Arc<Monitor>, disk: Option<Arc<Disk>>) {
+        let node = self.host.node();
+        let (interval, count) = (node.scrub_interval(), node.topology().partition_count());
+        if interval.is_zero() {
+            return;
+        }
+        // From a random place, so that frequent restarts leave nothing out. The step after the last partition is the WAL.
+        let first = xxhash_rust::xxh3::xxh3_64(node.incarnation().to_string().as_bytes());
+        let mut can_compare = true;
+        for turn in (first >> 1).. {
+            sleep(interval / (count + 1)).await;
+            let step = u32::try_from(turn % u64::from(count + 1)).unwrap_or(count);
+            let (partition, begun) = (PartitionId(step), self.host.now());
+            let scrubbed = match &disk {
+                Some(disk) if step == count => self.scrub_wal(disk).await,
+                _ if step == count || self.host.is_elsewhere(partition) => continue,
+                _ if can_compare && node.ownership(partition).is_ok() => {
+                    let compared = self.scrub_replicas(partition, turn).await;
+                    can_compare = !compared
+                        .as_ref()
+                        .is_err_and(|problem| problem.code == ProblemCode::Rejected);
+                    compared.map_err(|problem| problem.message.into())
+                }
+                _ if !can_compare && self.machine.is_blocking() => {
+                    monitor.read_all(partition).await
+                }
+                _ => continue,
+            };
+            match scrubbed {
+                Ok(()) if step == count => {}
+                Ok(()) => self.rest(begun).await,
+                Err(error) => {
+                    tracing::debug!(step, error = describe(&*error), "the scrub skips a step")
+                }
+            }
+        }
+    }
+
+    async fn scrub_replicas(&self, partition: PartitionId, transfer: u64) -> Result<(), Problem> {
+        let comparison = self.compare_replicas(partition, transfer).await?;
+        let differing = comparison
+            .differing()
+            .into_iter()
+            .filter(|replica| replica.digest.is_some());
+        let nodes = Vec::from_iter(differing.map(|replica| replica.node.as_str()));
+        if !nodes.is_empty() {
+            let text = format!(
+                "the replicas of partition {partition} differ on {}",
+                nodes.join(", ")
+            );
+            self.host
+                .node()
+                .raise_alarm(AlarmKind::Divergence, &text, 1);
+        }
+        Ok(())
+    }
+
+    async fn scrub_wal(&self, disk: &Arc<Disk>) -> Result<(), StoreError> {
+        let opened = Arc::clone(disk);
+        let mut rest = Some(
+            self.host
+                .execution
+                .run(move || opened.begin_scrub())
+                .await??,
+        );
+        while let Some(scrub) = rest {
+            let (disk, begun) = (Arc::clone(disk), self.host.now());
+            rest = self
+                .host
+                .execution
+                .run(move || disk.continue_scrub(scrub))
+                .await??;
+            self.rest(begun).await;
+        }
+        Ok(())
+    }
+
+    async fn rest(&self, begun: Instant) {
+        let worked = self.host.now().saturating_since(begun);
+        sleep(REST_MAX.min(worked * REST_FACTOR)).await;
+    }
+}
