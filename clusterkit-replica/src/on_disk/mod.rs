@@ -43,6 +43,12 @@ pub trait DiskState: 'static {
     /// Applies the next operation to the `data` of its partition. A crash keeps all of its changes or none.
     fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) -> Self::Answer;
 
+    /// Returns whether this application can have written the record. A restore refuses a backup with other records, which
+    /// are those of another application. The default is true.
+    fn is_own_record(_key: &[u8], _value: &[u8]) -> bool {
+        true
+    }
+
     /// Returns whether `op` only removes data: see [`State::is_delete`](crate::State::is_delete). The default is false.
     fn is_delete(_op: &Self::Op) -> bool {
         false
@@ -260,7 +266,12 @@ impl<T: DiskState> Store for OnDisk<T> {
     }
 
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
-        decode_page(page).map(|_| true)
+        let is_own = decode_page(page)?
+            .iter()
+            .all(|(key, value)| T::is_own_record(key, value));
+        is_own
+            .then_some(true)
+            .ok_or_else(|| "it has records of another application".into())
     }
 
     fn retain_keys(
