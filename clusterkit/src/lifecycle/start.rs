@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::alarm::{Alarm, AlarmKind};
+use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
 use clusterkit_core::node::NodeSpec;
@@ -192,6 +193,7 @@ async fn open(
         (Ok(()), Some(driver)) => {
             steps.log();
             warn_of_untrimmed_zones(&inner);
+            warn_of_unsafe_settings(&inner);
             if inner.settings.catch_signals
                 && let Err(error) = inner.signals.catch()
             {
@@ -212,6 +214,21 @@ async fn open(
             server.shutdown(Duration::ZERO).await;
             Err(ended)
         }
+    }
+}
+
+/// Puts the settings into the status with which data can be lost while the cluster is healthy.
+fn warn_of_unsafe_settings(inner: &Inner) {
+    let settings = &inner.settings;
+    let copies = settings.hooks.handles(HookKind::PartitionChange);
+    if copies && settings.store.is_none() {
+        inner.alarms.warn("the application declares no store, so a node that has lost its data counts as in sync: set `Options::store`");
+    }
+    if !copies && inner.local.spec.has_durable_store() {
+        inner.alarms.warn("the application has a store, but no hook `on_partition_change`: partitions move without their data");
+    }
+    if settings.engine.is_some() && settings.fixed.cluster_name.is_none() {
+        inner.alarms.warn("the cluster has the default name: a second deployment with the same control plane and prefix joins it, unless that one sets CLUSTERKIT_CLUSTER_NAME");
     }
 }
 

@@ -45,6 +45,9 @@ use crate::rt::tasks::Task;
 pub use key::OwnedKey;
 use key::Streams;
 
+const STREAMS_OUTLIVE: &str = "responses of unknown length do not end with the ownership, because this build has `panic = \"abort\"`: use axum's body, or watch `OwnedKey::lost`";
+const PORT_IS_OPEN: &str = "the port of `OwnerLayer::service` is not secured: a client can forge the forwarding headers there";
+
 /// The maximum body of a request to the service of [`ClusterKit::serve`].
 const BODY_MAX_BYTES: usize = 16 << 20;
 
@@ -190,6 +193,9 @@ impl OwnerLayer {
     #[must_use]
     pub fn service(mut self, name: &str) -> Self {
         (self.service, self.keeps_prefix) = (Some(Arc::from(name)), true);
+        if self.node.inner.security.credentials.is_some() {
+            self.node.inner.alarms.warn(PORT_IS_OPEN);
+        }
         let network = Arc::clone(&self.node.inner.settings.open_network);
         self.proxy = Proxy::new(network, self.streams.slots.clone());
         self
@@ -590,7 +596,8 @@ where
                         || (is_connect && response.status().is_success());
                     let body = response.body();
                     let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
-                    // A handover must not complete between the guard and the stream.
+                    if is_stream && !can_abort { node.alarms.warn(STREAMS_OUTLIVE); }
+// A handover must not complete between the guard and the stream.
                     let running = (is_upgraded || (is_stream && can_abort))
                         .then(|| node.ownership.guards.begin(&token));
                     (
