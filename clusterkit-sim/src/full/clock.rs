@@ -1,7 +1,7 @@
 //! The clocks of one simulated machine.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use clusterkit::{Clock, Instant, UnixMillis};
@@ -9,8 +9,8 @@ use clusterkit::{Clock, Instant, UnixMillis};
 /// Wall time at the start of every run: the first of January 2030.
 pub(super) const BEGINNING: UnixMillis = UnixMillis(1_893_456_000_000);
 
-/// The milliseconds for which a process was suspended. Only its wall clock counts them.
-pub(super) type Suspended = Arc<AtomicU64>;
+/// The milliseconds that only the wall clock of a process counts: suspends, and its error.
+pub(super) type WallShift = Arc<AtomicI64>;
 
 /// The clocks of a process. Both follow the timers of its runtime. The world drives these at the
 /// speed of the machine, so a clock that drifts changes the timers, too.
@@ -19,17 +19,17 @@ pub(crate) struct SimClock {
     base: tokio::time::Instant,
     /// Wall clock of the machine when the process started.
     began: Duration,
-    suspended: Suspended,
+    wall_shift: WallShift,
 }
 
 impl SimClock {
     /// Returns the clocks of a process that starts at `began`. Must be called within its runtime.
-    pub(crate) fn new(began: Duration, suspended: Suspended) -> Self {
+    pub(crate) fn new(began: Duration, wall_shift: WallShift) -> Self {
         let base = now();
         Self {
             base,
             began,
-            suspended,
+            wall_shift,
         }
     }
 }
@@ -42,7 +42,12 @@ impl Clock for SimClock {
     fn wall(&self) -> UnixMillis {
         let since = self.began + self.base.elapsed();
         let millis = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-        UnixMillis(BEGINNING.0.saturating_add(millis) + self.suspended.load(Ordering::Relaxed))
+        UnixMillis(
+            BEGINNING
+                .0
+                .saturating_add(millis)
+                .saturating_add_signed(self.wall_shift.load(Ordering::Relaxed)),
+        )
     }
 }
 

@@ -1,12 +1,14 @@
-//! Injects bit rot and lost pages into the files of a node, and plays the operator who replaces a disk on which the
+//! Injects bit rot, lost pages and lost ends of WALs into the files of a node, and plays the operator who replaces a disk on which the
 //! node refuses to start.
 
 use std::time::Duration;
 
 use super::durability::{DESTROY_DATA, Damage};
+use super::faults::Change;
 use super::hooks::CURSOR_FILE;
 use super::world::World;
-use crate::{Fault, FaultKind, ScheduledFault};
+use crate::disk::SimDisk;
+use crate::{Fault, FaultKind, ScheduledFault, Unsynced};
 
 /// The file of `OnDisk`. It is hit more often and in more places than the others, because most of its pages are unused.
 const DATABASE: &str = "replica.store";
@@ -18,11 +20,11 @@ const DATABASE_PLACES_MAX: u64 = 12;
 const RECORDS_PERMILLE: u32 = 600;
 
 impl World {
-    /// Stops `node`, and damages its files before it starts again at `until`. Nothing happens if another fault may
-    /// destroy the other replicas: damage is found late, so no checker could tell which loss to excuse.
-    pub(super) fn plan_damage(&mut self, node: u32, pages: bool, until: Duration) {
+    /// Returns the index of `node` if it may get the fault `own`. It may not if another fault can destroy the other replicas:
+    /// damage is found late, so no checker could tell which loss to excuse.
+    fn only_bad_disk(&self, node: u32, own: FaultKind) -> Option<usize> {
         let destroys = |it: &ScheduledFault| match it.fault.kind() {
-            FaultKind::Damage => false,
+            kind if kind == own => false,
             FaultKind::LoseCopy | FaultKind::CopyDirectory => true,
             kind => {
                 DESTROY_DATA.contains(&kind)
@@ -30,9 +32,49 @@ impl World {
             }
         };
         let is_alone = self.damage.is_none() && !self.faults.faults().iter().any(destroys);
-        let index = self
-            .running(node)
-            .filter(|_| is_alone && self.nodes.len() >= 3);
+        self.running(node)
+            .filter(|_| is_alone && self.nodes.len() >= 3)
+    }
+
+    /// Kills `node`, and takes one of its WALs back to the copy that was made for this fault. It starts again at `until`.
+    pub(super) fn lose_wal_end(&mut self, node: u32, is_raft: bool, until: Duration) {
+        let Some(index) = self.only_bad_disk(node, FaultKind::LoseWalEnd) else {
+            return;
+        };
+        let name = if is_raft {
+            "clusterkit.wal"
+        } else {
+            "replica.log"
+        };
+        let machine = &self.nodes[index];
+        let earlier = machine
+            .copies
+            .last()
+            .filter(|(_, starts, _)| *starts == machine.starts);
+        let content = |disk: &SimDisk| disk.directory().read(name).ok().flatten();
+        let earlier = earlier.filter(|(.., copy)| content(copy) != content(&machine.disk));
+        let Some(earlier) = earlier
+            .and_then(|(.., copy)| copy.copy(name))
+            .filter(|_| content(&machine.disk).is_some())
+        else {
+            return;
+        };
+        self.crash(index, Unsynced::Kept);
+        self.nodes[index].disk.put(name, Some(&earlier));
+        self.note(format_args!("node-{node} has lost the end of {name}"));
+        self.damage = Some(Damage::Done(index));
+        self.durability.destroy(node);
+        if is_raft {
+            // It returns as a new member.
+            self.count_lost_disk(node);
+            self.lose_disk(index);
+        }
+        self.plan(until, Change::Start(index));
+    }
+
+    /// Stops `node`, and damages its files before it starts again at `until`.
+    pub(super) fn plan_damage(&mut self, node: u32, pages: bool, until: Duration) {
+        let index = self.only_bad_disk(node, FaultKind::Damage);
         if let Some(index) = index.filter(|&it| self.others_hold(it)) {
             self.damage = Some(Damage::Due(index, pages));
             self.stop(node, false, until);

@@ -27,6 +27,7 @@ pub(super) const DESTROY_DATA: &[FaultKind] = &[
     FaultKind::ForeignStore,
     FaultKind::RestoreDirectory,
     FaultKind::Damage,
+    FaultKind::LoseWalEnd,
 ];
 
 /// Time after which a command has taken effect, if it ever does. Longer than a proposal is retried.
@@ -57,6 +58,10 @@ pub(super) struct Durability {
     given_up: Vec<(u32, Option<PartitionId>, Duration, Weak<()>)>,
     /// The store that each node has announced last.
     stores: BTreeMap<u32, StoreId>,
+    /// Whether a fault has ever destroyed data, or an operator has given some up.
+    pub(super) was_harmed: bool,
+    /// Describes the first time that the cluster itself dropped the last holder of a write.
+    pub(super) deleted: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -87,6 +92,7 @@ impl Durability {
     /// Records that a fault has destroyed the data of `node`.
     pub(super) fn destroy(&mut self, node: u32) {
         self.destroyed.insert(node);
+        self.was_harmed = true;
     }
 
     /// Records that an operator gives up the data of `node`. The command may be repeated until the result is dropped.
@@ -96,6 +102,7 @@ impl Durability {
         partition: Option<PartitionId>,
         now: Duration,
     ) -> Arc<()> {
+        self.was_harmed = true;
         let repeating = Arc::new(());
         self.given_up.push((
             node,
@@ -152,6 +159,7 @@ impl Durability {
                 holders.until.retain(|node, _| !emptied.contains(node));
                 holders.note_loss(now);
             }
+            let kept = holders.kept().min(holders.written);
             holders.until.retain(|node, _| !is_dropped(node));
             holders.until.extend(
                 partition
@@ -159,6 +167,10 @@ impl Durability {
                     .filter_map(intact)
                     .map(|node| (node, now)),
             );
+            let is_unharmed = self.destroyed.is_empty() && self.given_up.is_empty();
+            if self.is_known && is_unharmed && holders.kept() < kept {
+                self.deleted.get_or_insert_with(|| format!("partition {id} has dropped the last intact replica with its writes up to {kept:?}"));
+            }
             if partition.primary.is_some() && !(enforces && state.is_below_min_in_sync(partition)) {
                 holders.written = now;
             }
@@ -179,8 +191,12 @@ impl Durability {
 }
 
 impl Holders {
+    fn kept(&self) -> Duration {
+        self.until.values().max().copied().unwrap_or_default()
+    }
+
     fn note_loss(&mut self, now: Duration) {
-        let kept = self.until.values().max().copied().unwrap_or_default();
+        let kept = self.kept();
         if kept < self.written {
             self.lost.pop_if(|last| last.start == kept);
             self.lost.push(kept..now + LAST_LEASE);

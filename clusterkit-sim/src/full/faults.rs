@@ -79,6 +79,10 @@ pub(super) enum Change {
     ExpectService,
     /// A clock runs at its normal speed again.
     Steady(usize),
+    /// The wall clock of a machine steps by so many milliseconds.
+    StepClock(usize, i64),
+    /// These nodes get their own volumes back.
+    Mount(Vec<u32>),
     /// A disk has its normal speed again.
     Fast(usize),
     /// A full disk has free space again.
@@ -133,7 +137,7 @@ impl World {
     /// Plans what `fault`, which begins at `at`, needs before and after that.
     pub(super) fn prepare(&mut self, at: Duration, fault: &Fault) {
         match *fault {
-            Fault::OldStore { node, age, .. } => {
+            Fault::LoseWalEnd { node, age, .. } | Fault::OldStore { node, age, .. } => {
                 self.plan(at.saturating_sub(age), Change::CopyStore(node));
             }
             Fault::RestoreDirectory { node: 0, age, .. } => {
@@ -180,8 +184,8 @@ impl World {
             Change::Resume(index) => self.nodes[index].machine.resume(),
             Change::Wake(index) => {
                 let node = &mut self.nodes[index];
-                let slept = u64::try_from(node.machine.wake().as_millis()).unwrap_or(0);
-                node.suspended.fetch_add(slept, Ordering::Relaxed);
+                let slept = i64::try_from(node.machine.wake().as_millis()).unwrap_or(0);
+                node.wall_shift.fetch_add(slept, Ordering::Relaxed);
             }
             Change::Hang(index, until) => {
                 let left = until.saturating_sub(self.now);
@@ -193,6 +197,13 @@ impl World {
             Change::Resolve => drop(self.fabric.1.outages.fetch_sub(1, Ordering::Relaxed)),
             Change::BackUp(node) => self.back_up(node),
             Change::ExpectService => self.expect_service(),
+            Change::StepClock(index, millis) => {
+                self.nodes[index].clock_error += millis;
+                self.nodes[index]
+                    .wall_shift
+                    .fetch_add(millis, Ordering::Relaxed);
+            }
+            Change::Mount(nodes) => self.mount(&nodes),
             Change::Steady(index) => self.nodes[index].machine.drift(0),
             Change::Fast(index) => self.nodes[index].disk.slow(Duration::ZERO..=Duration::ZERO),
             Change::Room(index) => self.nodes[index].disk.full(None),
@@ -314,6 +325,19 @@ impl World {
             Fault::RestoreDirectory { node, age, .. } => {
                 self.restore_directory(*node, self.now.saturating_sub(*age + TURN), until);
             }
+            Fault::WrongVolume { nodes, .. } => {
+                self.unmount(nodes);
+                self.plan(until, Change::Mount(nodes.clone()));
+            }
+            Fault::LoseWalEnd { node, raft, .. } => self.lose_wal_end(*node, *raft, until),
+            Fault::WrongClock { node, seconds, .. } => {
+                if let Some(index) = self.index(*node) {
+                    let millis = i64::from(*seconds) * 1_000;
+                    self.change(Change::StepClock(index, millis));
+                    self.plan(until, Change::StepClock(index, -millis));
+                }
+            }
+            Fault::MixedProfiles {} => {}
             Fault::Damage { node, pages, .. } => self.plan_damage(*node, *pages, until),
             Fault::Reset {
                 nodes,

@@ -20,7 +20,7 @@ use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 use super::availability::check_served;
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
 use super::restores::{Restores, backups};
-use super::services::Services;
+use super::services::{LOCK_TTL, Services};
 use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
 use crate::check::linear::{self, Linear};
@@ -84,6 +84,7 @@ struct Shape {
     medium: Medium,
     feed_bytes: usize,
     balance: BalanceMode,
+    scrub_interval: Duration,
 }
 
 /// Returns the service for a cluster of `nodes`, with options drawn from `rng`.
@@ -95,6 +96,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
         repair_delay: rng.duration(Duration::from_millis(500)..=Duration::from_secs(4)),
         medium: MEDIA[rng.split("medium").index(MEDIA.len())],
         feed_bytes: FEED_BYTES[rng.split("feed").index(FEED_BYTES.len())],
+        scrub_interval: Duration::from_secs(rng.split("scrub").below(2)),
         balance: MODES[rng.split("balance").index(MODES.len())],
     };
     let has_restores = rng.split("restores").chance(RESTORES_PERMILLE);
@@ -116,6 +118,7 @@ pub(super) fn cast(rng: &mut Rng, nodes: u32) -> Cast {
     let cast = Cast::new(kv, about, clients + 2 + u32::from(has_restores));
     Cast {
         has_store,
+        has_accidents: true,
         ..cast.with_tokens()
     }
 }
@@ -130,6 +133,8 @@ impl Program for Kv {
             .partitions(self.shape.partitions)
             .replication_factor(self.shape.copies)
             .repair_delay(self.shape.repair_delay)
+            .scrub_interval(self.shape.scrub_interval)
+            .lock_grace(LOCK_TTL)
             .expect(self.shape.expect);
         let options = match self.shape.balance {
             BalanceMode::Off => options,

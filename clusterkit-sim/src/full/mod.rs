@@ -24,6 +24,7 @@
 //! `kv` for `cargo xtask sim`, whose clients (`workload`) record a history, or a user's application through
 //! [`Simulation`].
 
+mod accidents;
 mod availability;
 mod clock;
 mod damage;
@@ -47,6 +48,7 @@ mod scenes;
 mod services;
 mod simulation;
 mod tenants;
+mod volumes;
 mod workload;
 mod world;
 

@@ -16,7 +16,7 @@ use clusterkit_core::node::Node;
 use clusterkit_http::net::Network;
 use tokio::sync::watch;
 
-use super::clock::{SimClock, Suspended};
+use super::clock::{SimClock, WallShift};
 use super::durability::Excuses;
 use super::fabric::Fabric;
 use super::hooks::{Recorded, Recorder};
@@ -92,6 +92,8 @@ pub(super) struct Cast {
     pub(super) has_store: bool,
     /// Whether its clients have tokens, so that the cluster may be secured.
     pub(super) has_tokens: bool,
+    /// Whether its runs also draw the faults of `accidents`.
+    pub(super) has_accidents: bool,
     pub(super) is_on_etcd: bool,
 }
 
@@ -104,6 +106,7 @@ impl Cast {
             unwanted: Vec::new(),
             has_store: false,
             has_tokens: false,
+            has_accidents: false,
             is_on_etcd: false,
         }
     }
@@ -192,11 +195,12 @@ pub(super) struct Start {
     pub(super) boot: u64,
     pub(super) zone: String,
     pub(super) began: Duration,
-    pub(super) suspended: Suspended,
+    pub(super) wall_shift: WallShift,
     /// Whether the node may form a cluster. Once there is one, a node with an empty disk must not.
     pub(super) may_form: bool,
     /// Whether it runs an older build with a lower feature level.
     pub(super) older: bool,
+    pub(super) profile: Profile,
     /// Addresses of the seeds.
     pub(super) seeds: Vec<String>,
     pub(super) lists: SeedLists,
@@ -215,6 +219,7 @@ pub struct Process {
     zone: String,
     may_form: bool,
     older: bool,
+    profile: Profile,
     seeds: Vec<String>,
     lists: SeedLists,
     shared: Arc<Shared>,
@@ -230,7 +235,7 @@ impl Process {
         let fabric = Arc::clone(&start.shared.fabric);
         let network = SimNetwork::new(fabric, start.host, start.boot);
         environment.network = Arc::new(network);
-        environment.clock = Arc::new(SimClock::new(start.began, start.suspended));
+        environment.clock = Arc::new(SimClock::new(start.began, start.wall_shift));
         environment.entropy = Arc::new(SimEntropy(Mutex::new(start.rng)));
         environment.execution = Execution::Inline;
         Self {
@@ -239,6 +244,7 @@ impl Process {
             zone: start.zone,
             may_form: start.may_form,
             older: start.older,
+            profile: start.profile,
             seeds: start.seeds,
             lists: start.lists,
             shared: start.shared,
@@ -273,7 +279,7 @@ impl Process {
         let mut options = Options::new(self.id(), self.address(HTTP_PORT))
             .environment(self.environment.clone())
             .directory(Arc::clone(&self.directory))
-            .profile(Profile::Fast)
+            .profile(self.profile)
             .max_voters(self.shared.log.0)
             .standbys(self.shared.log.1)
             .zone(self.zone.clone())
@@ -291,6 +297,8 @@ impl Process {
             options = options.feature_level(RELEASED_LEVEL);
         }
         let seeds = match self.lists {
+            // The log in etcd names the members, so users give no seeds.
+            _ if self.shared.is_on_etcd => Vec::new(),
             SeedLists::OneName => vec![format!("{CLUSTER_NAME}:{HTTP_PORT}")],
             lists => lists.written(&self.seeds, &self.address(HTTP_PORT)),
         };

@@ -80,7 +80,7 @@ fn draw_scene(rng: &mut Rng, nodes: u32) -> Option<FaultSchedule> {
     Some(FaultSchedule::new(scheduled.collect()))
 }
 
-fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
+pub(super) fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
     Duration::from_millis(rng.within(least..=most))
 }
 

@@ -22,7 +22,7 @@ const TIMERS: [&str; 2] = ["s-timer0", "s-timer1"];
 
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
-const LOCK_TTL: Duration = Duration::from_millis(600);
+pub(super) const LOCK_TTL: Duration = Duration::from_millis(600);
 
 /// The longest pause between two calls of a client.
 const REST: Duration = Duration::from_millis(150);

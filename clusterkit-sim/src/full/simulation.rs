@@ -192,7 +192,8 @@ impl Simulation {
             clients,
             unwanted,
             has_store: false,
-            has_tokens: false,
+            has_accidents: false,
+has_tokens: false,
             is_on_etcd: false,
         })
     }

@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, STOP_LIMIT};
+use clusterkit::{ClusterKit, Profile, STOP_LIMIT};
 use clusterkit_core::control::View;
 use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeLeft};
 use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
-use super::clock::Suspended;
+use super::accidents;
+use super::clock::WallShift;
 use super::durability::{DESTROY_DATA, Damage, Durability};
 use super::etcd;
 use super::fabric::Fabric;
@@ -42,6 +43,10 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const FIRST_SEEDS: u32 = 3;
 /// Time that an application may need for closing, after the limit of its shutdown.
 const CLOSING: Duration = Duration::from_millis(300);
+/// The profile of every node, and the others that [`Fault::MixedProfiles`] adds.
+const PROFILES: &[Profile] = &[Profile::Fast, Profile::Lan, Profile::Wan];
+/// The interval in which the operator looks for lost disks, in turns.
+const TEND_DISKS_EVERY: usize = 350;
 /// Faults that slow a process down, so that its timeouts are not checked.
 const HINDERS: &[FaultKind] = &[
     FaultKind::SlowDisk,
@@ -86,7 +91,11 @@ pub(super) struct Node {
     pub(super) copies: Vec<(Duration, u64, SimDisk)>,
     /// Copies of its data directory, with their times.
     pub(super) backups: Vec<(Duration, SimDisk)>,
-    pub(super) suspended: Suspended,
+    pub(super) wall_shift: WallShift,
+    /// The error of its wall clock, in milliseconds.
+    pub(super) clock_error: i64,
+    /// Its own volume, while it runs on an empty one.
+    pub(super) unmounted: Option<SimDisk>,
     /// The operator stopped it. It starts again at this time or later.
     pub(super) returns: Option<Duration>,
     /// When its current process was told to stop.
@@ -186,7 +195,15 @@ impl World {
             unwanted.extend(STORES.iter().chain(&[FaultKind::Damage]));
         }
         let faults = faults.unwrap_or_else(|| {
-            let drawn = draw_faults(&root, count, zones, &unwanted);
+            let mut drawn = draw_faults(&root, count, zones, &unwanted);
+            if cast.has_accidents {
+                drawn = accidents::draw_faults(
+                    &mut root.split("accidents"),
+                    count,
+                    cast.has_store,
+                    drawn,
+                );
+            }
             match cast.is_on_etcd {
                 true => {
                     etcd::draw_faults(&mut root.split("etcd faults"), count, cast.has_store, drawn)
@@ -196,7 +213,12 @@ impl World {
         });
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
-            let margin = LeaseTiming::FAST.tolerated_drift_ppm();
+            let timing = if faults.has(FaultKind::MixedProfiles) {
+                LeaseTiming::WAN
+            } else {
+                LeaseTiming::FAST
+            };
+            let margin = timing.tolerated_drift_ppm();
             !matches!(scheduled.fault, Fault::Drift { ppm, .. } if ppm.unsigned_abs() > margin)
         });
         let shared = Arc::new(Shared {
@@ -296,7 +318,9 @@ impl World {
             dies: None,
             copies: Vec::new(),
             backups: Vec::new(),
-            suspended: Suspended::default(),
+            wall_shift: WallShift::default(),
+            clock_error: 0,
+            unmounted: None,
             returns: None,
             told_to_stop: None,
             is_copy: false,
@@ -403,6 +427,10 @@ impl World {
             self.look(index)?;
         }
         self.watch_durability();
+        self.check_last_copies()?;
+        if self.turns.is_multiple_of(TEND_DISKS_EVERY) {
+            self.give_up_lost_disks();
+        }
         for client in &mut self.clients {
             client.drive(self.now);
         }
@@ -538,7 +566,11 @@ impl World {
                 cluster: &cluster,
                 local: node.machine.local(),
                 ppm: node.machine.ppm(),
-                has_slept: node.machine.has_slept_within(LeaseTiming::FAST.lease),
+                has_slept: node.machine.has_slept_within(
+                    view.state
+                        .lease_terms()
+                        .map_or(LeaseTiming::LAN.lease, |terms| terms.wait),
+                ),
             };
             let partitions = view.topology.partition_count();
             self.tokens.ask(asked, partitions, self.now);
@@ -580,7 +612,9 @@ impl World {
         if view.state.last_event().0 > known as u64 && view.state.generation() == 0 {
             // The numbers of events begin with 1, and have no gaps before a recovery.
             let (events, _) = view.state.events_after(EventSeq::default());
-            let clocks_agree = !self.faults.has(FaultKind::Drift);
+            let clocks_agree = ![FaultKind::Drift, FaultKind::WrongClock]
+                .iter()
+                .any(|kind| self.faults.has(*kind));
             for event in events.iter().skip(known) {
                 if self.trace.keeps_lines() {
                     self.trace.comment(self.now, &format!("{event:?}"));
@@ -591,7 +625,6 @@ impl World {
                 self.committed.push(Event::clone(event));
             }
             self.check_removals(known)?;
-            self.check_volumes(known)?;
         }
         // A node that is marked down shows that together with the event.
         self.nodes[index].known_since = known_since;
@@ -687,7 +720,7 @@ impl World {
         node.seen = 0;
         node.applied = 0;
         node.told_to_stop = None;
-        (node.probe, node.suspended) = Default::default();
+        (node.probe, node.wall_shift) = (Arc::default(), Arc::new(node.clock_error.into()));
         let mut rng = self.rng.split_at(&format!("node-{number}"), node.starts);
         let recorder = Recorder::new(Arc::clone(&self.fabric), node.disk.clone());
         let found = node.disk.directory().read(CURSOR_FILE).ok().flatten();
@@ -697,7 +730,16 @@ impl World {
             cursor: found.as_deref().and_then(Cursor::parse),
             member: None,
         });
+        let mixes = |scheduled: &ScheduledFault| {
+            scheduled.fault.kind() == FaultKind::MixedProfiles && scheduled.at <= self.now
+        };
+        let profiles = if self.faults.faults().iter().any(mixes) {
+            PROFILES
+        } else {
+            &PROFILES[..1]
+        };
         let start = Start {
+            profile: profiles[rng.split("profile").index(profiles.len())],
             number,
             host: node.host,
             boot,
@@ -706,7 +748,7 @@ impl World {
                 zone => format!("zone-{zone}"),
             },
             began: self.now,
-            suspended: Arc::clone(&node.suspended),
+            wall_shift: Arc::clone(&node.wall_shift),
             may_form: !self.formed,
             older: node.older,
             seeds,

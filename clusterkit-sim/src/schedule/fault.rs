@@ -525,6 +525,28 @@ faults! {
         /// Time until they get their disks back.
         lasts: Duration,
     }
+    /// A process is killed, and one of its WALs loses records that were durable.
+    LoseWalEnd = "lose-wal-end" {
+        /// The node.
+        node: u32,
+        /// Whether that is the WAL of the Raft log, and not that of `clusterkit-replica`.
+        raft: bool,
+        /// The records of this last time are lost.
+        age: Duration,
+        /// Time until the next start.
+        lasts: Duration,
+    }
+    /// The wall clock of a machine is off, also for the processes that start meanwhile.
+    WrongClock = "wrong-clock" {
+        /// The node.
+        node: u32,
+        /// The error in seconds, positive if the clock is ahead.
+        seconds: i32,
+        /// Time until it is corrected.
+        lasts: Duration,
+    }
+    /// From now on, each process that starts draws its profile.
+    MixedProfiles = "mixed-profiles" {}
 }
 
 impl Fault {

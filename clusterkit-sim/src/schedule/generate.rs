@@ -80,6 +80,13 @@ const RESTORES_PERMILLE: u32 = 40;
 
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
+/// The kinds that only the scenes of the full level draw.
+const STAGED: [FaultKind; 4] = [
+    FaultKind::WrongVolume,
+    FaultKind::LoseWalEnd,
+    FaultKind::WrongClock,
+    FaultKind::MixedProfiles,
+];
 const DAMAGES_PERMILLE: u32 = 350;
 const RESETS: &[FaultKind] = &[FaultKind::Reset];
 const RESETS_PERMILLE: u32 = 300;
@@ -178,7 +185,7 @@ impl FaultSchedule {
             (damages, DAMAGES, DAMAGES_PERMILLE, 1, 0),
             (resets, RESETS, RESETS_PERMILLE, RESETS_MAX, 0),
         ];
-        let mut first = config.clone().without(&[FaultKind::WrongVolume]);
+        let mut first = config.clone().without(&STAGED);
         for (_, kinds, ..) in &groups {
             first = first.without(kinds);
         }
@@ -397,7 +404,10 @@ impl Drawing<'_> {
                 Fault::Restart { node, older, lasts }
             }
             FaultKind::Wipe => Fault::Wipe { node, lasts },
-            FaultKind::WrongVolume => return None,
+            FaultKind::WrongVolume
+            | FaultKind::LoseWalEnd
+            | FaultKind::WrongClock
+            | FaultKind::MixedProfiles => return None,
             FaultKind::Readdress => {
                 let nodes = self.all_or_some();
                 Fault::Readdress { nodes, lasts }
@@ -541,8 +551,7 @@ mod tests {
             faults: 40,
             ..ScheduleConfig::default()
         };
-        // Only `full::etcd` draws this kind.
-        let mut seen = std::collections::BTreeSet::from([FaultKind::WrongVolume]);
+        let mut seen = std::collections::BTreeSet::from(STAGED);
         for seed in 0..200 {
             let mut rng = Rng::new(seed).split("faults");
             let schedule = FaultSchedule::generate(&mut rng, &config);

@@ -86,6 +86,7 @@ impl FaultSchedule {
             | Fault::Suspend { node: hit, .. }
             | Fault::RestoreDirectory { node: hit, .. }
             | Fault::Damage { node: hit, .. }
+            | Fault::LoseWalEnd { node: hit, .. }
             | Fault::Pause { node: hit, .. }
             | Fault::UnhealthyReport { node: hit, .. }
             | Fault::Late { node: hit, .. }

@@ -41,7 +41,6 @@ impl World {
             return false;
         };
         match *fault {
-            Fault::WrongVolume { ref nodes, .. } => self.unmount(nodes),
             Fault::Crash { node: 0, .. } => self.stop_etcd(until),
             Fault::RestoreDirectory { node: 0, .. } => {
                 if let Some(backup) = site.backup.take() {
@@ -85,7 +84,6 @@ impl World {
                 });
             }
             Step::BackUp => site.backup = Some(site.main().backup()),
-            Step::End(Fault::WrongVolume { nodes, .. }) => self.mount(&nodes),
             Step::End(Fault::Crash { .. } | Fault::RestoreDirectory { .. }) => {}
             Step::End(Fault::CopyDirectory { .. }) => {
                 site.routes.send_modify(|routes| {
@@ -113,7 +111,6 @@ impl World {
         };
         main.commit_late();
         main.change(|it| it.store.compact());
-        self.give_up_lost_disks();
         self.order_recovery();
         self.plan(self.now + TEND_EVERY, Change::TendEtcd);
     }

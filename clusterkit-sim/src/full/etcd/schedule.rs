@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clusterkit_core::lease::LeaseTiming;
 
-use crate::full::scenes::{FAULTS_BEGIN, LONG};
+use crate::full::scenes::{FAULTS_BEGIN, LONG, millis};
 use crate::schedule::{LOG, crash};
 use crate::{Fault, FaultSchedule, Rng, ScheduledFault, Side};
 
@@ -103,8 +103,4 @@ fn outage(rng: &mut Rng, victim: u32) -> (Duration, Fault) {
         },
     };
     (FAULTS_BEGIN + millis(rng, 0, 5_000), fault)
-}
-
-fn millis(rng: &mut Rng, least: u64, most: u64) -> Duration {
-    Duration::from_millis(rng.within(least..=most))
 }

@@ -1,6 +1,6 @@
 //! [`Site`]: the machine of etcd, and which server its one address leads to. `faults.rs` disturbs it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -12,7 +12,6 @@ use tokio::sync::watch;
 
 use super::server::Server;
 use super::store::Store;
-use crate::disk::SimDisk;
 use crate::full::machine::Machine;
 use crate::full::net::SimNetwork;
 use crate::{Fault, Rng};
@@ -37,8 +36,6 @@ pub(in crate::full) struct Site {
     pub(super) backup: Option<Store>,
     /// The generation of the cluster when etcd was last restored or moved, until a recovery has begun another.
     pub(super) awaits_recovery: Option<u64>,
-    /// The volumes that are not mounted, by the index of their node.
-    pub(super) unmounted: BTreeMap<usize, SimDisk>,
     pub(super) rng: Rng,
 }
 
@@ -67,7 +64,7 @@ impl Site {
             network: None,
             backup: None,
             awaits_recovery: None,
-            unmounted: BTreeMap::new(),
+
             rng,
         }
     }

@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::full::clock::BEGINNING;
+
+const HOUR_MS: u64 = 3_600_000;
+
 /// The rule that is broken, and how.
 type Verdict = Result<(), (&'static str, String)>;
 
@@ -201,6 +205,10 @@ impl Seen {
         let subscriptions = || self.subscribers.iter().flatten();
         let mut documents = BTreeMap::new();
         for event in subscriptions().flat_map(|it| &it.events) {
+            // No run is that long, and no clock drifts that far.
+            if event.time().abs_diff(BEGINNING.0) > HOUR_MS {
+                return Err(("wrong-clock-stamps", event.document.to_string()));
+            }
             let first = *documents.entry(event.position).or_insert(&event.document);
             if *first != event.document {
                 return Err(("feeds-differ", format!("{first} and {}", event.document)));

@@ -1,0 +1,123 @@
+//! Draws the faults of one bad disk, clock or setting: as a scene that makes them harmful, or among other faults.
+
+
+
+use super::scenes::{FAULTS_BEGIN, LONG, millis};
+use crate::{Fault, FaultSchedule, Rng, ScheduledFault, Side, Unsynced};
+
+const DAY_SECONDS: i32 = 86_400;
+
+/// Returns the faults of a run with `nodes` nodes: mostly those that are `drawn` already.
+pub(super) fn draw_faults(
+    rng: &mut Rng,
+    nodes: u32,
+    has_store: bool,
+    drawn: FaultSchedule,
+) -> FaultSchedule {
+    let mut victims = Vec::from_iter(1..=nodes);
+    rng.shuffle(&mut victims);
+    let is_long = drawn
+        .faults()
+        .iter()
+        .any(|scheduled| scheduled.fault.lasts() >= Some(LONG));
+    let Some(&[node, second, third]) = victims.first_chunk().filter(|_| !is_long) else {
+        return drawn;
+    };
+    let at = FAULTS_BEGIN + millis(rng, 800, 2_500);
+    let mut faults = Vec::from_iter(
+        drawn
+            .faults()
+            .iter()
+            .map(|scheduled| (scheduled.at, scheduled.fault.clone())),
+    );
+    let (raft, age, lasts) = (
+        rng.chance(400),
+        millis(rng, 200, 1_200),
+        millis(rng, 100, 1_000),
+    );
+    let lose_end = Fault::LoseWalEnd {
+        node,
+        raft,
+        age,
+        lasts,
+    };
+    let kill = |node, lasts| Fault::Crash {
+        node,
+        unsynced: Unsynced::Kept,
+        operation: 0,
+        lasts,
+    };
+    match rng.below(20) {
+        // One node lags, and the one with the lost records returns before the intact one.
+        0 | 1 if has_store => {
+            let lag = millis(rng, 800, 1_500);
+            faults = vec![
+                (at, kill(second, lag + millis(rng, 0, 1_000))),
+                (
+                    at + lag - millis(rng, 0, 400) * u32::from(rng.chance(500)),
+                    kill(third, millis(rng, 500, 6_000)),
+                ),
+                (at + lag, lose_end),
+            ];
+        }
+        2 if has_store => faults.push((at + millis(rng, 0, 3_000), lose_end)),
+        // Raft keeps its quorum if it can.
+        3 if has_store => {
+            victims.truncate(if nodes >= 5 {
+                2 + rng.index(2)
+            } else {
+                1 + rng.index(3)
+            });
+            faults = vec![(
+                at,
+                Fault::WrongVolume {
+                    nodes: victims,
+                    lasts: lasts * 5,
+                },
+            )];
+        }
+        4 | 5 => {
+            let seconds = if rng.chance(500) {
+                DAY_SECONDS
+            } else {
+                -DAY_SECONDS
+            };
+            faults.push((
+                at,
+                Fault::WrongClock {
+                    node,
+                    seconds,
+                    lasts: lasts * 6,
+                },
+            ));
+        }
+        // A node gets its primaries back with another profile, and is then cut off.
+        6 => {
+            let restart = Fault::Restart {
+                node,
+                older: false,
+                lasts: lasts / 4,
+            };
+            faults = vec![
+                (at * u32::from(rng.chance(500)), Fault::MixedProfiles {}),
+                (at, restart),
+            ];
+            let (from, cut_at) = (Side::Node(node), at + millis(rng, 2_000, 5_000));
+            let cut = |other: &u32| Fault::Cut {
+                from,
+                to: Side::Node(*other),
+                both: true,
+                lasts: lasts * 7,
+            };
+            faults.extend(victims[1..].iter().map(|other| (cut_at, cut(other))));
+        }
+        7 => faults.push((at * u32::from(rng.chance(500)), Fault::MixedProfiles {})),
+        _ => {}
+    }
+    FaultSchedule::new(
+        faults
+            .into_iter()
+            .map(|(at, fault)| ScheduledFault { at, fault })
+            .collect(),
+    )
+}

@@ -1,0 +1,138 @@
+//! The operator who mounts the wrong volumes and gives up lost disks, and the check that only such acts lose data.
+
+use clusterkit::ClusterKit;
+use clusterkit::alarm::AlarmKind;
+use clusterkit_core::id::RaftId;
+use clusterkit_core::state::ClusterState;
+
+use super::durability::number;
+use super::world::World;
+use crate::disk::SimDisk;
+use crate::{Fault, Unsynced, Violation};
+
+impl World {
+    /// Restarts `nodes` on empty disks.
+    pub(super) fn unmount(&mut self, nodes: &[u32]) {
+        for &node in nodes {
+            let rng = self.rng.split_at("empty volume", node.into());
+            if let Some(index) = self.running(node) {
+                let intact = self.restart_on(index, SimDisk::new(format!("node-{node}"), rng));
+                self.nodes[index].unmounted.get_or_insert(intact);
+            }
+        }
+    }
+
+    /// Restarts `nodes` on their own disks. One that has become a member keeps its new disk, if the cluster may need it.
+    pub(super) fn mount(&mut self, nodes: &[u32]) {
+        for &node in nodes {
+            let Some(index) = self.index(node) else {
+                continue;
+            };
+            if let Some(intact) = self.nodes[index].unmounted.take()
+                && (self.nodes[index].member.is_none()
+                    || (nodes.len() == 1 && self.others_hold(index)))
+            {
+                self.restart_on(index, intact);
+            }
+        }
+    }
+
+    /// Returns the previous disk.
+    fn restart_on(&mut self, index: usize, disk: SimDisk) -> SimDisk {
+        self.crash(index, Unsynced::Kept);
+        self.nodes[index].member = None;
+        let previous = std::mem::replace(&mut self.nodes[index].disk, disk);
+        self.start(index);
+        previous
+    }
+
+    /// Checks that no node has given up the last copy of a write, unless a fault has destroyed data or an operator has
+    /// forced it.
+    pub(super) fn check_last_copies(&self) -> Result<(), Violation> {
+        let Some(state) = self
+            .oracle
+            .newest()
+            .filter(|state| self.has_store && state.generation() == 0)
+        else {
+            return Ok(());
+        };
+        let is_unfounded = |kind| match kind {
+            AlarmKind::DataLoss => !self.durability.was_harmed,
+            AlarmKind::Divergence => self.durability.excuses(None).partitions() == 0,
+            _ => false,
+        };
+        let alarm = state
+            .alarms()
+            .into_iter()
+            .find(|alarm| is_unfounded(alarm.kind));
+        let detail = self
+            .durability
+            .deleted
+            .clone()
+            .or_else(|| alarm.map(|alarm| alarm.text.to_string()));
+        detail.map_or(Ok(()), |detail| {
+            Err(Violation::new("last-copy-stays", detail, self.now))
+        })
+    }
+
+    /// Removes the members whose disk was wiped, and whose successor the cluster does not admit by itself.
+    pub(super) fn give_up_lost_disks(&mut self) {
+        let running = self.nodes.iter().enumerate();
+        let running =
+            Vec::from_iter(running.filter_map(|(at, it)| Some((at, it.probe.cluster()?))));
+        let Some(state) = self.oracle.newest() else {
+            return;
+        };
+        let mut rng = self.rng.split_at("operator", self.now.as_secs());
+        let Some((index, cluster)) = rng.pick(&running).cloned() else {
+            return;
+        };
+        // On etcd, after these faults, the member returns by itself, unless its disk is wiped later.
+        let returns = |node: u32| {
+            let faults = self.faults.faults().iter().rev();
+            let mut faults = faults.filter(|it| it.at <= self.now);
+            faults.find_map(|it| match it.fault {
+                Fault::Wipe { node: wiped, .. } if wiped == node => Some(false),
+                Fault::CopyDirectory { .. } | Fault::RestoreDirectory { .. } => Some(true),
+                _ => None,
+            })
+        };
+        let is_wiped = |node: u32| {
+            let mut machines = self.nodes.iter().filter(|it| it.number == node);
+            self.wiped.contains(&node)
+                && (self.etcd.is_none() || returns(node) != Some(true))
+                && machines.all(|it| it.member.is_none())
+        };
+        let lost = state
+            .nodes()
+            .filter(|it| number(it.id.as_str()).is_some_and(is_wiped));
+        for member in Vec::from_iter(lost.map(|it| it.raft_id)) {
+            if is_last_holder(state, member) {
+                self.nodes[index]
+                    .machine
+                    .also(remove(cluster.clone(), member));
+            }
+        }
+    }
+}
+
+/// Returns whether `member` is down, and has every write of a partition, which no live node has.
+fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
+    state.partitions_by_id().any(|(id, partition)| {
+        let holders = || {
+            partition
+                .in_sync()
+                .chain(state.eligible_replicas(id).iter().copied())
+        };
+        holders().any(|node| node == member) && !holders().any(|node| state.is_live(node))
+    })
+}
+
+async fn remove(cluster: ClusterKit, member: RaftId) {
+    // The command names the node, which may be another member by now.
+    let node = cluster.log_view().state.node(member).cloned();
+    if let Some(node) = node {
+        // The next look repeats it.
+        drop(cluster.admin().remove(&node.id, true).await);
+    }
+}
