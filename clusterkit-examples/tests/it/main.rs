@@ -5,6 +5,7 @@
     reason = "helpers of tests are tests; clippy exempts only the test functions themselves"
 )]
 
+mod accidents;
 mod chat;
 #[path = "../../../tests/child_process.rs"]
 mod child_process;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clusterkit_core::adjust::may_stop;
+use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::{Applied, Command, Expected, MoveStart, Rejected};
 use clusterkit_core::config::{ClusterConfig, ConfigChange, ConfigError};
 use clusterkit_core::event::{LeaveReason, PlanTrigger};
@@ -15,6 +16,7 @@ use clusterkit_core::id::{
     StageId, StoreId, TokenId,
 };
 use clusterkit_core::intent::Intent;
+use clusterkit_core::lease::LeaseTiming;
 use clusterkit_core::load::{BalanceMode, Balancing, LoadMeasure};
 use clusterkit_core::member::joining::Peer;
 use clusterkit_core::node::{NodeSpec, NodeStatus};
@@ -328,6 +330,34 @@ fn load_commands() -> Vec<Command> {
     ]
 }
 
+/// Returns the commands of feature level 9. They have a golden file of their own.
+fn safety_commands() -> Vec<Command> {
+    let alarms = AlarmKind::ALL
+        .iter()
+        .map(|kind| Alarm::new(*kind, "text", 2, AT))
+        .collect();
+    let (node, at, by) = (RaftId(1), AT, Some(Arc::from("alice")));
+    let incarnation = history().0.node(node).unwrap().incarnation;
+    vec![
+        Command::Acknowledge { at, by: by.clone() },
+        Command::SetAlarms {
+            node,
+            incarnation,
+            alarms,
+            at,
+        },
+        Command::SetLeaseTerms {
+            terms: LeaseTiming::LAN.into(),
+            at,
+        },
+        Command::ResetTime { at, by },
+        Command::RaiseEpochs {
+            above: Epoch(7),
+            at,
+        },
+    ]
+}
+
 /// Returns one rejection of every kind.
 fn refusals() -> Vec<Rejected> {
     let (id, node, address) = (node_id(2), RaftId(7), Arc::<str>::from("10.0.0.2:8080"));
@@ -613,10 +643,33 @@ fn commands_of_every_level_are_read() {
         let named = command.asked_by(Some("bob"), 1);
         assert_eq!(named.by().map(|by| &**by), Some("bob"), "{named:?}");
     }
-    is_complete(&[commands(), upkeep_commands(), load_commands()].concat());
+    is_complete(
+        &[
+            commands(),
+            upkeep_commands(),
+            load_commands(),
+            safety_commands(),
+        ]
+        .concat(),
+    );
     check("command", &commands());
     check("command-upkeep", &upkeep_commands());
     check("command-load", &load_commands());
+    check("command-safety", &safety_commands());
+}
+
+#[test]
+fn a_state_with_alarms_and_losses_is_read() {
+    let mut state = history().0;
+    for command in safety_commands() {
+        state
+            .apply(LogIndex(state.applied().0 + 1), &command)
+            .unwrap();
+    }
+    let lost = state.nodes().last().unwrap().raft_id;
+    state.begin_generation(&[lost], state.applied(), AT);
+    assert!(state.last_loss(PartitionId(0)).is_some());
+    check("state-alarms", &[state]);
 }
 
 #[test]

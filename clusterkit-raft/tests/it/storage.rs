@@ -187,3 +187,35 @@ fn flipped_bits_never_panic_and_never_change_what_is_read() {
     }
     assert!(refused > 0);
 }
+
+#[test]
+fn a_wal_that_has_lost_its_last_record_is_noticed_until_that_is_forgotten() {
+    for is_lost in [false, true] {
+        let [running, killed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let storage = RedbStorage::open(&running).unwrap();
+        storage.set_feature_level(clusterkit_core::level::FEATURE_LEVEL);
+        let append = |index| {
+            storage
+                .write(&[WriteOp::Append(LogRecord {
+                    index,
+                    bytes: "entry".into(),
+                })])
+                .unwrap()
+        };
+        (0..3).for_each(append);
+        let earlier = fs::read(running.path().join("clusterkit.wal")).unwrap();
+        append(3);
+        for file in fs::read_dir(&running).unwrap().map(Result::unwrap) {
+            fs::copy(file.path(), killed.path().join(file.file_name())).unwrap();
+        }
+        if is_lost {
+            fs::write(killed.path().join("clusterkit.wal"), earlier).unwrap();
+        }
+        let open = || RedbStorage::open(&killed).unwrap();
+        for _ in 0..2 {
+            assert_eq!(open().has_lost_writes().unwrap(), is_lost);
+        }
+        open().forget_lost_writes().unwrap();
+        assert!(!open().has_lost_writes().unwrap());
+    }
+}

@@ -1,6 +1,7 @@
 //! Comparing the replicas of a cluster.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use clusterkit::describe;
 use clusterkit_replica::{
@@ -8,7 +9,7 @@ use clusterkit_replica::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::faulty::{Machine, cluster, options, shutdown, until, value, write};
+use crate::faulty::{Machine, cluster, get, options, shutdown, until, value, write};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_named() {
@@ -47,6 +48,26 @@ async fn replicas_are_compared_at_one_position_under_load_and_the_odd_one_is_nam
             .map(|odd| (it.partition, odd.node.as_str()))
     });
     assert_eq!(Vec::from_iter(named), [(PartitionId(1), "node-3")]);
+    shutdown(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_scrub_reports_a_diverged_replica_and_leaves_it_alone() {
+    let machines = [(); 3].map(|()| Machine::large());
+    let nodes = cluster(&machines, |options| {
+        options.partitions(1).scrub_interval(Duration::from_secs(2))
+    })
+    .await;
+    let stray = Write::new(Position::START, UnixMillis(0), (u32::MAX, value(1)));
+    machines[2].data.apply(PartitionId(0), stray);
+    until("the status names the replica", async || {
+        get(&nodes[0], "/v1/status")
+            .await
+            .contains("partition 0 differ on node-3")
+    })
+    .await;
+    let compared = nodes[0].cluster().admin().verify().await.unwrap();
+    assert_eq!(compared[0].differing().len(), 1);
     shutdown(nodes).await;
 }
 

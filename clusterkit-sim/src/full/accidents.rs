@@ -1,7 +1,5 @@
 //! Draws the faults of one bad disk, clock or setting: as a scene that makes them harmful, or among other faults.
 
-
-
 use super::scenes::{FAULTS_BEGIN, LONG, millis};
 use crate::{Fault, FaultSchedule, Rng, ScheduledFault, Side, Unsynced};
 

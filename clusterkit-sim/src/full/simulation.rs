@@ -193,7 +193,7 @@ impl Simulation {
             unwanted,
             has_store: false,
             has_accidents: false,
-has_tokens: false,
+            has_tokens: false,
             is_on_etcd: false,
         })
     }

@@ -54,3 +54,8 @@ fn a_leader_that_cannot_resign_stops_within_its_limit() {
     // The only node of this seed has its store in memory.
     assert_lost_only_memory(&full::run_on_etcd(1131, &options));
 }
+
+#[test]
+fn nodes_that_start_together_at_new_addresses_settle_on_a_leader() {
+    survives(2, "2s readdress nodes=1,2,3 lasts=0.3s", &[]);
+}

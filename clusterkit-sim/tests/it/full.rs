@@ -208,3 +208,27 @@ fn a_restore_ends_although_connections_are_reset() {
                   5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
     survives(8, 3, resets);
 }
+
+/// Node 2 lags, and node 3 has the only intact copy. It returns last.
+#[test]
+fn a_wal_that_loses_its_end_costs_no_write() {
+    for raft in [false, true] {
+        let faults = format!(
+            "2s crash node=2 unsynced=kept operation=0 lasts=1.6s\n\
+             3.5s crash node=3 unsynced=kept operation=0 lasts=4s\n\
+             3.5s lose-wal-end node=1 raft={raft} age=1s lasts=0.1s"
+        );
+        survives(2, 3, &faults);
+    }
+}
+
+#[test]
+fn a_node_with_another_profile_is_never_a_second_owner() {
+    for seed in seeds(3) {
+        let faults = "2s mixed-profiles\n\
+             2s restart node=2 older=false lasts=0.1s\n\
+             4s cut from=n2 to=n1 both=true lasts=2s\n\
+             4s cut from=n2 to=n3 both=true lasts=2s";
+        survives(seed, 3, faults);
+    }
+}
