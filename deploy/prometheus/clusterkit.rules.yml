@@ -86,3 +86,29 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in less than 4 days."
           description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+      - alert: ClusterKitDataLoss
+        expr: max by (cluster) (clusterkit_alarms{kind="data_loss"}) > 0
+        labels: { severity: page }
+        annotations:
+          summary: Acknowledged writes may be lost.
+          description: To see which partitions, run `clusterkit status`. The alert stays until `clusterkit acknowledge`.
+      - alert: ClusterKitReplicasDiffer
+        expr: max by (cluster) (clusterkit_alarms{kind="divergence"}) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: The replicas of a partition differ.
+          description: To see which ones, run `clusterkit verify`. To see the cluster, run `clusterkit status`.
+      - alert: ClusterKitTimeAhead
+        expr: max by (cluster) (clusterkit_alarms{kind="time_ahead"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: Partitions have timestamps in the future, so nothing expires there.
+          description: Check all clocks, and run `clusterkit reset-time`. To see the cluster, run `clusterkit status`.
+      - alert: ClusterKitWrongClock
+        expr: max by (cluster, instance) (clusterkit_clock_error_seconds) > 0
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value }} s."
+          description: The node uses the time of the others until it is corrected. To see the cluster, run `clusterkit status`.

@@ -173,3 +173,59 @@ tests:
             exp_annotations:
               summary: The certificate of a expires in less than 4 days.
               description: The node could not renew it, and its log says why. If every copy of the CA key is lost, run `clusterkit authority rotate`.
+
+  - name: a loss of data is not acknowledged
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_alarms{cluster="main", instance="a", kind="data_loss"}', values: 0x5 3x5 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ClusterKitDataLoss }
+      - eval_time: 8m
+        alertname: ClusterKitDataLoss
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: main }
+            exp_annotations:
+              summary: Acknowledged writes may be lost.
+              description: To see which partitions, run `clusterkit status`. The alert stays until `clusterkit acknowledge`.
+
+  - name: the scrub has found replicas that differ
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_alarms{cluster="main", instance="a", kind="divergence"}', values: 0x5 3x5 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ClusterKitReplicasDiffer }
+      - eval_time: 8m
+        alertname: ClusterKitReplicasDiffer
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: The replicas of a partition differ.
+              description: To see which ones, run `clusterkit verify`. To see the cluster, run `clusterkit status`.
+
+  - name: partitions have had timestamps in the future for 1 minute
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_alarms{cluster="main", instance="a", kind="time_ahead"}', values: 0x5 3x5 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ClusterKitTimeAhead }
+      - eval_time: 8m
+        alertname: ClusterKitTimeAhead
+        exp_alerts:
+          - exp_labels: { severity: page, cluster: main }
+            exp_annotations:
+              summary: Partitions have timestamps in the future, so nothing expires there.
+              description: Check all clocks, and run `clusterkit reset-time`. To see the cluster, run `clusterkit status`.
+
+  - name: a node's clock has been off for 1 minute
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_clock_error_seconds{cluster="main", instance="a"}', values: 0x5 3x5 }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ClusterKitWrongClock }
+      - eval_time: 8m
+        alertname: ClusterKitWrongClock
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main, instance: a }
+            exp_annotations:
+              summary: The clock of a is off by 3 s.
+              description: The node uses the time of the others until it is corrected. To see the cluster, run `clusterkit status`.
