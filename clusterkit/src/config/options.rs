@@ -442,7 +442,7 @@ impl Options {
         self
     }
 
-    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. Use the same value on all nodes.
+    /// Sets the maximum number of Raft voters: 1, 3, 5 or 7. Default 5. The leader's setting applies.
     pub fn max_voters(mut self, count: u32) -> Self {
         self.max_voters = count;
         self
