@@ -462,7 +462,11 @@ impl Coordinator {
             decision.next = decision.next.min(at);
         }
         let deadlines = &self.deadlines;
-        let may_start = |id| deadlines.may_start(id, now) && (is_current || rescue.covers(id));
+        let may_start = |id| {
+            deadlines.may_start(id, now)
+                && (is_current || rescue.covers(id))
+                && !start::drops_needed_replica(state, id, wall)
+        };
         let may_copy = |id| !self.protected || rescue.covers(id);
         let moves = self
             .agenda

@@ -8,17 +8,23 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use super::decision::BATCH;
 use super::node_index::NodeIndex;
 use super::request::placement_node;
 use super::window::Windows;
+use crate::alarm::AlarmKind;
 use crate::command::MoveStart;
 use crate::id::{PartitionId, PlanId, RaftId};
 use crate::partition::Partition;
 use crate::placement::{PlacementInput, Rows, plan_steps};
 use crate::planted;
 use crate::state::{ClusterState, Plan};
+use crate::time::UnixMillis;
+
+/// By this time after its start, a primary that waits for a replica has raised its alarm.
+const ALARM_DUE: Duration = Duration::from_secs(10);
 
 /// The moves of one plan in the order in which they should begin.
 #[derive(Debug, Default)]
@@ -86,6 +92,31 @@ impl Agenda {
         });
         moves
     }
+}
+
+/// Returns whether the move of `id` would drop a replica that the primary may still need: after a crash, it compares its
+/// log with another complete one. A replica that has caught up with it shows that it has done so.
+pub(super) fn drops_needed_replica(
+    state: &ClusterState,
+    id: PartitionId,
+    wall: UnixMillis,
+) -> bool {
+    let Some((row, partition)) = state.target(id).zip(state.partition(id)) else {
+        return false;
+    };
+    let Some(primary) = partition.primary.and_then(|primary| state.node(primary)) else {
+        return false;
+    };
+    let only_drops = row.len() < partition.members().count()
+        && row.iter().all(|node| partition.is_member(*node));
+    if !state.enforces_min_in_sync() || !only_drops || partition.in_sync().count() > 1 {
+        return false;
+    }
+    let mut alarms = state.current_alarms(primary.raft_id).iter();
+    row.iter()
+        .any(|node| partition.is_behind(*node) && state.is_live(*node))
+        || alarms.any(|alarm| alarm.kind == AlarmKind::AwaitsReplica)
+        || (wall < primary.status_since + ALARM_DUE && primary.status_since < wall + ALARM_DUE)
 }
 
 /// The copies under way, including those that this call starts.

@@ -49,11 +49,17 @@ pub(super) fn draw_faults(
         // One node lags, and the one with the lost records returns before the intact one.
         0 | 1 if has_store => {
             let lag = millis(rng, 800, 1_500);
+            // After 10 s, protected mode ends and the node is evicted.
+            let away = if rng.chance(300) {
+                millis(rng, 11_000, 12_900)
+            } else {
+                millis(rng, 500, 6_000)
+            };
             faults = vec![
                 (at, kill(second, lag + millis(rng, 0, 1_000))),
                 (
                     at + lag - millis(rng, 0, 400) * u32::from(rng.chance(500)),
-                    kill(third, millis(rng, 500, 6_000)),
+                    kill(third, away),
                 ),
                 (at + lag, lose_end),
             ];

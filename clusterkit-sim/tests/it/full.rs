@@ -209,16 +209,16 @@ fn a_restore_ends_although_connections_are_reset() {
     survives(8, 3, resets);
 }
 
-/// Node 2 lags, and node 3 has the only intact copy. It returns last.
+/// Node 2 lags, and node 3 has the only intact copy. It returns last, after its eviction.
 #[test]
 fn a_wal_that_loses_its_end_costs_no_write() {
     for raft in [false, true] {
         let faults = format!(
             "2s crash node=2 unsynced=kept operation=0 lasts=1.6s\n\
-             3.5s crash node=3 unsynced=kept operation=0 lasts=4s\n\
+             3.5s crash node=3 unsynced=kept operation=0 lasts=12.5s\n\
              3.5s lose-wal-end node=1 raft={raft} age=1s lasts=0.1s"
         );
-        survives(2, 3, &faults);
+        survives(1, 3, &faults);
     }
 }
 
