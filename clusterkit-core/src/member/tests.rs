@@ -78,6 +78,13 @@ impl Node {
             let activate = Command::Activate { node, at };
             state.apply(LogIndex(index.0 + 1), &activate).unwrap();
         }
+        let terms = LeaseTiming::LAN.into();
+        state
+            .apply(
+                LogIndex(state.applied().0 + 1),
+                &Command::SetLeaseTerms { terms, at },
+            )
+            .unwrap();
         let me = state.node_by_id("node-2").unwrap().raft_id;
         let settings = MemberSettings {
             cluster: ClusterId::from_bytes([7; 16]),
@@ -368,6 +375,29 @@ fn a_grant_for_an_answered_report_makes_the_lease_live() {
     assert!(node.member.view().lease.is_live(node.now));
     node.wait(Duration::from_secs(1));
     assert!(!node.member.view().lease.is_live(node.now));
+}
+
+#[test]
+fn a_new_leader_shortens_the_lease_at_once_and_the_wait_only_after_it() {
+    let (mut node, at) = (Node::announced(), UnixMillis(2));
+    let (me, slow, own) = (node.me(), LeaseTiming::WAN, LeaseTiming::LAN);
+    node.apply(&Command::SetLeaseTerms {
+        terms: slow.into(),
+        at,
+    });
+    node.see(me, 2);
+    assert_eq!(
+        node.member.coordinator.leases().over_at(RaftId::BOOTSTRAP),
+        node.now + slow.wait()
+    );
+    for wait in [slow.wait(), own.wait()] {
+        node.now = node.now + slow.wait();
+        node.apply(&node.member.change_terms(node.time()).unwrap());
+        node.see(me, 2);
+        let terms = node.state.lease_terms().unwrap();
+        assert_eq!((terms.lease, terms.wait), (own.lease, wait));
+        assert_eq!(node.member.change_terms(node.time()), None);
+    }
 }
 
 #[test]

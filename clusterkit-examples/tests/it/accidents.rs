@@ -153,7 +153,10 @@ impl Site {
         let mut response = None;
         until("a response", async || {
             response = HttpClient::default()
-                .send(self.node().cluster().address(), request.clone())
+                .send(
+                    self.node().cluster().address(),
+                    request.clone().within(LIMIT),
+                )
                 .await
                 .ok();
             response

@@ -200,6 +200,8 @@ impl Node {
         kv.envs(variables.filter(|(name, _)| !NOT_PASSED.contains(name)))
             .envs([("HTTP_ADDR", "127.0.0.1:0"), ("KV_PORT", "0")])
             .envs([("NO_COLOR", "1"), ("RUST_LOG", "info,openraft=warn")])
+            // No guard of the samples is alive.
+            .env("CLUSTERKIT_LOCK_GRACE_MS", "0")
             .current_dir(folder);
         match discovery {
             Discovery::Seeds([]) => &mut kv,

@@ -89,6 +89,13 @@ fn requests_of_every_level_are_read() {
         Request::FollowAll(vec![(P, STAGE, (AT, AT))]),
     ];
     check("request", &requests);
+    check(
+        "has-passed",
+        &[(
+            Request::HasPassed(P, Epoch(11), AT),
+            Response::HasPassed(Some(false)),
+        )],
+    );
 }
 
 #[test]

@@ -277,7 +277,7 @@ async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_f
     let is_primary = |node: &Node| node.cluster().topology().is_primary(P);
     let primary = nodes.iter().position(is_primary).unwrap();
     let (fast, slow) = ((primary + 1) % 3, (primary + 2) % 3);
-    machines[slow].wal_fsync.set_closed(true);
+    machines[slow].restore.set_closed(true);
     let failing_over = async {
         until("a follower has it", async || {
             !stored(&machines[fast], P).is_empty()
@@ -287,7 +287,7 @@ async fn a_restore_survives_the_loss_of_a_primary_that_only_some_replicas_have_f
         let replaced = async {
             let has_changed = async || is_primary(&nodes[fast]) || is_primary(&nodes[slow]);
             until("the primary has changed", has_changed).await;
-            machines[slow].wal_fsync.set_closed(false);
+            machines[slow].restore.set_closed(false);
         };
         tokio::join!(nodes[primary].shutdown(), replaced);
     };

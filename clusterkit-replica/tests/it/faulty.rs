@@ -70,6 +70,7 @@ pub(crate) struct Machine {
     /// Holds up the fsyncs of a compacted file, until it replaces the WAL.
     pub(crate) compaction_fsync: Gate,
     pub(crate) apply: Gate,
+    pub(crate) restore: Gate,
     /// The bytes that were written to the WAL and to compacted files.
     pub(crate) wal_written: AtomicU64,
     /// Whether the file of an `OnDisk` store rejects changes.
@@ -88,6 +89,7 @@ impl Machine {
             wal_fsync: Gate::default(),
             compaction_fsync: Gate::default(),
             apply: Gate::default(),
+            restore: Gate::default(),
             wal_written: AtomicU64::new(0),
             is_store_broken: AtomicBool::new(false),
             rejects_pages: AtomicBool::new(false),
@@ -282,6 +284,7 @@ impl Store for Faulty {
     }
 
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError> {
+        self.0.restore.pass();
         if self.0.rejects_pages.load(Ordering::SeqCst) {
             return Err("the test rejects the page".into());
         }

@@ -27,7 +27,7 @@ fn the_openapi_document_is_that_of_the_types() {
 
 /// Requests with a JSON response: the method, the path in the document, the path and parameters of the request, and the
 /// body.
-const REQUESTS: [(Method, &str, &str, &str); 54] = [
+const REQUESTS: [(Method, &str, &str, &str); 57] = [
     (Method::Get, "/health", "", ""),
     (Method::Get, "/health/detailed", "", ""),
     (Method::Get, "/ready", "", ""),
@@ -112,6 +112,14 @@ const REQUESTS: [(Method, &str, &str, &str); 54] = [
     ),
     (Method::Post, "/v1/pauses/{work}", "/v1/pauses/balance", ""),
     (Method::Get, "/v1/pauses", "", ""),
+    (Method::Post, "/v1/acknowledge", "", ""),
+    (Method::Post, "/v1/reset-time", "", ""),
+    (
+        Method::Post,
+        "/v1/backup/epochs",
+        "/v1/backup/epochs?above=7",
+        "",
+    ),
     (
         Method::Post,
         "/v1/nodes/{id}/drain",

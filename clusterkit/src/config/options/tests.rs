@@ -148,6 +148,8 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.leave_timeout,
         it.stop_limit,
         it.blocked_limit,
+        it.lock_grace,
+        it.scrub_interval,
     );
     let rest = (
         it.hook_settings.at_once,
