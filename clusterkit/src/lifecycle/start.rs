@@ -260,11 +260,7 @@ fn search(
         address: Arc::from(spec.peer_address()),
     };
     let rules = Rules {
-        expect: if settings.has_expect {
-            settings.expect
-        } else {
-            0
-        },
+        expect: settings.expect,
         bootstrap: settings.bootstrap,
         cluster_name: settings.fixed.cluster_name.clone(),
     };

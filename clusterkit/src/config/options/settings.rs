@@ -40,9 +40,8 @@ pub struct Settings {
     pub(crate) name: String,
     pub(crate) seeds: Vec<HostPort>,
     pub(crate) bootstrap: Option<bool>,
+    /// 0 if the application has not set it.
     pub(crate) expect: usize,
-    /// Whether the application has set `expect`.
-    pub(crate) has_expect: bool,
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) config: ClusterConfig,
     pub(crate) fixed: Fixed,

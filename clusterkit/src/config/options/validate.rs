@@ -77,8 +77,9 @@ impl Options {
             let address = HostPort::parse_fixed(&format!("services.{name}"), service)?;
             services.insert(name.clone(), address);
         }
-        let expect = self.expect.unwrap_or(1);
-        if !(1..=NODES_MAX).contains(&expect) {
+        if let Some(expect) = self.expect
+            && !(1..=NODES_MAX).contains(&expect)
+        {
             let limit = format_args!("1 to {NODES_MAX} nodes");
             return Err(ConfigError::new("expect", expect, limit));
         }
@@ -132,8 +133,7 @@ impl Options {
             peer_transport: self.peer_transport.clone(),
             seeds,
             bootstrap: self.bootstrap,
-            expect,
-            has_expect: self.expect.is_some(),
+            expect: self.expect.unwrap_or(0),
             directory,
             config,
             fixed,

@@ -228,7 +228,7 @@ pub(super) fn start_driver(
     let mut coordinator = coordinator
         .with_strategy(Arc::clone(&settings.strategy))
         .with_process(inner.local.spec.incarnation);
-    coordinator.expect(settings.expect);
+    coordinator.expect(settings.expect.max(1));
     // Nodes that name each other as seeds are mostly started together.
     coordinator.expect_soon(settings.seeds.len());
     if has_bootstrapped {
