@@ -198,16 +198,11 @@ impl Inner {
     }
 
     fn report_clock(&self) {
-        let Reading { system, cluster } = self.cluster_clock.reading();
-        let Some(cluster) = cluster.filter(|cluster| !cluster.agrees(system)) else {
+        let Some(error_ms) = self.cluster_clock.error_ms() else {
             return self.alarms.clear(AlarmKind::WrongClock);
         };
         // Without the exact error, which would change the alarm with every comparison.
-        let side = if system > cluster {
-            "ahead of"
-        } else {
-            "behind"
-        };
+        let side = if error_ms > 0 { "ahead of" } else { "behind" };
         let text = format!(
             "the clock of {} is more than 2 s {side} the other nodes",
             self.local.spec.id

@@ -81,6 +81,13 @@ impl ClusterClock {
         let cluster = self.is_checked().then(|| self.anchor().unwrap_or(system));
         Reading { system, cluster }
     }
+
+    /// Returns by how many milliseconds the clock of the machine is ahead, or `None` if the cluster agrees with it.
+    pub(crate) fn error_ms(&self) -> Option<i64> {
+        let Reading { system, cluster } = self.reading();
+        let cluster = cluster.filter(|cluster| !cluster.agrees(system))?;
+        Some(system.0.saturating_sub(cluster.0))
+    }
 }
 
 impl Clock for ClusterClock {

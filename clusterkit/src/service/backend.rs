@@ -43,7 +43,6 @@ use crate::error::NodeError;
 use crate::member::control::Control;
 use crate::member::local::Phase;
 use crate::node::inner::Inner;
-use crate::rt::cluster_clock::Reading;
 use crate::security::ca::Overlap;
 use crate::service::peer_handler::Peers;
 
@@ -282,15 +281,12 @@ impl Backend for NodeBackend {
                 help: "When the certificate of this node expires, unless it is renewed",
                 value: FigureValue::Gauge(at.0 / 1_000),
             });
-        let Reading { system, cluster } = self.inner.cluster_clock.reading();
-        let clock_error = cluster
-            .filter(|cluster| !cluster.agrees(system))
-            .map_or(0, |cluster| cluster.0.abs_diff(system.0));
+        let clock_error = self.inner.cluster_clock.error_ms().unwrap_or(0);
         let mut figures = vec![
             Figure {
                 name: "clock_error_seconds",
                 help: "By how much the wall clock of this machine is off, if the other nodes disagree with it",
-                value: FigureValue::Gauge(clock_error / 1_000),
+                value: FigureValue::Gauge(clock_error.unsigned_abs() / 1_000),
             },
             counter(
                 "hooks_succeeded",
