@@ -101,8 +101,7 @@ impl NodeSpec {
     #[doc(hidden)]
     #[must_use]
     pub fn has_durable_store(&self) -> bool {
-        self.store
-            .is_some_and(|store| store.since != StoreSpec::VOLATILE)
+        self.store.is_some_and(|store| !store.is_volatile())
     }
 
     /// Returns the address for peer traffic.

@@ -36,6 +36,13 @@ impl StoreSpec {
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     pub const VOLATILE: u64 = u64::MAX;
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_volatile(self) -> bool {
+        self.since == Self::VOLATILE
+    }
 }
 
 /// The marker by which a node recognises the application's store.

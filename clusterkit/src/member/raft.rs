@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use clusterkit_core::command::{Applied, Command};
 use clusterkit_core::control::{ProposeError, View};
+use clusterkit_core::store::StoreSpec;
 use tracing::Instrument as _;
 
 use crate::member::control::Control;
-use crate::member::store_label::is_volatile;
 use crate::member::takeover;
 use crate::rt::clock::Clock;
 use crate::telemetry::metrics::Measured;
@@ -83,7 +83,7 @@ impl RaftHandle {
             let state = &control.view().state;
             // Members of earlier releases do not announce that their store is volatile.
             let own = state.node(control.raft_id()).and_then(|it| it.store);
-            if !own.is_some_and(is_volatile)
+            if !own.is_some_and(StoreSpec::is_volatile)
                 && let Some(reason) = takeover::forbids_replacement(state, member)
             {
                 return Err(ProposeError::NoLeader { reason });

@@ -12,11 +12,6 @@ use clusterkit_raft::storage::Identity;
 use crate::config::options::Settings;
 use crate::error::StartError;
 
-/// Returns whether a node has announced `store` as volatile.
-pub(crate) const fn is_volatile(store: StoreSpec) -> bool {
-    store.since == StoreSpec::VOLATILE
-}
-
 /// Renews the label in the application's store for the process of `identity`. Returns the description
 /// of the store for the cluster, or `None` if the application has set no store.
 pub(crate) async fn renew(
