@@ -1,5 +1,7 @@
 //! The world of one run: its machines, its time and the order of events.
 
+mod start;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clusterkit::{ClusterKit, Profile, STOP_LIMIT};
+use clusterkit::{ClusterKit, STOP_LIMIT};
 use clusterkit_core::control::View;
 use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeLeft};
 use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
@@ -19,13 +21,13 @@ use super::durability::{DESTROY_DATA, Damage, Durability};
 use super::etcd;
 use super::fabric::Fabric;
 use super::faults::Change;
-use super::hooks::{CURSOR_FILE, Cursor, Notes, Recorder};
+use super::hooks::Notes;
 use super::keys::Keys;
 use super::machine::{Machine, TURN};
 use super::net::{CLUSTER_NAME, client_host, host, name};
 use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
-use super::program::{self, Cast, End, HTTP_PORT, Probe, Shared, SimClient, Start};
+use super::program::{Cast, End, HTTP_PORT, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
 use crate::disk::SimDisk;
 use crate::schedule::STORES;
@@ -43,8 +45,6 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const FIRST_SEEDS: u32 = 3;
 /// Time that an application may need for closing, after the limit of its shutdown.
 const CLOSING: Duration = Duration::from_millis(300);
-/// The profile of every node, and the others that [`Fault::MixedProfiles`] adds.
-const PROFILES: &[Profile] = &[Profile::Fast, Profile::Lan, Profile::Wan];
 /// The interval in which the operator looks for lost disks, in turns.
 const TEND_DISKS_EVERY: usize = 350;
 /// Faults that slow a process down, so that its timeouts are not checked.
@@ -695,74 +695,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// Starts node `index`, unless it runs or must stay away.
-    pub(super) fn start(&mut self, index: usize) {
-        let seeds = self.seeds();
-        let seeds = seeds.map(|node| format!("{}:{HTTP_PORT}", node.host));
-        let seeds = seeds.collect();
-        self.name_nodes();
-        if self.nodes[index].machine.is_running() || self.nodes[index].retired {
-            return;
-        }
-        self.damage_files(index);
-        let node = &mut self.nodes[index];
-        let number = node.number;
-        let newest = self.oracle.newest();
-        let earlier = newest
-            .zip(node.member)
-            .and_then(|(state, me)| state.node(me));
-        node.earlier = earlier.map(|earlier| earlier.incarnation);
-        node.known_since = None;
-        let boot = self.fabric.boot(node.host);
-        node.starts += 1;
-        node.seen = 0;
-        node.applied = 0;
-        node.told_to_stop = None;
-        (node.probe, node.wall_shift) = (Arc::default(), Arc::new(node.clock_error.into()));
-        let mut rng = self.rng.split_at(&format!("node-{number}"), node.starts);
-        let recorder = Recorder::new(Arc::clone(&self.fabric), node.disk.clone());
-        let found = node.disk.directory().read(CURSOR_FILE).ok().flatten();
-        node.notes = self.notes.len();
-        self.notes.push(Notes {
-            recorder: Arc::clone(&recorder),
-            cursor: found.as_deref().and_then(Cursor::parse),
-            member: None,
-        });
-        let mixes = |scheduled: &ScheduledFault| {
-            scheduled.fault.kind() == FaultKind::MixedProfiles && scheduled.at <= self.now
-        };
-        let profiles = if self.faults.faults().iter().any(mixes) {
-            PROFILES
-        } else {
-            &PROFILES[..1]
-        };
-        let start = Start {
-            profile: profiles[rng.split("profile").index(profiles.len())],
-            number,
-            host: node.host,
-            boot,
-            zone: match node.zone {
-                0 => String::new(),
-                zone => format!("zone-{zone}"),
-            },
-            began: self.now,
-            wall_shift: Arc::clone(&node.wall_shift),
-            may_form: !self.formed,
-            older: node.older,
-            seeds,
-            lists: self.lists,
-            shared: Arc::clone(&self.shared),
-            directory: node.disk.directory(),
-            rng: rng.split("identities"),
-            probe: Arc::clone(&node.probe),
-            recorder,
-        };
-        node.machine
-            .start(self.now, &mut rng, || program::run(start));
-        self.trace
-            .line(self.now, format_args!("node-{number} starts"));
     }
 
     fn start_clients(&mut self) {
