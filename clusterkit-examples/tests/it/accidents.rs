@@ -15,9 +15,8 @@ use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 
-use crate::LIMIT;
+use crate::{LIMIT, eventually};
 
 const DAY_MS: i64 = 86_400_000;
 const VALUE: &str = "a value that is easy to find in a file";
@@ -57,13 +56,8 @@ struct Site {
     adjust: fn(Options) -> Options,
 }
 
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(LIMIT, waiting).await.expect(what);
+async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+    eventually(LIMIT, what, async || condition().await.then_some(())).await;
 }
 
 impl Site {
@@ -150,21 +144,12 @@ impl Site {
 
     /// Repeats `request` until it has a definite outcome.
     async fn send(&self, request: HttpRequest) -> HttpResponse {
-        let mut response = None;
-        until("a response", async || {
-            response = HttpClient::default()
-                .send(
-                    self.node().cluster().address(),
-                    request.clone().within(LIMIT),
-                )
-                .await
-                .ok();
-            response
-                .as_ref()
-                .is_some_and(|response| response.status() < 421)
+        let (client, address) = (HttpClient::default(), self.node().cluster().address());
+        eventually(LIMIT, "a response", async || {
+            let response = client.send(address, request.clone().within(LIMIT)).await;
+            response.ok().filter(|response| response.status() < 421)
         })
-        .await;
-        response.unwrap()
+        .await
     }
 
     async fn post(&self, target: &str) -> u16 {
@@ -188,19 +173,11 @@ impl Site {
     }
 
     async fn status(&self, condition: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
-        let mut status = None;
-        until("the status", async || {
-            condition(
-                status.insert(
-                    self.send(HttpRequest::get("/v1/status"))
-                        .await
-                        .json("")
-                        .unwrap(),
-                ),
-            )
+        eventually(LIMIT, "the status", async || {
+            let response = self.send(HttpRequest::get("/v1/status")).await;
+            Some(response.json("").unwrap()).filter(&condition)
         })
-        .await;
-        status.unwrap()
+        .await
     }
 
     async fn healthy(&self) {

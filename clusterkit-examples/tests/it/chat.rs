@@ -1,17 +1,17 @@
 //! The example `chat` on three processes, through a handover and a kill.
 
 use std::process::Command;
-use std::time::Duration;
 
 use clusterkit::testing::ReservedPort;
 use clusterkit_http::client::{HttpClient, HttpRequest};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::{interval, timeout};
+use tokio::time::timeout;
 
 use crate::LIMIT;
 use crate::child_process::ChildProcess;
+use crate::eventually;
 
 const TEXT: u8 = 0x81;
 const CLOSE: u8 = 0x88;
@@ -26,7 +26,7 @@ impl Socket {
             "GET /rooms/lobby?after={after} HTTP/1.1\r\nhost: chat\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
              sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
         );
-        eventually("an upgrade", async || {
+        eventually(2 * LIMIT, "an upgrade", async || {
             let mut stream = BufReader::new(TcpStream::connect(port.address()).await.ok()?);
             stream.write_all(request.as_bytes()).await.ok()?;
             let mut head = String::new();
@@ -64,20 +64,6 @@ impl Socket {
     }
 }
 
-async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let polling = async {
-        let mut ticks = interval(Duration::from_millis(50));
-        loop {
-            ticks.tick().await;
-            if let Some(found) = attempt().await {
-                return found;
-            }
-        }
-    };
-    let found = timeout(2 * LIMIT, polling).await;
-    found.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
-}
-
 async fn ask(port: &ReservedPort, request: HttpRequest) -> Option<Value> {
     let (client, address) = (HttpClient::default(), port.address());
     client.json(&address, request.within(LIMIT)).await.ok()
@@ -108,7 +94,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
             let status = ask(port, HttpRequest::get("/v1/status")).await?;
             (status["may_fail"]["nodes"] == 1).then_some(())
         };
-        eventually("a cluster that survives a kill", is_settled).await;
+        eventually(2 * LIMIT, "a cluster that survives a kill", is_settled).await;
     }
     let owner = async || {
         let found = ask(&cluster[0], HttpRequest::get("/v1/locate?key=lobby")).await?;
@@ -116,7 +102,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
         holder["node"].as_str()?.parse::<usize>().ok()
     };
 
-    let first = eventually("an owner", &owner).await;
+    let first = eventually(2 * LIMIT, "an owner", &owner).await;
     let mut ann = Socket::join(&users[first], 0).await;
     let mut bob = Socket::join(&users[(first + 1) % 3], 0).await;
     bob.say("one").await;
@@ -130,7 +116,7 @@ async fn a_room_stays_one_room_through_a_handover_and_a_kill() {
         assert_eq!(socket.frame().await, Some((CLOSE, goodbye)));
         assert_eq!(socket.frame().await, None);
     }
-    let second = eventually("a new owner", async || {
+    let second = eventually(2 * LIMIT, "a new owner", async || {
         owner().await.filter(|it| *it != first)
     })
     .await;

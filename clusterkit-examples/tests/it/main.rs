@@ -28,9 +28,24 @@ use clusterkit_examples::kv::{KvNode, Medium, VALUE_MAX_BYTES};
 use clusterkit_http::Method;
 use clusterkit_http::api::v1::StatusDocument;
 use clusterkit_http::client::{HttpClient, HttpRequest, HttpResponse};
+use tokio::time::interval;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const PARTITIONS: u32 = 16;
+
+async fn eventually<T>(limit: Duration, what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
+    let polling = async {
+        let mut ticks = interval(Duration::from_millis(50));
+        loop {
+            ticks.tick().await;
+            if let Some(found) = attempt().await {
+                return found;
+            }
+        }
+    };
+    let found = tokio::time::timeout(limit, polling).await;
+    found.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+}
 
 async fn start(id: u64, seed: Option<&KvNode>, dir: &Path, store: Medium) -> KvNode {
     let mut options = Options::new(format!("node-{id}"), "127.0.0.1:0")
