@@ -1,8 +1,7 @@
 //! Records which process held which ownership token, in virtual time.
 //!
 //! The world asks a process for its tokens after each new view, every few turns, and in every turn of a shutdown.
-//! A token counts
-//! from its grant until it expires by the clock of its machine, also while the process is paused.
+//! A token counts from its grant until it expires by the clock of its machine, also while the process is paused.
 //! It ends earlier if the process learns that it is not the primary any more, or dies.
 //! [`crate::check::owners`] checks the record.
 

@@ -52,8 +52,12 @@ impl PeriodTable {
         let (node, _) = others
             .iter()
             .find(|(_, periods)| periods.lease != self.own.lease)?;
-        state.lease_terms().is_none().then(|| format!(
-            "{} has another profile: below feature level 9, a partition can then have two owners; finish the upgrade first",
-            state.name_of(*node)))
+        state.lease_terms().is_none().then(|| {
+            format!(
+                "{} has another profile: below feature level 9, a partition can then have two owners; finish the \
+                 upgrade first",
+                state.name_of(*node)
+            )
+        })
     }
 }

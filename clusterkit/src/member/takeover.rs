@@ -1,4 +1,5 @@
-//! When a new node may take the place of members, and when a replaced one may return. The rules are the same on all control planes.
+//! When a new node may take the place of members, and when a replaced one may return. The rules are the same on all
+//! control planes.
 //!
 //! A node with an empty directory cannot tell a lost disk from a volume that is not mounted, or from the members of
 //! another deployment. So it never displaces the last replica of durable data: only an operator gives that up.
@@ -64,10 +65,13 @@ pub(crate) fn forbids_return(
     let has_data = node.has_durable_store() || (node.store.is_none() && moves_data);
     let is_needed =
         has_data && state.was_replaced(member) && !has_lost_nothing_since(state, member);
-    is_needed.then(|| format!(
-"{} is no longer a member: a node with another data directory has replaced it, and this directory may have \
+    is_needed.then(|| {
+        format!(
+            "{} is no longer a member: a node with another data directory has replaced it, and this directory may have \
              writes that the cluster has lost since. Keep it, and start the node on an empty one",
-node.id))
+            node.id
+        )
+    })
 }
 
 /// Returns whether the cluster is known to have lost no data since it replaced the former member `member`.

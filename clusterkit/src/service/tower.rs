@@ -596,8 +596,10 @@ where
                         || (is_connect && response.status().is_success());
                     let body = response.body();
                     let is_stream = body.size_hint().exact().is_none() && !body.is_end_stream();
-                    if is_stream && !can_abort { node.alarms.warn(STREAMS_OUTLIVE); }
-// A handover must not complete between the guard and the stream.
+                    if is_stream && !can_abort {
+                        node.alarms.warn(STREAMS_OUTLIVE);
+                    }
+                    // A handover must not complete between the guard and the stream.
                     let running = (is_upgraded || (is_stream && can_abort))
                         .then(|| node.ownership.guards.begin(&token));
                     (

@@ -64,7 +64,6 @@ impl Site {
             network: None,
             backup: None,
             awaits_recovery: None,
-
             rng,
         }
     }
