@@ -21,6 +21,8 @@ pub struct LeaseTerms {
     pub wait: Duration,
 }
 
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
 impl From<LeaseTiming> for LeaseTerms {
     fn from(timing: LeaseTiming) -> Self {
         Self {
