@@ -63,8 +63,7 @@ pub const KNOWN_MAX: usize = 64;
     reason = "built by the driver, which knows every field"
 )]
 pub struct Rules {
-    /// The number of nodes expected in a new cluster. With 0, more nodes must agree than seeds are unreachable.
-    /// 1 sets no expectation.
+    /// The number of nodes expected in a new cluster. 0 and 1 set no expectation.
     pub expect: usize,
     /// Whether the node must (`true`) or must not (`false`) bootstrap the cluster. `None` leaves it
     /// open.
@@ -106,6 +105,8 @@ pub enum Next {
 pub struct ClusterSearch {
     me: Peer,
     rules: Rules,
+    /// See [`Self::needs_seed_majority`].
+    needs_seed_majority: bool,
     /// The previous process on this data directory.
     last: Incarnation,
     cluster: Option<ClusterId>,
@@ -187,6 +188,7 @@ impl ClusterSearch {
         Self {
             me,
             rules,
+            needs_seed_majority: false,
             last,
             cluster,
             settled,
@@ -215,6 +217,16 @@ impl ClusterSearch {
             is_partial: false,
             founders_asked: BTreeSet::new(),
         }
+    }
+
+    /// Sets whether more nodes must agree on a bootstrap than seeds are unreachable. By default, they need not.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn needs_seed_majority(mut self, is_needed: bool) -> Self {
+        self.needs_seed_majority = is_needed;
+        self
     }
 
     /// Adds addresses of nodes that were known before this search. They are contacted besides the
@@ -550,7 +562,7 @@ impl ClusterSearch {
         if needed == 1 {
             let unreachable = Vec::from_iter(silent());
             let is_minority =
-                self.rules.expect == 0 && !self.insists() && unreachable.len() >= here;
+                self.needs_seed_majority && !self.insists() && unreachable.len() >= here;
             planted!(TwoBootstraps => let is_minority = false);
             if is_minority {
                 return Next::Wait(format!(

@@ -265,6 +265,7 @@ fn search(
         cluster_name: settings.fixed.cluster_name.clone(),
     };
     ClusterSearch::new(me, last, identity.cluster, identity.settled, rules, now)
+        .needs_seed_majority(settings.expect == 0)
 }
 
 async fn open_storage(settings: &Settings) -> Result<Arc<dyn Storage>, StartError> {

@@ -231,7 +231,8 @@ impl Lab {
             ..Rules::default()
         };
         let cluster = disk.member.map(|(cluster, _)| cluster);
-        let joining = ClusterSearch::new(me, last, cluster, disk.settled, rules, self.now);
+        let joining = ClusterSearch::new(me, last, cluster, disk.settled, rules, self.now)
+            .needs_seed_majority(self.plan.expect == 0);
         self.nodes[node].joining = Some(joining.knowing(known));
         self.nodes[node].life += 1;
         let life = self.nodes[node].life;
@@ -753,4 +754,28 @@ fn a_node_forms_a_new_cluster_when_all_disks_of_the_one_that_it_has_met_were_rep
     lab.run();
     let end = lab.in_the_end();
     assert!(end.len() == 1 && !end.contains(&None), "{:?}", lab.notes);
+}
+
+#[test]
+fn an_unreachable_seed_prevents_a_bootstrap_only_if_the_driver_asks_for_that() {
+    let me = Peer {
+        node: NodeId::new("n0").unwrap(),
+        disk: DiskId::from_bytes([1; 16]),
+        incarnation: Incarnation::first(1),
+        raft_id: None,
+        address: address(0),
+    };
+    let (last, seeds) = (Incarnation::default(), [address(0), address(1)]);
+    let search = ClusterSearch::new(me, last, None, false, Rules::default(), Instant::ZERO);
+    let bootstraps = |mut search: ClusterSearch| {
+        (0..60).any(|second| {
+            let now = Instant::ZERO + Duration::from_secs(second);
+            search.begin_round(&seeds, false, now);
+            let own = search.greet(None, now);
+            search.handle_answer(&seeds[0], &own, now, now);
+            search.decide(false, now) == Next::Form
+        })
+    };
+    assert!(bootstraps(search.clone()));
+    assert!(!bootstraps(search.needs_seed_majority(true)));
 }

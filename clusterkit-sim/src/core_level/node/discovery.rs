@@ -43,7 +43,8 @@ impl World {
             cluster_name: None,
         };
         let now = self.process(slot).clock.monotonic(self.now);
-        let joining = ClusterSearch::new(me, disk.active, disk.cluster, disk.settled, rules, now);
+        let joining = ClusterSearch::new(me, disk.active, disk.cluster, disk.settled, rules, now)
+            .needs_seed_majority(self.settings.expected == 0);
         Search {
             joining: joining
                 .used_by(disk.original.clone())
