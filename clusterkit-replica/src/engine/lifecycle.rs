@@ -32,14 +32,14 @@ impl Engine {
         let opened = execution.run(move || {
             let check = |op: &[u8]| machine.check_operation(op).map_err(|it| it.to_string());
             let (disk, indexed) = Disk::open(&directory, execution, &check)?;
-            let unsure = disk.unsure_replicas();
+            let unclean = disk.unclean_replicas();
             let replicas = match disk.cluster() {
                 Some(_) => restore(&machine, &disk, indexed)?,
                 None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
             };
-            Ok((machine, disk, replicas, unsure))
+            Ok((machine, disk, replicas, unclean))
         });
-        let (machine, disk, mut replicas, unsure) =
+        let (machine, disk, mut replicas, unclean) =
             match opened.await.unwrap_or_else(|it| Err(it.into())) {
                 Ok(opened) => opened,
                 Err(error) => return Err(storage_error(error).into()),
@@ -61,12 +61,12 @@ impl Engine {
             Ok(false) => replicas.clear(),
             Err(error) => return Err(storage_error(error).into()),
         }
-        let is_unsure = |partition| {
-            unsure
+        let is_unclean = |partition| {
+            unclean
                 .as_ref()
-                .is_none_or(|unsure| unsure.contains(&partition))
+                .is_none_or(|unclean| unclean.contains(&partition))
         };
-        engine.begin(node, replicas, is_unsure).await
+        engine.begin(node, replicas, is_unclean).await
     }
 
     /// Prepares the deletion of `replicas`, which belong to another cluster than `node`.
@@ -118,17 +118,17 @@ impl Engine {
         self: Arc<Self>,
         node: ClusterKit,
         replicas: BTreeMap<PartitionId, ReplicaState>,
-        is_unsure: impl Fn(PartitionId) -> bool,
+        is_unclean: impl Fn(PartitionId) -> bool,
     ) -> Result<Arc<Self>, Error> {
         let loaded = self.partitions.load(&node, replicas).await;
         loaded.map_err(Error::Store)?;
         for partition in self
             .partitions
             .ids()
-            .filter(|partition| is_unsure(*partition))
+            .filter(|partition| is_unclean(*partition))
         {
             self.partitions
-                .peek(partition, |local| local.replica.mark_unsure());
+                .peek(partition, |local| local.replica.mark_unclean());
         }
         self.host.metrics.sample(&self.machine);
         // Only now: hooks and handlers use the replicas as soon as the host has its node.
@@ -224,18 +224,18 @@ impl Engine {
     }
 
     async fn mark_clean_shutdown(&self, disk: Arc<Disk>) {
-        let is_unsure = |partition: &PartitionId| {
+        let is_unclean = |partition: &PartitionId| {
             // A store that hangs may hold the lock.
-            let mut is_unsure = true;
+            let mut is_unclean = true;
             self.partitions
-                .try_peek(*partition, |local| is_unsure = local.replica.is_unsure());
-            is_unsure
+                .try_peek(*partition, |local| is_unclean = local.replica.is_unclean());
+            is_unclean
         };
-        let unsure = self.partitions.ids().filter(is_unsure).collect();
+        let unclean = self.partitions.ids().filter(is_unclean).collect();
         if let Ok(Err(error)) = self
             .host
             .execution
-            .run(move || disk.mark_clean_shutdown(unsure))
+            .run(move || disk.mark_clean_shutdown(unclean))
             .await
         {
             tracing::warn!(%error, "could not record the clean shutdown: the next start compares its logs as after a crash");

@@ -18,17 +18,17 @@ struct Marker {
     /// Its label changes with every start, which makes the marker void.
     owner: Owner,
     wal_bytes: u64,
-    /// The replicas that were still unsure from an earlier crash.
-    unsure: BTreeSet<PartitionId>,
+    /// The replicas that were still unclean from an earlier crash.
+    unclean: BTreeSet<PartitionId>,
 }
 
 impl Disk {
     /// Writes the marker. Nothing may be appended to the WAL afterwards.
-    pub(crate) fn mark_clean_shutdown(&self, unsure: BTreeSet<PartitionId>) -> io::Result<()> {
+    pub(crate) fn mark_clean_shutdown(&self, unclean: BTreeSet<PartitionId>) -> io::Result<()> {
         let marker = Marker {
             owner: self.owner(),
             wal_bytes: self.wal().size(),
-            unsure,
+            unclean,
         };
         // An earlier shutdown has closed the WAL, and the directory may have another process by now.
         if marker.wal_bytes == 0 {
@@ -38,7 +38,7 @@ impl Disk {
     }
 
     /// Returns the replicas that may have lost their end, or `None` if all may. Call it before the node starts.
-    pub(crate) fn unsure_replicas(&self) -> Option<BTreeSet<PartitionId>> {
+    pub(crate) fn unclean_replicas(&self) -> Option<BTreeSet<PartitionId>> {
         if self.owner() == Owner::default() {
             // The cluster knows from the missing label that this WAL is new.
             return Some(BTreeSet::new());
@@ -46,6 +46,6 @@ impl Disk {
         let bytes = self.directory().read(FILE).ok()??;
         let marker: Marker = codec::decode(FILE, &bytes).ok()?;
         (marker.owner == self.owner() && marker.wal_bytes == self.wal().size())
-            .then_some(marker.unsure)
+            .then_some(marker.unclean)
     }
 }

@@ -44,8 +44,8 @@ impl ReplicaState {
         let quorum = append.quorum.filter(|_| match_seq >= append.commit);
         let has_stored_quorum = self.accept_quorum(quorum);
         self.log.trim(self.completed_seq(), self.replicas_on_node);
-        self.is_unsure &= match_seq < append.commit || self.log.last().epoch != append.epoch;
-        self.may_be_stale = self.may_lack() > 0 || self.is_unsure;
+        self.is_unclean &= match_seq < append.commit || self.log.last().epoch != append.epoch;
+        self.may_be_stale = self.may_lack() > 0 || self.is_unclean;
         self.assert_positions();
         match has_stored_quorum {
             true => Reply::Keeps(match_seq),
@@ -104,7 +104,7 @@ impl ReplicaState {
 
     /// Records that this replica has everything that the other members have, so that it can act as primary.
     pub(crate) fn finish_reconciliation(&mut self) {
-        (self.may_be_stale, self.is_unsure) = (false, false);
+        (self.may_be_stale, self.is_unclean) = (false, false);
         self.set_assignment(self.assignment.clone());
     }
 }

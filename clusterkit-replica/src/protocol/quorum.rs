@@ -53,14 +53,14 @@ impl ReplicaState {
     /// Returns whether this replica still has every acknowledged operation that it once had.
     pub(crate) fn is_intact(&self) -> bool {
         planted!(EmptiedCopyCounts => return true);
-        self.assignment.is_trusted && !self.is_unsure && self.log.last().seq > 0
+        self.assignment.is_trusted && !self.is_unclean && self.log.last().seq > 0
     }
 
     /// Returns whether reconciliation may end after `responded` other members have responded, `intact` of them intact.
     pub(crate) fn has_read_quorum(&self, responded: usize, intact: usize) -> bool {
         let members = self.assignment.members;
         planted!(QuorumAsksInSyncOnly => let members = self.assignment.promotable.len() + 1);
-        let needed = self.may_lack() + usize::from(self.is_unsure && self.may_lack() > 0);
+        let needed = self.may_lack() + usize::from(self.is_unclean && self.may_lack() > 0);
         intact >= needed || responded + 1 >= members
     }
 

@@ -32,7 +32,7 @@ pub(crate) struct ReplicaState {
     /// quorum writes.
     pub(super) may_be_stale: bool,
     /// Whether the WAL may have lost its end: see `unclean`.
-    pub(super) is_unsure: bool,
+    pub(super) is_unclean: bool,
     /// The number of snapshots from a backup that keep this replica from acting as primary: see `replace`.
     pub(super) suspensions: u32,
     /// The last checkpoint in the WAL.

@@ -1,8 +1,8 @@
 //! The rules for a replica whose process did not shut down cleanly, after Kafka's KIP-966.
 //!
 //! Its WAL may have lost records after their fsync, and then looks as if they were never written. So the replica is
-//! *unsure* until it has caught up with a primary. It acts as primary only after reconciliation with a *witness*: another
-//! member that has every acknowledged operation which any other member has. The witness may be unsure too, as after a power
+//! *unclean* until it has caught up with a primary. It acts as primary only after reconciliation with a complete peer: another
+//! member that has every acknowledged operation which any other member has. That peer may be unclean too, as after a power
 //! failure: then one intact disk of the two is enough.
 
 use clusterkit::{ClusterState, Epoch, PartitionId, RaftId};
@@ -13,18 +13,22 @@ use super::state::ReplicaState;
 
 impl ReplicaState {
     /// Records that the end of the log may be lost.
-    pub(crate) fn mark_unsure(&mut self) {
+    pub(crate) fn mark_unclean(&mut self) {
         planted!(TrustReplicaWalEnd => return);
-        self.is_unsure = true;
+        self.is_unclean = true;
     }
 
-    pub(crate) const fn is_unsure(&self) -> bool {
-        self.is_unsure
+    pub(crate) const fn is_unclean(&self) -> bool {
+        self.is_unclean
     }
 
     /// Returns the members of which one must respond before this primary of `partition` acts. May be empty.
-    pub(crate) fn witnesses(&self, state: &ClusterState, partition: PartitionId) -> Vec<RaftId> {
-        let Some(record) = state.partition(partition).filter(|_| self.is_unsure) else {
+    pub(crate) fn complete_peers(
+        &self,
+        state: &ClusterState,
+        partition: PartitionId,
+    ) -> Vec<RaftId> {
+        let Some(record) = state.partition(partition).filter(|_| self.is_unclean) else {
             return Vec::new();
         };
         // An entry of a later epoch proves that this log has all that was acknowledged before the member fell behind.
@@ -34,12 +38,12 @@ impl ReplicaState {
             .iter()
             .filter(|behind| behind.since > Epoch(0) && behind.since >= own && !behind.diverged);
         let eligible = state.eligible_replicas(partition);
-        let mut witnesses = Vec::from_iter(
+        let mut peers = Vec::from_iter(
             record
                 .in_sync()
                 .filter(|node| Some(*node) != record.primary),
         );
-        witnesses.extend(
+        peers.extend(
             behind
                 .clone()
                 .map(|behind| behind.node)
@@ -47,7 +51,7 @@ impl ReplicaState {
         );
         let knows_eligible = state.enforces_min_in_sync() && state.config().min_in_sync > 1;
         // The members are in the order in which they fell behind, and the last of equals is chosen.
-        if witnesses.is_empty()
+        if peers.is_empty()
             && !knows_eligible
             && let Some(last) = behind.clone().max_by_key(|behind| behind.since)
         {
@@ -55,8 +59,8 @@ impl ReplicaState {
             let is_as_new = |behind: &&Behind| {
                 behind.node == last.node || (behind.since == last.since && own < last.since)
             };
-            witnesses.extend(behind.filter(is_as_new).map(|behind| behind.node));
+            peers.extend(behind.filter(is_as_new).map(|behind| behind.node));
         }
-        witnesses
+        peers
     }
 }

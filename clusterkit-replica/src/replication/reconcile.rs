@@ -112,14 +112,13 @@ impl Replication {
                 let intact = found.iter().filter(|(it, _)| it.is_intact).count();
                 let has_responded = |node: &RaftId| responses.contains_key(&(partition, *node));
                 let missing = self.partitions.peek(partition, |local| {
-                    let witnesses = local.replica.witnesses(&view.state, partition);
+                    let peers = local.replica.complete_peers(&view.state, partition);
                     if !reconciliation.is_due(&local.replica) {
                         Some(Vec::new())
                     } else if !local.replica.has_read_quorum(found.len(), intact) {
                         Some(view.state.partition(partition)?.members().collect())
                     } else {
-                        (!witnesses.is_empty() && !witnesses.iter().any(has_responded))
-                            .then_some(witnesses)
+                        (!peers.is_empty() && !peers.iter().any(has_responded)).then_some(peers)
                     }
                 });
                 let newest = found.iter().map(|(it, node)| (it.last, *node)).max();
