@@ -313,6 +313,44 @@ async fn writes_that_two_bad_disks_have_lost_are_set_aside_and_can_be_restored()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn custom_data_that_a_restored_majority_lacks_is_set_aside() {
+    let mut site = Site::form(3, Medium::Memory, |options| options).await;
+    site.stop(&[0, 1, 2]).await;
+    let copies = [0, 1].map(|index| fs::read(site.file(index, "clusterkit.redb")).unwrap());
+    site.start(&[0, 1, 2]).await;
+    let intact = site.machines[2].node.as_ref().unwrap().cluster();
+    intact.set_data("key", VALUE.as_bytes()).await.unwrap();
+    site.stop(&[0, 1, 2]).await;
+    for (index, copy) in copies.iter().enumerate() {
+        fs::write(site.file(index, "clusterkit.redb"), copy).unwrap();
+    }
+    site.start(&[0, 1]).await;
+    let aside = site.file(2, "aside-1.custom-data");
+    // A node that finds the divergence only after its start acts on it at the next one.
+    until("the data is set aside", async || {
+        site.launch(site.options(2)).await.unwrap().shutdown().await;
+        aside.exists()
+    })
+    .await;
+    assert!(!places_of_value(&aside).is_empty());
+    site.start(&[2]).await;
+    site.status(|status| status.text.contains("aside-1.custom-data"))
+        .await;
+    site.stop(&[0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_alarm_that_a_crash_has_kept_from_the_cluster_is_raised_at_the_next_start() {
+    let mut site = Site::form(1, Medium::Disk, |options| options).await;
+    site.stop(&[0]).await;
+    fs::write(site.file(0, "clusterkit.unreported"), "aside-2.custom-data").unwrap();
+    site.start(&[0]).await;
+    site.status(|status| status.text.contains("aside-2.custom-data"))
+        .await;
+    site.stop(&[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_lost_its_identity_keeps_the_data_of_its_former_cluster() {
     let mut site = Site::form(1, Medium::Disk, |options| options).await;
     assert_eq!(site.post("/kv/set?key=a").await, 200);

@@ -99,6 +99,8 @@ impl Engine {
             );
             node.raise_alarm(AlarmKind::DataLoss, &text, 0);
         }
+        // After the deletion, no restart would raise the alarm again.
+        node.alarm_committed(AlarmKind::DataLoss).await;
         Ok(())
     }
 

@@ -1,27 +1,39 @@
 //! Sets the custom data of a diverged Raft log aside, before the node forgets that log and joins as a new member.
 
+use std::time::Duration;
+
+use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_http::api::backup::encode_custom_data;
 use clusterkit_raft::disk::Directory;
 use clusterkit_raft::diverged_state;
 use clusterkit_raft::storage::{Storage, StorageError};
 
+use crate::node::inner::Inner;
+
 /// How many such files a data directory may have.
 const FILES_MAX: u32 = 3;
 
-/// Returns the name of the file, or `None` if the log in `storage` has not diverged.
+/// This file exists until the cluster has committed the alarm, so that a crash does not lose it.
+const UNREPORTED_FILE: &str = "clusterkit.unreported";
+
+/// How long a start waits for that commit. Without it, the next start raises the alarm again.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Does nothing if the log in `storage` has not diverged.
 pub(super) fn set_aside(
     storage: &dyn Storage,
     directory: &dyn Directory,
-) -> Result<Option<String>, StorageError> {
+) -> Result<(), StorageError> {
     let Some(state) = diverged_state(storage)? else {
-        return Ok(None);
+        return Ok(());
     };
     let content = encode_custom_data(&state);
     let write = || {
         directory.make()?;
         for name in (1..=FILES_MAX).map(|number| format!("aside-{number}.custom-data")) {
             if directory.read(&name)?.is_none_or(|found| found == content) {
-                return directory.publish(&name, &content).map(|()| Some(name));
+                directory.publish(&name, &content)?;
+                return directory.publish(UNREPORTED_FILE, name.as_bytes());
             }
         }
         Err(std::io::Error::other(
@@ -29,4 +41,25 @@ pub(super) fn set_aside(
         ))
     };
     write().map_err(|source| StorageError::of_file(&directory.path(), source))
+}
+
+/// Raises the alarm about data that this process or an earlier one has set aside.
+pub(super) async fn report_aside(inner: &Inner, directory: &dyn Directory) -> std::io::Result<()> {
+    let Some(file) = directory.read(UNREPORTED_FILE)? else {
+        return Ok(());
+    };
+    let text = format!(
+        "{} had Raft entries that the cluster has lost: see the file {} in its data directory, and docs/backups.md for how to restore it",
+        inner.local.spec.id,
+        String::from_utf8_lossy(&file)
+    );
+    let kind = AlarmKind::DataLoss;
+    inner
+        .alarms
+        .raise(Alarm::new(kind, &text, 0, inner.clock.wall()));
+    let committed = tokio::time::timeout(REPORT_TIMEOUT, inner.alarms.committed(kind));
+    if committed.await.is_ok() {
+        directory.remove(UNREPORTED_FILE)?;
+    }
+    Ok(())
 }

@@ -13,7 +13,6 @@ mod settle;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::hooks::HookKind;
 use clusterkit_core::id::{DiskId, Incarnation};
 use clusterkit_core::member::joining::{ClusterSearch, Peer, Rules};
@@ -26,7 +25,7 @@ use crate::config::address::{self, HostPort};
 use crate::config::environment::Environment;
 use crate::config::options::Settings;
 use crate::error::StartError;
-use crate::lifecycle::aside::set_aside;
+use crate::lifecycle::aside::{report_aside, set_aside};
 use crate::lifecycle::identity::{claim_for_control_plane, forget_member};
 use crate::lifecycle::timing::Steps;
 use crate::member::peer_addresses::Routes;
@@ -63,7 +62,7 @@ async fn start_on(
     settings: &Settings,
     runtimes: &Runtimes,
 ) -> Result<Started, StartError> {
-    let (mut known, mut aside) = (Vec::new(), None);
+    let mut known = Vec::new();
     loop {
         let opened = open(
             settings.clone(),
@@ -74,17 +73,8 @@ async fn start_on(
         .await;
         let forget = match opened {
             Ok(started) => {
-                if let Some(file) = aside {
-                    let text = format!(
-                        "{} had Raft entries that the cluster has lost: see the file {file} in its data directory, and docs/backups.md for how to restore it",
-                        settings.id
-                    );
-                    started.0.alarms.raise(Alarm::new(
-                        AlarmKind::DataLoss,
-                        &text,
-                        0,
-                        started.0.clock.wall(),
-                    ));
+                if let Err(error) = report_aside(&started.0, &*settings.directory).await {
+                    tracing::warn!(%error, "could not check for data that was set aside");
                 }
                 return Ok(started);
             }
@@ -95,10 +85,8 @@ async fn start_on(
                 continue;
             }
         };
-        let forgotten = set_aside(&**storage, &*settings.directory).and_then(|file| {
-            aside = file.or_else(|| aside.take());
-            forget_member(&**storage, forget)
-        });
+        let forgotten = set_aside(&**storage, &*settings.directory)
+            .and_then(|()| forget_member(&**storage, forget));
         known = forgotten.map_err(|source| StartError::Storage {
             path: storage.location(),
             source: Box::new(source),
