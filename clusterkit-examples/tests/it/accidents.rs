@@ -435,6 +435,10 @@ async fn no_lock_is_granted_within_the_grace_after_a_loss() {
         site.acquire("report", "second", 100).await
     })
     .await;
+    let warns = |status: &StatusDocument| status.warnings.concat().contains("LOCK_GRACE_MS");
+    site.status(|status| !warns(status)).await;
+    assert!(site.acquire("long", "first", 501).await);
+    site.status(warns).await;
     site.stop(&[0]).await;
 }
 

@@ -37,6 +37,8 @@ const TTL_MS: RangeInclusive<u64> = 100..=24 * 3_600_000;
 /// A forwarded request must get its response within 30 s.
 const WAIT_MS: RangeInclusive<u64> = 0..=20_000;
 
+const OUTLIVES_GRACE: &str = "a lock has a longer time to live than CLUSTERKIT_LOCK_GRACE_MS, so it can have two holders after a loss of data: raise that setting";
+
 struct Service {
     node: Replica<InMemory<Locks>>,
     holdback: Mutex<Holdback>,
@@ -180,10 +182,15 @@ async fn write(
     name: &str,
     action: Action,
 ) -> Result<Response, Error> {
-    let now = service.node.cluster().now();
+    let cluster = service.node.cluster();
+    let now = cluster.now();
     let until = match action {
         Action::Acquire { ttl_ms, .. } | Action::Renew { ttl_ms, .. } => {
-            Some(now + Duration::from_millis(ttl_ms))
+            let ttl = Duration::from_millis(ttl_ms);
+            if ttl > cluster.lock_grace() {
+                cluster.warn_in_status(OUTLIVES_GRACE);
+            }
+            Some(now + ttl)
         }
         // Before the write, which wakes the waiters.
         Action::Release { token } => {

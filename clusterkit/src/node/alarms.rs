@@ -6,6 +6,14 @@ use clusterkit_core::level::ALARMS;
 use crate::node::ClusterKit;
 
 impl ClusterKit {
+    /// Shows `text` in the status of this node until the process ends.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn warn_in_status(&self, text: &'static str) {
+        self.inner.alarms.warn(text);
+    }
+
     /// Unstable: only for the crates of ClusterKit.
     #[doc(hidden)]
     pub fn raise_alarm(&self, kind: AlarmKind, text: &str, partitions: usize) {
