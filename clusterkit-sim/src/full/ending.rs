@@ -171,6 +171,9 @@ impl World {
                 Some(_) => {}
             }
         }
+        if self.is_time_ahead() {
+            return Some(String::from("timestamps are in the future"));
+        }
         let views = self.views();
         let Some((_, first)) = views.first() else {
             return Some(String::from("no node is a member"));

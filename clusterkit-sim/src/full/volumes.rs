@@ -1,4 +1,5 @@
-//! The operator who mounts the wrong volumes and gives up lost disks, and the check that only such acts lose data.
+//! The operator who mounts the wrong volumes, gives up lost disks and resets the time, and the check that only a fault or
+//! the operator loses data.
 
 use clusterkit::ClusterKit;
 use clusterkit::alarm::AlarmKind;
@@ -73,6 +74,30 @@ impl World {
         detail.map_or(Ok(()), |detail| {
             Err(Violation::new("last-copy-stays", detail, self.now))
         })
+    }
+
+    /// Returns whether the cluster reports timestamps in the future.
+    pub(super) fn is_time_ahead(&self) -> bool {
+        let mut alarms = self
+            .oracle
+            .newest()
+            .into_iter()
+            .flat_map(ClusterState::alarms);
+        alarms.any(|alarm| alarm.kind == AlarmKind::TimeAhead)
+    }
+
+    /// Does what that alarm advises. After an error, the next look repeats it.
+    pub(super) fn reset_time_if_ahead(&mut self) {
+        if !self.is_time_ahead() {
+            return;
+        }
+        self.note(format_args!("the operator resets the time"));
+        for node in &mut self.nodes {
+            if let Some(cluster) = node.probe.cluster() {
+                node.machine
+                    .also(async move { drop(cluster.admin().reset_time().await) });
+            }
+        }
     }
 
     /// Removes the members whose disk was wiped, and whose successor the cluster does not admit by itself.

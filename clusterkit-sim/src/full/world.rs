@@ -45,8 +45,8 @@ const RESTART_PAUSE: Duration = Duration::from_millis(300);
 const FIRST_SEEDS: u32 = 3;
 /// Time that an application may need for closing, after the limit of its shutdown.
 const CLOSING: Duration = Duration::from_millis(300);
-/// The interval in which the operator looks for lost disks, in turns.
-const TEND_DISKS_EVERY: usize = 350;
+/// The interval in which the operator looks for lost disks and alarms, in turns.
+const TEND_EVERY: usize = 350;
 /// Faults that slow a process down, so that its timeouts are not checked.
 const HINDERS: &[FaultKind] = &[
     FaultKind::SlowDisk,
@@ -428,8 +428,9 @@ impl World {
         }
         self.watch_durability();
         self.check_last_copies()?;
-        if self.turns.is_multiple_of(TEND_DISKS_EVERY) {
+        if self.turns.is_multiple_of(TEND_EVERY) {
             self.give_up_lost_disks();
+            self.reset_time_if_ahead();
         }
         for client in &mut self.clients {
             client.drive(self.now);

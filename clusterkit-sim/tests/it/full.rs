@@ -232,3 +232,21 @@ fn a_node_with_another_profile_is_never_a_second_owner() {
         survives(seed, 3, faults);
     }
 }
+
+/// The crash replays the entries with which the time goes back.
+#[test]
+fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
+    let faults = "2s wrong-clock node=1 seconds=20 lasts=1s\n\
+         2s wrong-clock node=2 seconds=20 lasts=1s\n\
+         2s wrong-clock node=3 seconds=20 lasts=1s\n\
+         12s crash node=1 unsynced=lost operation=0 lasts=0.5s";
+    let options = RunOptions {
+        nodes: Some(3),
+        faults: Some(faults.parse().unwrap()),
+        trace: true,
+        ..RunOptions::default()
+    };
+    let report = full::run(1, &options);
+    assert_passed(&report, &[]);
+    assert!(report.trace.lines().concat().contains("resets the time"));
+}
