@@ -313,18 +313,34 @@ async fn writes_that_two_bad_disks_have_lost_are_set_aside_and_can_be_restored()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn custom_data_that_a_restored_majority_lacks_is_set_aside() {
-    let mut site = Site::form(3, Medium::Memory, |options| options).await;
-    site.stop(&[0, 1, 2]).await;
-    let copies = [0, 1].map(|index| fs::read(site.file(index, "clusterkit.redb")).unwrap());
+async fn data_that_a_restored_majority_lacks_is_set_aside() {
+    let mut site = Site::form(3, Medium::Disk, |options| options).await;
+    // In this order, the copies have a replica that is in sync.
+    site.stop(&[2, 1, 0]).await;
+    let files = site.machines[..2]
+        .iter()
+        .flat_map(|machine| fs::read_dir(&machine.directory).unwrap());
+    let paths = files.map(|file| file.unwrap().path());
+    let copies = Vec::from_iter(paths.map(|path| (fs::read(&path).unwrap(), path)));
     site.start(&[0, 1, 2]).await;
+    site.healthy().await;
+    assert_eq!(site.post("/kv/set?key=lost").await, 200);
     let intact = site.machines[2].node.as_ref().unwrap().cluster();
     intact.set_data("key", VALUE.as_bytes()).await.unwrap();
     site.stop(&[0, 1, 2]).await;
-    for (index, copy) in copies.iter().enumerate() {
-        fs::write(site.file(index, "clusterkit.redb"), copy).unwrap();
+    for (copy, path) in copies {
+        fs::write(path, copy).unwrap();
     }
     site.start(&[0, 1]).await;
+    // The new history passes the position of the lost write.
+    for _ in 0..10 {
+        assert_eq!(site.post("/kv/set?key=later").await, 200);
+    }
+    // Now the intact node knows no later incarnation of the two, which would stop them.
+    for _ in 0..2 {
+        site.stop(&[0, 1]).await;
+        site.start(&[0, 1]).await;
+    }
     let aside = site.file(2, "aside-1.custom-data");
     // A node that finds the divergence only after its start acts on it at the next one.
     until("the data is set aside", async || {
@@ -333,9 +349,9 @@ async fn custom_data_that_a_restored_majority_lacks_is_set_aside() {
     })
     .await;
     assert!(!places_of_value(&aside).is_empty());
+    assert!(!places_of_value(&site.file(2, "aside-1.partition-00000")).is_empty());
     site.start(&[2]).await;
-    site.status(|status| status.text.contains("aside-1.custom-data"))
-        .await;
+    site.status(|status| status.text.contains("aside-")).await;
     site.stop(&[0, 1, 2]).await;
 }
 

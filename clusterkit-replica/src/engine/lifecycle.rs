@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use clusterkit::alarm::AlarmKind;
 use clusterkit::{ClusterKit, Options, PartitionId, StartError, Volatile};
 
 use crate::compaction::Compactor;
@@ -13,9 +12,6 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::host::WAIT_TIMEOUT;
 use crate::machine::Machine;
-use crate::machine::chunks::Chunks;
-use crate::machine::pages::Purpose;
-use crate::persist::aside::{ADVICE, set_aside};
 use crate::persist::restore::{expect_empty, restore};
 use crate::persist::writer::Disk;
 use crate::protocol::ReplicaState;
@@ -48,8 +44,9 @@ impl Engine {
         let options = options.store(disk.label());
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         let node = engine.start_node(options).await?;
-        if disk.cluster().as_deref() != Some(&node.cluster().id)
-            && let Err(error) = engine.leave_other_cluster(&node, &disk, &replicas).await
+        if let Err(error) = engine
+            .set_foreign_data_aside(&node, &disk, &mut replicas)
+            .await
         {
             node.shutdown().await;
             disk.close();
@@ -67,41 +64,6 @@ impl Engine {
                 .is_none_or(|unclean| unclean.contains(&partition))
         };
         engine.begin(node, replicas, is_unclean).await
-    }
-
-    /// Prepares the deletion of `replicas`, which belong to another cluster than `node`.
-    async fn leave_other_cluster(
-        &self,
-        node: &ClusterKit,
-        disk: &Disk,
-        replicas: &BTreeMap<PartitionId, ReplicaState>,
-    ) -> Result<(), StoreError> {
-        let count = node.topology().partition_count();
-        self.machine
-            .call_store(move |machine| expect_empty(machine, (0..count).map(PartitionId)))
-            .await?;
-        for (&partition, replica) in replicas {
-            let Some(position) = replica.last_write() else {
-                continue;
-            };
-            let (directory, time) = (Arc::clone(disk.directory()), replica.time());
-            let writing = self.machine.call_store(move |machine| {
-                let chunks =
-                    Chunks::new(machine.snapshot(partition, Purpose::Backup, Some(count), &[]))?;
-                set_aside(&*directory, partition, position, time, chunks)
-            });
-            writing.await.map_err(|error| {
-                format!("cannot set the data of another cluster aside: {error}")
-            })?;
-            let text = format!(
-                "{} had the data of another cluster: {ADVICE}",
-                node.node_id()
-            );
-            node.raise_alarm(AlarmKind::DataLoss, &text, 0);
-        }
-        // After the deletion, no restart would raise the alarm again.
-        node.alarm_committed(AlarmKind::DataLoss).await;
-        Ok(())
     }
 
     pub(crate) async fn start_in_memory(

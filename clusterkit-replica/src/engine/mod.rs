@@ -8,6 +8,7 @@
 
 mod adoption;
 mod budget;
+mod foreign;
 mod hooks;
 mod lag;
 mod lifecycle;

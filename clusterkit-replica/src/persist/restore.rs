@@ -108,6 +108,29 @@ pub(crate) fn restore(
     replicas.into_iter().map(finish).collect()
 }
 
+/// Applies the entries of a restored replica that are not known to be committed. It must never be in sync again.
+pub(crate) fn apply_tail(
+    machine: &Machine,
+    partition: PartitionId,
+    replica: &mut ReplicaState,
+) -> Result<(), StoreError> {
+    let applied = replica.applied();
+    let tail = replica
+        .entries_after(applied, usize::MAX)
+        .unwrap_or_default();
+    let mut batch = Vec::new();
+    for (seq, entry) in (applied.seq + 1..).zip(tail) {
+        let epoch = entry.epoch();
+        batch.push(machine.prepare(Position { epoch, seq }, entry)?);
+    }
+    machine.apply_batch(partition, &mut batch)?;
+    for due in &batch {
+        machine.record(partition, due);
+    }
+    replica.set_applied(replica.last());
+    Ok(())
+}
+
 impl Replay {
     /// Checks that the stores match `index`. If `is_spooled`, a spool file has the snapshot.
     fn new(

@@ -8,6 +8,7 @@ use clusterkit_raft::disk::Directory;
 use clusterkit_raft::diverged_state;
 use clusterkit_raft::storage::{Storage, StorageError};
 
+use crate::node::ClusterKit;
 use crate::node::inner::Inner;
 
 /// How many such files a data directory may have.
@@ -33,6 +34,7 @@ pub(super) fn set_aside(
         for name in (1..=FILES_MAX).map(|number| format!("aside-{number}.custom-data")) {
             if directory.read(&name)?.is_none_or(|found| found == content) {
                 directory.publish(&name, &content)?;
+                directory.publish(ClusterKit::DIVERGED_FILE, name.as_bytes())?;
                 return directory.publish(UNREPORTED_FILE, name.as_bytes());
             }
         }

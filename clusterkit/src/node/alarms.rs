@@ -6,6 +6,12 @@ use clusterkit_core::level::ALARMS;
 use crate::node::ClusterKit;
 
 impl ClusterKit {
+    /// This file in the data directory says that the store is from a history which the cluster has lost.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub const DIVERGED_FILE: &str = "clusterkit.diverged";
+
     /// Shows `text` in the status of this node until the process ends.
     ///
     /// Unstable: only for the crates of ClusterKit.
