@@ -70,9 +70,11 @@ impl Inner {
                 .anchor()
                 .is_some_and(|anchor| anchor.agrees(clock.reading().system));
             // A node that was alone has followed its own clock so far.
-            let has_grown = std::mem::replace(&mut members, view.state.nodes().len()) < members
-                && members <= VOTERS;
-            let is_in_doubt = !was_checked || has_grown || (!is_right && clock.anchor().is_some());
+            let before = std::mem::replace(&mut members, view.state.nodes().len());
+            let has_grown = before < members && before < VOTERS;
+            let can_compare =
+                clock.anchor().is_some() || (members > 1 && view.state.feature_level() >= ALARMS);
+            let is_in_doubt = !was_checked || has_grown || (!is_right && can_compare);
             if view.state.node(control.raft_id()).is_some()
                 && (is_in_doubt || self.clock.now() >= due)
             {
