@@ -116,15 +116,14 @@ impl Backups {
     ) -> Result<Position, Problem> {
         let held = self.partitions.update(partition, |local| {
             let applied = local.replica.applied();
-            let hold = local.hold.get_or_insert(Hold {
+            // The later comparison wins. Otherwise each failed attempt would leave a hold that fails the next one.
+            local.hold = Some(Hold {
                 transfer,
                 seq: applied.seq,
             });
-            (hold.transfer == transfer).then_some(applied)
+            applied
         });
-        let applied = held
-            .flatten()
-            .ok_or_else(|| try_again(partition, "another comparison is starting"))?;
+        let applied = held.ok_or_else(|| try_again(partition, "it is not placed"))?;
         let backups = Arc::clone(self);
         self.host.tasks.spawn(async move {
             tokio::time::sleep(HOLD_TIMEOUT).await;
