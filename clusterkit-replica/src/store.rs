@@ -216,6 +216,14 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Makes the next reads come from the file, so that the scrub finds damage under cached pages.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn drop_cache(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Returns true if [`Self::restore`] can read this page of a backup, and changes nothing. The default is false: the
     /// store cannot tell, so a restore keeps a copy of each partition until the store has taken its replacement.
     ///

@@ -13,6 +13,7 @@ use clusterkit_http::api::{Problem, ProblemCode};
 use tokio::time::sleep;
 
 use super::Backups;
+use crate::machine::adapter::AnyStore;
 use crate::monitor::Monitor;
 use crate::persist::writer::Disk;
 use crate::store::StoreError;
@@ -38,7 +39,9 @@ impl Backups {
             let step = u32::try_from(turn % u64::from(count + 1)).unwrap_or(count);
             let (partition, begun) = (PartitionId(step), self.host.now());
             let scrubbed = match &disk {
-                Some(disk) if step == count => self.scrub_wal(disk).await,
+                Some(disk) if step == count => {
+                    self.scrub_wal(disk).await.and(self.drop_caches(disk).await)
+                }
                 _ if step == count || self.host.is_elsewhere(partition) => continue,
                 _ if can_compare && node.ownership(partition).is_ok() => {
                     let compared = self.scrub_replicas(partition, turn).await;
@@ -96,6 +99,18 @@ impl Backups {
                 .execution
                 .run(move || disk.continue_scrub(scrub))
                 .await??;
+            self.rest(begun).await;
+        }
+        Ok(())
+    }
+
+    /// Makes the next pass read the files of the stores. That takes a commit, which a full disk could fail.
+    async fn drop_caches(&self, disk: &Disk) -> Result<(), StoreError> {
+        if !disk.space().is_full() {
+            let begun = self.host.now();
+            self.machine
+                .call_store(|machine| machine.stores().try_for_each(AnyStore::drop_cache))
+                .await?;
             self.rest(begun).await;
         }
         Ok(())

@@ -36,6 +36,7 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn damaged(&self) -> BTreeSet<PartitionId>;
     fn failure(&self) -> Option<String>;
     fn reclaim_space(&self) -> Result<(), StoreError>;
+    fn drop_cache(&self) -> Result<(), StoreError>;
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError>;
     fn retain_keys(
         &self,
@@ -224,6 +225,11 @@ impl<S: Store> AnyStore for Adapter<S> {
     fn reclaim_space(&self) -> Result<(), StoreError> {
         let _call = self.calls.begin("Store::reclaim_space");
         self.store.reclaim_space()
+    }
+
+    fn drop_cache(&self) -> Result<(), StoreError> {
+        let _call = self.calls.begin("Store::drop_cache");
+        self.store.drop_cache()
     }
 
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {

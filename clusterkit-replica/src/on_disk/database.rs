@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use clusterkit::PartitionId;
@@ -55,7 +54,8 @@ pub(super) const CHECKSUMMED: Positions = TableDefinition::new("checksummed");
 pub(super) struct Database {
     /// The name of the file.
     name: String,
-    /// Exclusive while the file is compacted.
+    directory: Arc<dyn Directory>,
+    /// Exclusive while the file is compacted or reopened.
     database: RwLock<Opened>,
     /// Locked for the whole of each write transaction, and before `database`.
     writer: Mutex<Writer>,
@@ -93,7 +93,7 @@ impl Database {
     pub(super) fn open(directory: &Arc<dyn Directory>, name: &str) -> Result<Self, StoreError> {
         refuse_older_format(directory, name)?;
         let lock = lock(&**directory, &format!("{name}.lock"))?;
-        let opened = guarded(|| Self::open_locked(&**directory, name.to_owned(), lock));
+        let opened = guarded(|| Self::open_locked(directory, name.to_owned(), lock));
         opened.map_err(|fault| match fault {
             Fault::Io(error) | Fault::Failed(error) => {
                 format!("cannot open {name}: {error}").into()
@@ -103,7 +103,7 @@ impl Database {
     }
 
     fn open_locked(
-        directory: &dyn Directory,
+        directory: &Arc<dyn Directory>,
         name: String,
         lock: Box<dyn DirectoryLock>,
     ) -> Result<Self, Fault> {
@@ -114,18 +114,16 @@ impl Database {
         let file = found.map_or_else(|| directory.create(&new_name), Ok)?;
         // A process that was killed may have left writes that it did not sync. Later ones depend on them.
         file.sync()?;
-        let database = redb::Database::builder()
-            .set_cache_size(CACHE_BYTES)
-            .create_with_backend(Backend(file))?;
-        let mut database = Opened(Some(database));
-        let durable = add_checksums(&mut database)?;
-        commit_durably(database.begin_write()?)?;
+        let mut database = Opened::new(file)?;
+        let durable = add_checksums(database.get_mut()?)?;
+        commit_durably(database.get()?.begin_write()?)?;
         if is_new {
             directory.rename(&new_name, &name)?;
         }
         directory.sync()?;
         Ok(Self {
             name,
+            directory: Arc::clone(directory),
             database: RwLock::new(database),
             writer: Mutex::new(Writer {
                 unsynced_bytes: 0,
@@ -162,7 +160,7 @@ impl Database {
     pub(super) fn view<T>(&self, partition: PartitionId, read: impl FnOnce(DiskView) -> T) -> T {
         let database = self.database();
         let records = guarded(|| {
-            let (transaction, tables) = (database.begin_read()?, Tables::of(partition));
+            let (transaction, tables) = (database.get()?.begin_read()?, Tables::of(partition));
             let data = open_existing(&transaction, tables.data())?;
             match (data, open_existing(&transaction, tables.checksums())?) {
                 (Some(data), Some(checksums)) => Ok(Some(Records { data, checksums })),
@@ -189,6 +187,8 @@ impl Database {
         let (done, (written_bytes, freed_bytes)) = match worked {
             Ok(worked) => worked,
             Err(fault) => {
+                // After an IO error the abort fails too, without naming the cause.
+                self.damage.note_io_error(&fault);
                 self.guarded(|| Ok(transaction.abort()?))?;
                 self.damage.note(partition, &fault);
                 return Err(fault.into());
@@ -241,7 +241,8 @@ impl Database {
             let mut writer = self.writer();
             let transaction = self.begin_write()?;
             self.guarded(|| {
-                let (before, tables) = (self.database().begin_read()?, Tables::of(partition));
+                let (before, tables) =
+                    (self.database().get()?.begin_read()?, Tables::of(partition));
                 discard(&before, &transaction, tables.data())?;
                 discard(&before, &transaction, tables.checksums())?;
                 drop(before);
@@ -271,6 +272,7 @@ impl Database {
         self.guarded(|| {
             let is_abandoned = |name: &str| name.starts_with(ABANDONED);
             let has_abandoned = database
+                .get()?
                 .begin_read()?
                 .list_tables()?
                 .any(|it| is_abandoned(it.name()));
@@ -278,23 +280,49 @@ impl Database {
             if has_abandoned || !self.damage.partitions().is_empty() {
                 return Err(Fault::Failed(format!("{} has damaged pages", self.name)));
             }
-            database.compact()?;
-            commit_durably(database.begin_write()?)
+            database.get_mut()?.compact()?;
+            commit_durably(database.get()?.begin_write()?)
         })?;
         writer.freed_bytes = 0;
         self.record_fsync(&mut writer);
         Ok(())
     }
 
+    /// Empties the cache of redb, which only reopening the file does. All other calls wait meanwhile.
+    pub(super) fn drop_cache(&self) -> Result<(), StoreError> {
+        let mut writer = self.writer();
+        let mut database = self
+            .database
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        if self.damage.is_shared() {
+            return Err("a snapshot is being read".into());
+        }
+        let file = self
+            .directory
+            .open(&self.name)?
+            .ok_or_else(|| format!("{} is missing", self.name))?;
+        self.guarded(|| commit_durably(database.get()?.begin_write()?))?;
+        self.record_fsync(&mut writer);
+        // Closing writes to the file, so it must come first.
+        *database = Opened(None);
+        let opened = self.guarded(|| Opened::new(file));
+        *database =
+            opened.inspect_err(|error| self.damage.note_io_error(&Fault::Io(error.to_string())))?;
+        Ok(())
+    }
+
     /// The caller holds the lock of the [`Writer`].
     fn begin_write(&self) -> Result<WriteTransaction, StoreError> {
-        self.guarded(|| Ok(self.database().begin_write()?))
+        self.guarded(|| Ok(self.database().get()?.begin_write()?))
     }
 
     /// Runs `call`, whose fault concerns the whole file.
     fn guarded<T>(&self, call: impl FnOnce() -> Result<T, Fault>) -> Result<T, StoreError> {
         let result = guarded(call).inspect_err(|fault| self.damage.note_io_error(fault));
-        result.map_err(|fault| with_advice(&self.name, fault))
+        result.map_err(|fault| {
+            with_advice(&self.name, self.damage.io_error().map_or(fault, Fault::Io))
+        })
     }
 
     /// Records that all transactions so far are durable.
@@ -368,18 +396,25 @@ pub(super) fn commit_durably(mut transaction: WriteTransaction) -> Result<(), Fa
 /// An open redb. Closing it commits once more, which may panic on a damaged page.
 struct Opened(Option<redb::Database>);
 
-impl Deref for Opened {
-    type Target = redb::Database;
+impl Opened {
+    fn new(file: Box<dyn DiskFile>) -> Result<Self, Fault> {
+        let database = redb::Database::builder()
+            .set_cache_size(CACHE_BYTES)
+            .create_with_backend(Backend(file))?;
+        Ok(Self(Some(database)))
+    }
 
-    fn deref(&self) -> &redb::Database {
-        self.0.as_ref().expect("invariant: open until dropped")
+    fn get(&self) -> Result<&redb::Database, Fault> {
+        self.0.as_ref().ok_or_else(closed)
+    }
+
+    fn get_mut(&mut self) -> Result<&mut redb::Database, Fault> {
+        self.0.as_mut().ok_or_else(closed)
     }
 }
 
-impl DerefMut for Opened {
-    fn deref_mut(&mut self) -> &mut redb::Database {
-        self.0.as_mut().expect("invariant: open until dropped")
-    }
+fn closed() -> Fault {
+    Fault::Failed("the store could not be reopened".into())
 }
 
 impl Drop for Opened {

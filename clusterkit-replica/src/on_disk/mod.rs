@@ -265,6 +265,10 @@ impl<T: DiskState> Store for OnDisk<T> {
         self.database.reclaim_space()
     }
 
+    fn drop_cache(&self) -> Result<(), StoreError> {
+        self.database.drop_cache()
+    }
+
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
         let is_own = decode_page(page)?
             .iter()

@@ -305,3 +305,54 @@ fn damage_in_a_file_without_checksums_is_refused_and_the_older_build_still_opens
     });
     assert_eq!(count, 30);
 }
+
+#[test]
+fn damage_under_the_cache_is_found_once_the_cache_is_dropped() {
+    let (disk, partition, expected) = (new_disk(None), PARTITIONS[0], data(100, "!"));
+    let store = open(&disk).unwrap();
+    fill(&store, partition, 1, &expected);
+    write_all(
+        &store,
+        PARTITIONS[1],
+        1,
+        [("not".into(), "synced".into(), false)].into_iter(),
+    )
+    .unwrap();
+    let (file, bytes) = (
+        disk.directory().open(FILE).unwrap().unwrap(),
+        content(&disk),
+    );
+    for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"42vvv")) {
+        file.write(at as u64, b"?").unwrap();
+    }
+    let mut snapshot = store.snapshot(partition);
+    assert!(store.drop_cache().is_err());
+    assert!(snapshot.next_page(PAGE).unwrap().is_some());
+    drop(snapshot);
+    assert_eq!(scan(&store, partition).unwrap(), expected);
+
+    store.drop_cache().unwrap();
+    assert!(matches!(
+        scan(&store, partition),
+        Err(Error::Damaged { .. })
+    ));
+    assert_eq!(scan(&store, PARTITIONS[1]).unwrap().len(), 1);
+}
+
+#[test]
+fn every_error_after_a_full_disk_names_that_cause() {
+    let disk = new_disk(None);
+    let store = open(&disk).unwrap();
+    disk.full(Some(0));
+    let cause = disk
+        .directory()
+        .publish("probe", &[1; PAGE])
+        .unwrap_err()
+        .to_string();
+    for seq in 1..=2 {
+        let large = (0..5).map(|key| (key.to_string(), "v".repeat(7 << 20), false));
+        let error = write_all(&store, PARTITIONS[0], seq, large).unwrap_err();
+        assert!(error.to_string().contains(&cause), "{error}");
+    }
+    assert!(store.failure().unwrap().contains(&cause));
+}

@@ -232,6 +232,11 @@ impl Damage {
         partitions.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns whether a [`DiskView`] exists: only views have clones.
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
     /// Returns the first [`Fault::Io`].
     pub(super) fn io_error(&self) -> Option<String> {
         self.0.io_error.get().cloned()
