@@ -141,7 +141,6 @@ impl RaftControlPlane {
                 PURGED_KEY,
                 ORDER_KEY,
                 REVERTED_KEY,
-                divergence::DIVERGED_KEY,
             ]
             .map(|key| {
                 let value = Bytes::new();
@@ -250,7 +249,6 @@ impl RaftControlPlane {
                 });
             }
         };
-        let (_, committed) = log.vote_and_committed();
         let node = Arc::new(Local {
             raft: Box::new(Box::new(raft)),
             view,
@@ -264,8 +262,7 @@ impl RaftControlPlane {
             heard: Mutex::default(),
             failure: watch::Sender::new(None),
             reverted: watch::Sender::new(None),
-            has_diverged: false.into(),
-            unaudited: watch::Sender::new(committed.map(|id| id.index())),
+            unaudited: watch::Sender::new(None),
             headroom: tokio::sync::Mutex::default(),
         });
         let tasks = Tasks::default();
@@ -495,7 +492,11 @@ impl ControlPlane for RaftControlPlane {
     fn stats(&self) -> ControlStats {
         let metrics = self.inner.node.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let membership = metrics.committed_membership_config.membership();
+        // After a crash, the commit index may be behind until there is a leader.
+        let membership = match metrics.cluster_committed {
+            Some(_) => metrics.committed_membership_config.membership(),
+            None => metrics.membership_config.membership(),
+        };
         // During joint consensus, only members of both configurations count as voters.
         let configs = membership.get_joint_config();
         let votes = |id: &u64| configs.iter().all(|config| config.contains(id));

@@ -59,7 +59,7 @@ pub use membership::voters::{VoterCandidate, choose_voters};
 pub use options::{COMMAND_MAX_BYTES, DATA_TOTAL_MAX_BYTES, RaftOptions, STANDBYS_MAX, WallClock};
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
-pub use recovery::divergence::diverged_state;
+pub use recovery::previous::{forget_previous_state, forked_state};
 pub use recovery::quorum_loss::{is_recovery_ordered, order_recovery, recover, withdraw_recovery};
 pub use recovery::reversion::{Rejoin, clear_reverted, find_rejoin, is_reverted, mark_reverted};
 pub use rt::execution::Execution;

@@ -10,7 +10,7 @@ use clusterkit_core::detector::LocalHealth;
 use clusterkit_core::level::REPLICA_STATES;
 use clusterkit_core::time::Instant;
 use clusterkit_http::api::backup::RESTORE_KEY;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use crate::error::Error;
 use crate::metrics::Metrics;
@@ -24,7 +24,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Host {
     node: OnceLock<ClusterKit>,
-    starting: Notify,
+    is_open: watch::Sender<bool>,
     pub(crate) execution: Execution,
     pub(crate) metrics: Metrics,
     pub(crate) tasks: Tasks,
@@ -34,29 +34,30 @@ impl Host {
     pub(crate) fn new(execution: Execution) -> Arc<Self> {
         Arc::new(Self {
             node: OnceLock::new(),
-            starting: Notify::new(),
+            is_open: watch::Sender::new(false),
             execution,
             metrics: Metrics::new(),
             tasks: Tasks::new(),
         })
     }
 
-    /// Takes the `node` that has just started, and ends [`Self::started`].
+    /// Takes the `node` that has just started.
     pub(crate) fn attach(&self, node: ClusterKit) {
         node.register_metrics(self.metrics.all());
         let _ = self.node.set(node);
-        self.starting.notify_waiters();
+    }
+
+    /// Ends [`Self::started`], so that hooks and handlers use the replicas.
+    pub(crate) fn open(&self) {
+        self.is_open.send_replace(true);
     }
 
     /// Returns the node, once it has started.
     pub(crate) async fn started(&self) -> &ClusterKit {
-        loop {
-            let starting = self.starting.notified();
-            if let Some(node) = self.node.get() {
-                return node;
-            }
-            starting.await;
+        if !*self.is_open.borrow() {
+            drop(self.is_open.subscribe().wait_for(|is_open| *is_open).await);
         }
+        self.node()
     }
 
     /// Returns the node. For work that begins after its start.

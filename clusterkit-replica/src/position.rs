@@ -25,6 +25,11 @@ impl Position {
         epoch: Epoch(0),
         seq: 0,
     };
+
+    /// Returns false for [`Self::START`], and for a replica that was set aside: see `engine::foreign`.
+    pub(crate) fn has_primary(self) -> bool {
+        self.epoch > Self::START.epoch
+    }
 }
 
 impl fmt::Display for Position {

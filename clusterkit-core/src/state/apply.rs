@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::change::Change;
+use super::timeline::Segment;
 use super::{ClusterState, DataEntry, Partitions};
 use crate::command::{Applied, BY_MAX_BYTES, Command, Expected, Rejected};
 use crate::config::{
@@ -307,6 +308,7 @@ impl ClusterState {
         }
         if term > self.term {
             self.term = term;
+            self.begin_segment(Segment::Led(change.at));
             planted!(ForgetPlan => self.plan = None);
             change.emit(EventKind::LeaderChanged(LeaderChanged { node, term }));
         }

@@ -6,6 +6,7 @@
 use alloc::vec::Vec;
 
 use super::change::Change;
+use super::timeline::Segment;
 use super::{ClusterState, Loss};
 use crate::command::Command;
 use crate::event::LeaveReason;
@@ -63,6 +64,7 @@ impl ClusterState {
         last: LogIndex,
         at: UnixMillis,
     ) -> LogIndex {
+        self.begin_segment(Segment::Skipped);
         self.generation = last.0 + LEAP;
         self.epoch = Epoch(self.epoch.0 + LEAP);
         while self.events.len() > 0 {

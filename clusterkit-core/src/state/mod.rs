@@ -31,6 +31,7 @@ mod security;
 mod shared;
 mod stops;
 mod stores;
+mod timeline;
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -60,6 +61,7 @@ use data::Data;
 use home::Home;
 use records::{Absence, LoadState};
 use shared::{SharedMap, SharedQueue};
+use timeline::Timeline;
 
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
@@ -152,6 +154,8 @@ pub struct ClusterState {
     /// The terms, and the last entry that has shortened the lease. `None` below feature level 9.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     lease_terms: Option<(LeaseTerms, LogIndex)>,
+    #[serde(default, skip_serializing_if = "Timeline::is_empty")]
+    timeline: Arc<Timeline>,
 }
 
 impl ClusterState {

@@ -2,12 +2,15 @@
 //!
 //! `rpc/network.rs` is the leader's side.
 
+use std::time::Duration;
+
 use clusterkit_core::id::RaftId;
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 
 use crate::member::shared::Local;
 use crate::rpc::messages::AppendResponse;
+use crate::rt::clock;
 use crate::transport::PeerError;
 use crate::types::TypeConfig;
 
@@ -27,7 +30,12 @@ impl Local {
         let (vote, prev, last) = (request.vote, request.prev_log_id, request.last_log_id());
         let entries = request.entries.iter().map(RaftEntry::log_id);
         self.check_leader(vote, prev.into_iter().chain(entries))?;
-        self.schedule_audit(vote);
+        let silence = if self.has_heard() {
+            clock::now() - self.last_heard()
+        } else {
+            Duration::MAX
+        };
+        self.begin_audit(vote, silence).await?;
         let fsyncs = self.log.fsyncs();
         if vote.committed && fsyncs.is_writing() {
             let leader = RaftId(vote.leader_id.voted_for);

@@ -3,7 +3,6 @@
 //! Other files add its methods: `propose.rs` for the embedding crate, `observer/serve.rs` for other nodes.
 
 use std::ops::Deref;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
@@ -15,6 +14,7 @@ use crate::member::grace::Grace;
 use crate::member::view::ViewCell;
 use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
+use crate::recovery::divergence::Audit;
 use crate::rpc::peers::Peers;
 use crate::rpc::piggyback::Piggyback;
 use crate::rt::clock;
@@ -43,9 +43,7 @@ pub(crate) struct Local {
     pub(crate) failure: watch::Sender<Option<String>>,
     /// The reason, if the log is found to have reverted or diverged.
     pub(crate) reverted: watch::Sender<Option<String>>,
-    pub(crate) has_diverged: AtomicBool,
-    /// The committed index up to which the log must still be compared with the leader's.
-    pub(crate) unaudited: watch::Sender<Option<u64>>,
+    pub(crate) unaudited: watch::Sender<Option<Audit>>,
     pub(crate) headroom: tokio::sync::Mutex<Headroom>,
 }
 

@@ -1,7 +1,6 @@
 //! Watches openraft's metrics: publishes the current leader, and reports when this member fails.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -9,9 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use crate::log::writer::Writer;
 use crate::member::shared::Local;
 use crate::member::view::Role;
-use crate::recovery::divergence::DIVERGED_KEY;
 use crate::recovery::reversion;
-use crate::storage::WriteOp;
 
 /// Runs until this member has failed. A shutdown cancels it before it stops Raft.
 pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
@@ -21,9 +18,7 @@ pub(crate) async fn supervise(local: Arc<Local>, writer: Writer) {
         biased;
         Some(reason) = found => {
             let _ = local.raft.shutdown().await;
-            let value = Vec::from_iter(local.has_diverged.load(Ordering::Relaxed).then_some(1)).into();
-            let diverged = WriteOp::SetMeta { key: DIVERGED_KEY, value };
-            match writer.write(vec![reversion::mark(local.options.raft_id), diverged]).await {
+            match writer.write(vec![reversion::mark(local.options.raft_id)]).await {
                 Ok(()) => format!("{reason}; it rejoins the cluster at its next start"),
                 Err(error) => format!("{reason}; {error}"),
             }

@@ -10,6 +10,7 @@
 //!
 //! `sources.rs` chooses the source.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -42,6 +43,7 @@ pub(crate) async fn follow(local: Arc<Local>) {
     let follower = Follower {
         sources: Mutex::new(sources),
         appended: Mutex::new(None),
+        was_silent: AtomicBool::new(true),
         local,
     };
     tokio::join!(follower.poll_source(), follower.poll_others());
@@ -52,6 +54,8 @@ struct Follower {
     sources: Mutex<Sources>,
     /// The last committed entry that this follower passed to Raft.
     appended: Mutex<Option<LogId>>,
+    /// Whether this node has not followed a source without a break since its last audit.
+    was_silent: AtomicBool,
 }
 
 /// Why this node cannot use the response of a source.
@@ -71,7 +75,8 @@ impl Follower {
     /// Polls the current source in a loop. Switches to another source if it fails.
     async fn poll_source(&self) {
         let heartbeat = self.local.options.heartbeat;
-        let wait = self.local.options.member_timeout / WAIT_DIVISOR;
+        // A source whose log is shorter would hold the first request, and so delay the audit.
+        let mut wait = Duration::ZERO;
         loop {
             self.wait_for_leader_timeout().await;
             let begun = clock::now();
@@ -84,11 +89,13 @@ impl Follower {
             let next = match self.fetch(&source, wait).await {
                 Ok(news) => {
                     lock(&self.sources).answered(&source, news);
+                    wait = self.local.options.member_timeout / WAIT_DIVISOR;
                     heartbeat / ROUNDS_PER_HEARTBEAT
                 }
                 Err(error) => {
                     tracing::debug!(from = %source.id, at = %source.address, %error, "switching to another source");
                     lock(&self.sources).fail(&source, clock::now());
+                    self.was_silent.store(true, Ordering::Relaxed);
                     heartbeat
                 }
             };
@@ -124,6 +131,7 @@ impl Follower {
                 Some(at) => tokio::time::sleep_until(at).await,
                 None => tokio::time::sleep_until(now + self.local.options.member_timeout).await,
             }
+            self.was_silent.store(true, Ordering::Relaxed);
         }
     }
 
@@ -217,6 +225,7 @@ impl Follower {
     /// there was anything new.
     async fn fetch(&self, source: &Source, wait: Duration) -> Result<bool, FollowError> {
         let (after, vote) = self.known();
+
         let request = FollowRequest {
             after,
             vote,
@@ -231,15 +240,47 @@ impl Follower {
             .local
             .check_leader(theirs, answer.committed.into_iter());
         checked.map_err(|_| FollowError::LogMismatch)?;
+        if let Some(after) = after.filter(|_| theirs >= vote) {
+            self.audit(source, theirs, after.index(), answer.committed)
+                .await?;
+        }
         match answer.news {
             News::Entries(entries) => self.append(after, entries, theirs, answer.committed).await,
             News::Purged => {
                 let kind = RpcKind::FollowSnapshot;
                 let snapshot: SnapshotMessage =
                     self.call(source, kind, &(), SNAPSHOT_TIMEOUT).await?;
+                self.local
+                    .check_snapshot(&snapshot)
+                    .await
+                    .map_err(|_| FollowError::LogMismatch)?;
                 self.install(snapshot).await
             }
         }
+    }
+
+    /// Compares the log up to `end` with that of `source`, before the first entries after a silence: other nodes may have been
+    /// restored meanwhile. `source` has applied the log up to `applied`.
+    async fn audit(
+        &self,
+        source: &Source,
+        vote: Vote,
+        end: u64,
+        applied: Option<LogId>,
+    ) -> Result<(), FollowError> {
+        if !self.was_silent.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let shared = end.min(applied.map_or(0, |id| id.index()));
+        let compared = self
+            .local
+            .compare_with((source.id, Some(&source.address)), vote, shared)
+            .await;
+        if compared.is_none() || self.local.reverted.borrow().is_some() {
+            return Err(FollowError::LogMismatch);
+        }
+        self.was_silent.store(shared < end, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn call<Q: Framed + Sync, A: Framed + Terms>(

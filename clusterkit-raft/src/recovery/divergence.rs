@@ -5,43 +5,61 @@
 //! It stops instead: see `reversion.rs`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use clusterkit_core::state::ClusterState;
+use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
+use tokio::time::Instant;
 
-use crate::frames;
-use crate::log::state_machine;
 use crate::member::shared::Local;
 use crate::options::REQUEST_TIMEOUT;
-use crate::rpc::messages::{FollowAnswer, FollowRequest, News};
+use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::rt::clock;
-use crate::storage::{Storage, StorageError};
 use crate::transport::{PeerError, RpcKind};
 use crate::types::{Entry, LogId, Vote};
+use crate::{codec, frames};
 
 /// How many entries an audit compares. Most commands contain a timestamp, so a few tell two histories apart.
 const AUDITED: u64 = 4;
 
-/// The pause between two attempts of an audit.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The first and the longest pause between two attempts of an audit.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
 
-/// The storage key whose value is not empty once the log has diverged.
-pub(crate) const DIVERGED_KEY: &str = "diverged";
-
-/// Returns the state in `storage`, if it has committed entries that the cluster has lost.
-///
-/// Unstable: only for the crates of ClusterKit.
-#[doc(hidden)]
-pub fn diverged_state(storage: &dyn Storage) -> Result<Option<ClusterState>, StorageError> {
-    let mark = storage.meta(DIVERGED_KEY)?.filter(|mark| !mark.is_empty());
-    mark.map(|_| Ok(state_machine::replay(storage)?.0))
-        .transpose()
+/// A comparison with the leader's log that is due.
+#[derive(Clone, Copy)]
+pub(crate) struct Audit {
+    /// The commit index up to which the logs are compared.
+    end: u64,
+    /// The vote of the leader. Raft shows it only once it is durable.
+    vote: Vote,
+    /// Until then, the entries of that leader wait. Not for ever: this member may need them to reach it.
+    holds_until: Instant,
 }
 
 impl Local {
+    /// Checks a snapshot from a leader before it replaces the log.
+    pub(crate) async fn check_snapshot(&self, message: &SnapshotMessage) -> Result<(), PeerError> {
+        self.check_leader(message.vote, message.snapshot.meta.last_log_id.into_iter())?;
+        let (ours, bytes) = (
+            Arc::clone(&self.view.current().state),
+            message.snapshot.snapshot.clone(),
+        );
+        if ours.cluster().is_none() || self.log.vote_and_committed().0 > Some(message.vote) {
+            return Ok(());
+        }
+        let comparing = self.options.execution.run(move || {
+            codec::decode_state("snapshot state", &bytes)
+                .is_ok_and(|theirs| ours.has_forked_from(&theirs, ours.applied()))
+        });
+        if comparing.await != Ok(true) {
+            return Ok(());
+        }
+        let detail = String::from("its snapshot has had other leaders");
+        self.diverged(&detail);
+        Err(PeerError::Unavailable { detail })
+    }
+
     /// Checks the vote of a leader, and `ids` from its log, against the vote and the committed entries of this member.
     pub(crate) fn check_leader(
         &self,
@@ -71,16 +89,43 @@ impl Local {
 
     /// Schedules an audit of the entries that are committed now, if the leader with `vote` is new or was unreachable.
     /// Call it before the entries of that leader are appended.
-    pub(crate) fn schedule_audit(&self, vote: Vote) {
+    ///
+    /// After a `silence` in which other nodes may have been restored, it waits for the first comparison: a log that has
+    /// mixed two histories could pass later ones. An ordinary failover does not wait.
+    pub(crate) async fn begin_audit(&self, vote: Vote, silence: Duration) -> Result<(), PeerError> {
         let (ours, committed) = self.log.vote_and_committed();
-        let was_silent = self.last_heard() + self.options.election_min < clock::now();
-        if (ours != Some(vote) || was_silent) && self.unaudited.borrow().is_none() {
-            self.unaudited.send_replace(committed.map(|id| id.index()));
+        if ours == Some(vote) && silence <= self.options.election_min {
+            return Ok(());
         }
+        let hold = if silence > self.options.member_timeout {
+            self.options.election_max
+        } else {
+            Duration::ZERO
+        };
+        let pending = *self.unaudited.borrow();
+        let end = pending
+            .map(|audit| audit.end)
+            .or(committed.map(|id| id.index()));
+        let new = end.map(|end| Audit {
+            end,
+            vote,
+            holds_until: clock::now() + hold,
+        });
+        let audit = pending.filter(|audit| audit.vote >= vote).or(new);
+        self.unaudited.send_replace(audit);
+        let holds = |audit: &Audit| clock::now() < audit.holds_until;
+        if let Some(audit) = audit.filter(holds) {
+            let mut audits = self.unaudited.subscribe();
+            let released = audits.wait_for(|audit| audit.filter(holds).is_none());
+            drop(tokio::time::timeout_at(audit.holds_until, released).await);
+        }
+        self.reverted
+            .borrow()
+            .clone()
+            .map_or(Ok(()), |detail| Err(PeerError::Unavailable { detail }))
     }
 
     fn diverged(&self, detail: &str) {
-        self.has_diverged.store(true, Ordering::Relaxed);
         self.report_reversion(format!(
             "the Raft log of this node has diverged from the leader's, probably because most nodes were restored from \
              backups: {detail}"
@@ -90,21 +135,34 @@ impl Local {
     /// Compares the last entries up to `end` with the leader's. Returns the last index that the leader has applied,
     /// `None` if no leader has responded.
     async fn compare(&self, end: u64) -> Option<u64> {
-        let leader = self.leader()?;
+        let heard = (*self.unaudited.borrow())?.vote;
+        let known = self.raft.metrics().borrow_watched().vote;
+        let vote = Some(if heard > known { heard } else { known }).filter(|vote| vote.committed)?;
+        let leader = RaftId(vote.leader_id.voted_for);
         if leader == self.options.raft_id {
             return Some(end);
         }
-        let vote = self.raft.metrics().borrow_watched().vote;
+        self.compare_with((leader, None), vote, end).await
+    }
+
+    /// Compares the last entries up to `end` with those of a node that follows the leader with `vote`. Returns the last index
+    /// that it has applied.
+    pub(crate) async fn compare_with(
+        &self,
+        (node, address): (RaftId, Option<&str>),
+        vote: Vote,
+        end: u64,
+    ) -> Option<u64> {
         let after = end.saturating_sub(AUDITED);
         let request = FollowRequest {
             // Only the index selects the entries.
             after: Some(LogId::new_term_index(0, after)),
-            vote: Some(vote).filter(|vote| vote.committed)?,
+            vote,
             wait_millis: 0,
         };
         let called = self
             .peers
-            .call(leader, None, RpcKind::Follow, &request, REQUEST_TIMEOUT);
+            .call(node, address, RpcKind::Follow, &request, REQUEST_TIMEOUT);
         let response: FollowAnswer = called.await.ok()?;
         let applied = response.vote.and(response.committed)?.index();
         let News::Entries(theirs) = response.news else {
@@ -126,17 +184,33 @@ impl Local {
 pub(crate) async fn audit(local: Arc<Local>) {
     let mut scheduled = local.unaudited.subscribe();
     loop {
-        let found = scheduled.wait_for(Option::is_some).await.map(|end| *end);
-        let Ok(Some(end)) = found else { return };
-        let mut upto = end;
+        let found = scheduled
+            .wait_for(Option::is_some)
+            .await
+            .map(|audit| *audit);
+        let Ok(Some(Audit { end, .. })) = found else {
+            return;
+        };
+        let (mut upto, mut backoff) = (end, BACKOFF.0);
         loop {
             match local.compare(upto).await {
                 Some(applied) if upto == end && applied >= end => break,
                 // The leader's log may be shorter, and stay so.
-                Some(applied) => upto = applied.min(end),
+                Some(applied) => {
+                    if applied >= upto {
+                        // The leader may need this member to commit the rest.
+                        local.unaudited.send_modify(|audit| {
+                            audit
+                                .iter_mut()
+                                .for_each(|audit| audit.holds_until = clock::now())
+                        });
+                    }
+                    upto = applied.min(end);
+                }
                 None => {}
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            tokio::time::sleep(backoff).await;
+            backoff = BACKOFF.1.min(backoff * 2);
         }
         local.unaudited.send_replace(None);
     }

@@ -16,7 +16,7 @@ use crate::member::shared::Local;
 use crate::member::view::ViewCell;
 use crate::observer::sources::ANY_NODE;
 use crate::options::{REQUEST_TIMEOUT, RaftOptions, SNAPSHOT_TIMEOUT};
-use crate::recovery::quorum_loss;
+use crate::recovery::{previous, quorum_loss};
 use crate::rpc::messages::{ReadAnswer, SnapshotMessage};
 use crate::rpc::peers::{CallError, Peers};
 use crate::storage::{Storage, StorageError, WriteOp};
@@ -83,12 +83,13 @@ pub(crate) fn mark(member: RaftId) -> WriteOp {
 /// [`StorageError`] when the storage fails or is damaged.
 ///
 /// # Cancel safety
-/// Dropping the future changes nothing.
+/// Dropping the future leaves the Raft log as it is.
 pub async fn find_rejoin(
     storage: &dyn Storage,
     transport: Arc<dyn Transport>,
     options: &RaftOptions,
 ) -> Result<Rejoin, StorageError> {
+    previous::keep_state(storage)?;
     let clock = Arc::clone(&options.wall_clock);
     let view = ViewCell::new(options.raft_id, Arc::default(), clock);
     let peers = &Peers::new(options, transport, Arc::new(view));

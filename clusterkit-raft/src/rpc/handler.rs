@@ -81,7 +81,7 @@ impl Local {
             RpcKind::Snapshot => {
                 let (_, message): (_, SnapshotMessage) =
                     peers.receive(kind, message, takes_part)?;
-                self.check_leader(message.vote, message.snapshot.meta.last_log_id.into_iter())?;
+                self.check_snapshot(&message).await?;
                 let answer = raft
                     .install_full_snapshot(message.vote, message.snapshot)
                     .await

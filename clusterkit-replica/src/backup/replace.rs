@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use clusterkit::{PartitionId, RaftId, describe};
 use clusterkit_http::api::{Problem, ProblemCode};
 use futures_util::future::join_all;
@@ -13,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::transfers::Receiving;
 use super::{Backups, Request, Response, try_again};
-use crate::machine::pages::Purpose;
 use crate::partitions::fetched::FetchedSnapshot;
 use crate::partitions::local::LocalPartition;
 use crate::position::Position;
@@ -101,7 +99,7 @@ impl Backups {
                     .await
                     .map_err(|error| self.store_problem(partition, &error))?;
             }
-            let copied = self.copy_replica(partition, fallback).await;
+            let copied = partitions.copy_replica(partition, fallback).await;
             let (copy, at) = copied.map_err(|error| self.store_problem(partition, &error))?;
             (previous, copied_at) = (copy, Some(at));
         }
@@ -148,36 +146,6 @@ impl Backups {
         match committed.await {
             Some(true) => Ok(()),
             _ => Err(self.not_ready(partition)),
-        }
-    }
-
-    /// Returns the data of this replica as a snapshot that has `position`, and the position at which it was taken.
-    async fn copy_replica(
-        &self,
-        partition: PartitionId,
-        position: Position,
-    ) -> Result<(FetchedSnapshot, Position), StoreError> {
-        let partitions = &self.partitions;
-        let snapshot = partitions
-            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
-            .await?;
-        let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
-        let (mut chunks, mut page) = (snapshot.chunks, BytesMut::new());
-        loop {
-            let chunk;
-            (chunk, chunks) = self
-                .machine
-                .call_store(move |_| Ok((chunks.next_chunk()?, chunks)))
-                .await?;
-            page.extend_from_slice(&chunk.bytes);
-            if chunk.ends_page {
-                partitions
-                    .add_page(partition, &mut copy, page.split().freeze())
-                    .await?;
-            }
-            if chunk.is_last {
-                return Ok((partitions.finish_pages(copy).await?, snapshot.position));
-            }
         }
     }
 

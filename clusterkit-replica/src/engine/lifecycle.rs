@@ -45,19 +45,16 @@ impl Engine {
         let engine = Arc::new(Self::new(machine, Some(Arc::clone(&disk)), execution));
         let node = engine.start_node(options).await?;
         if let Err(error) = engine
-            .set_foreign_data_aside(&node, &disk, &mut replicas)
+            .set_other_cluster_aside(&node, &disk, &mut replicas)
             .await
         {
             node.shutdown().await;
             disk.close();
             return Err(storage_error(error).into());
         }
-        match disk.claim(&node.cluster().id).await {
-            Ok(true) => {}
-            // The positions of another cluster mean nothing here.
-            Ok(false) => replicas.clear(),
-            Err(error) => return Err(storage_error(error).into()),
-        }
+        disk.claim(&node.cluster().id)
+            .await
+            .map_err(storage_error)?;
         let is_unclean = |partition| {
             unclean
                 .as_ref()
@@ -95,8 +92,23 @@ impl Engine {
                 .peek(partition, |local| local.replica.mark_unclean());
         }
         self.host.metrics.sample(&self.machine);
-        // Only now: hooks and handlers use the replicas as soon as the host has its node.
         self.host.attach(node);
+        if self.machine.is_blocking() {
+            self.host
+                .tasks
+                .spawn(Arc::clone(&self.partitions).apply_batches());
+        }
+        if let Some(disk) = &self.disk {
+            self.host
+                .tasks
+                .spawn(Arc::clone(&self).write_wal(Arc::clone(disk)));
+            if let Err(source) = self.set_lost_history_aside(disk).await {
+                self.shutdown().await;
+                let path = disk.directory().path();
+                return Err(StartError::Storage { path, source }.into());
+            }
+        }
+        self.host.open();
         self.monitor.start_watchdog().map_err(StartError::Runtime)?;
         self.spawn_tasks();
         Ok(self)
@@ -106,14 +118,11 @@ impl Engine {
     fn spawn_tasks(self: &Arc<Self>) {
         let tasks = &self.host.tasks;
         if let Some(disk) = &self.disk {
-            tasks.spawn(Arc::clone(self).write_wal(Arc::clone(disk)));
             let compactor = Compactor::new(&self.machine, disk, &self.host, &self.partitions);
             tasks.spawn(Arc::clone(&compactor).compact_when_due());
             tasks.spawn(compactor.reclaim_when_full());
         }
-        if self.machine.is_blocking() {
-            tasks.spawn(Arc::clone(&self.partitions).apply_batches());
-        }
+
         tasks.spawn(Arc::clone(self).watch_assignments());
         tasks.spawn(Arc::clone(&self.replication).tick_primaries());
         tasks.spawn(Arc::clone(&self.replication).reconcile_logs());

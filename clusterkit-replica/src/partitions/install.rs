@@ -7,11 +7,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use clusterkit::PartitionId;
 use tokio::sync::oneshot;
 
-use crate::machine::pages::is_unlogged;
+use crate::machine::pages::{Purpose, is_unlogged};
 use crate::machine::{Machine, MissingState};
 use crate::partitions::Partitions;
 use crate::partitions::fetched::FetchedSnapshot;
@@ -19,6 +19,7 @@ use crate::partitions::local::LocalPartition;
 use crate::persist::record::{Change, Layout};
 use crate::persist::space::needs_full_replicas;
 use crate::persist::spool::Spool;
+use crate::position::Position;
 use crate::protocol::ReplicaState;
 use crate::store::StoreError;
 
@@ -72,6 +73,34 @@ impl Partitions {
             data.spool = Some(finishing.await?);
         }
         Ok(data)
+    }
+
+    /// Returns the data of this replica as a snapshot that has `position`, and the position at which it was taken.
+    pub(crate) async fn copy_replica(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        position: Position,
+    ) -> Result<(FetchedSnapshot, Position), StoreError> {
+        let snapshot = self
+            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .await?;
+        let mut copy = FetchedSnapshot::empty_at(position, snapshot.time);
+        let (mut chunks, mut page) = (snapshot.chunks, BytesMut::new());
+        loop {
+            let chunk;
+            (chunk, chunks) = self
+                .machine
+                .call_store(move |_| Ok((chunks.next_chunk()?, chunks)))
+                .await?;
+            page.extend_from_slice(&chunk.bytes);
+            if chunk.ends_page {
+                self.add_page(partition, &mut copy, page.split().freeze())
+                    .await?;
+            }
+            if chunk.is_last {
+                return Ok((self.finish_pages(copy).await?, snapshot.position));
+            }
+        }
     }
 
     /// Replaces the replica of `partition` by `data`, if `is_due` still holds. Once that has begun, dropping the future

@@ -177,6 +177,22 @@ impl Partitions {
         writing.await?.map(Some)
     }
 
+    /// As [`Self::set_aside`], for a replica that a snapshot must replace. It applies its whole log first: after a crash,
+    /// the last acknowledged writes are not known to be committed.
+    pub(crate) async fn set_aside_with_tail(
+        self: &Arc<Self>,
+        partition: PartitionId,
+    ) -> Result<Option<String>, StoreError> {
+        let last = self.update(partition, |local| local.replica.commit_tail());
+        let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
+            (local.is_restoring || Some(local.replica.applied()) >= last).then_some(())
+        });
+        applied
+            .await
+            .ok_or("the store has not applied the end of the log")?;
+        self.set_aside(partition).await
+    }
+
     /// Deletes a file of [`Self::set_aside`].
     pub(crate) async fn remove_aside(&self, name: Option<String>) {
         let Some((disk, name)) = self.disk.clone().zip(name) else {

@@ -253,11 +253,11 @@ fn a_compaction_preserves_the_replicas() {
 #[tokio::test]
 async fn replicas_of_another_cluster_are_deleted() {
     let fixture = Fixture::new();
-    assert!(!fixture.open().claim("one").await.unwrap());
+    fixture.open().claim("one").await.unwrap();
     fixture.open().write(&[log(P, 0, "a")]).unwrap();
-    assert!(fixture.open().claim("one").await.unwrap());
+    fixture.open().claim("one").await.unwrap();
     fixture.assert_content(&[(P, "+a")]);
-    assert!(!fixture.open().claim("two").await.unwrap());
+    fixture.open().claim("two").await.unwrap();
     fixture.assert_content(&[]);
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clusterkit::disk::Directory;
 use clusterkit::storage::StorageError;
-use clusterkit::{Execution, PartitionId, ProgramStore, UnixMillis, describe};
+use clusterkit::{Execution, PartitionId, ProgramStore, describe};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
@@ -23,7 +23,6 @@ use crate::persist::record::{Change, Owner, decode, encode, encode_whole};
 use crate::persist::space::Space;
 use crate::persist::spool::Spools;
 use crate::persist::wal::{FILE, Wal};
-use crate::position::Position;
 use crate::protocol::{Mark, ReplicaState};
 use crate::rt::calls::Calls;
 use crate::rt::tasks::run_on_thread;
@@ -337,31 +336,16 @@ impl Disk {
         self.file.owner().cluster.clone()
     }
 
-    /// Returns whether the WAL belongs to `cluster`. Otherwise atomically deletes all replicas and records the cluster.
-    pub(crate) async fn claim(&self, cluster: &str) -> Result<bool, StoreError> {
+    /// Atomically deletes all replicas and records `cluster`, unless the WAL belongs to it already.
+    pub(crate) async fn claim(&self, cluster: &str) -> Result<(), StoreError> {
         if self.cluster().as_deref() == Some(cluster) {
-            return Ok(true);
+            return Ok(());
         }
         let cluster = Some(cluster.to_owned());
         let file = Arc::clone(&self.file);
         let claim = move || file.set_owner(|owner| owner.cluster = cluster);
         self.execution.run(claim).await??;
         self.latency().await;
-        Ok(false)
-    }
-
-    /// Deletes the replicas of `partitions`, durably. Call it before the writer loop runs.
-    pub(crate) async fn discard(&self, partitions: &[PartitionId]) -> Result<(), StoreError> {
-        let empty =
-            |&partition| Change::Data(partition, Position::START, UnixMillis(0), Vec::new());
-        let changes = Vec::from_iter(partitions.iter().map(empty));
-        let (file, record) = (Arc::clone(&self.file), encode_whole(&changes[..])?);
-        self.execution
-            .run(move || file.wal.append(&record))
-            .await??;
-        for change in &changes {
-            change.count_in(&mut self.space());
-        }
         Ok(())
     }
 

@@ -226,15 +226,28 @@ impl ReplicaState {
 
     /// Returns the position of the last applied operation, or of the snapshot that has it. `None`: there is none.
     pub(crate) fn last_write(&self) -> Option<Position> {
+        self.last_write_until(self.applied)
+    }
+
+    /// As [`Self::last_write`], but the operation need not be committed.
+    pub(crate) fn last_logged_write(&self) -> Option<Position> {
+        self.last_write_until(self.last())
+    }
+
+    /// Counts the whole log as committed, so that it can be set aside. Returns its end.
+    pub(crate) fn commit_tail(&mut self) -> Position {
+        self.commit = self.last().seq;
+        self.last()
+    }
+
+    fn last_write_until(&self, end: Position) -> Option<Position> {
         let base = self.log.base().seq;
         let is_write = |seq: &u64| {
             self.log
                 .entry(*seq)
                 .is_some_and(|entry| entry.op().is_some())
         };
-        let seq = (base + 1..=self.applied.seq)
-            .rfind(is_write)
-            .unwrap_or(base);
+        let seq = (base + 1..=end.seq).rfind(is_write).unwrap_or(base);
         self.log.position(seq).filter(|_| seq > 0)
     }
 

@@ -77,6 +77,7 @@ impl Replication {
             .host
             .primary(partition)
             .ok_or("the partition has no primary")?;
+        self.salvage_tail(partition).await?;
         // Without space for the next entries, only a smaller snapshot can help.
         let next_bytes = partitions.peek(partition, |local| local.refused_bytes);
         let has_space = partitions.has_space_for_entries(partition, next_bytes.unwrap_or(0).max(1));

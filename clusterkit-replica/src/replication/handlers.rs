@@ -59,7 +59,10 @@ impl Replication {
                 Response::FollowingAll(follows.into_iter().map(follow).collect())
             }
             Request::Compare(partitions) => {
+                // Until this process has applied its own start, its logs may be from another history.
+                let me = self.host.member_in(&self.host.node().log_view());
                 let compare = |(partition, epoch)| {
+                    me?;
                     // The log of a damaged replica is intact, and it gets no snapshot without a primary.
                     let has_log = self.machine.is_damaged(partition);
                     let compared = self.partitions.update(partition, |local| {

@@ -21,8 +21,18 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 impl Replication {
     /// Returns once the replica of `partition` may be discarded. After an error, it must stay.
     pub(crate) async fn salvage(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let node = self.host.node();
+        let loss = node.log_view().state.last_loss(partition);
         let last_write = self.partitions.peek(partition, |local| {
-            local.replica.last_write().filter(|_| !local.is_restoring)
+            // Without a loss, an uncommitted write that the primary lacks was never acknowledged.
+            let is_before_loss =
+                |write: &Position| loss.is_some_and(|loss| write.epoch < loss.epoch);
+            let write = local
+                .replica
+                .last_logged_write()
+                .filter(is_before_loss)
+                .or_else(|| local.replica.last_write());
+            write.filter(|write| write.has_primary() && !local.is_restoring)
         });
         let Some(position) = last_write.flatten() else {
             return Ok(());
@@ -30,7 +40,7 @@ impl Replication {
         if self.machine.is_damaged(partition) || !self.may_be_lost(partition, position).await? {
             return Ok(());
         }
-        let (node, saved) = (self.host.node(), self.partitions.set_aside(partition).await);
+        let saved = self.partitions.set_aside_with_tail(partition).await;
         let outcome = match &saved {
             Ok(Some(file)) => {
                 tracing::error!(%partition, %position, file, "set a replica aside whose writes the cluster may have lost");
@@ -52,6 +62,18 @@ impl Replication {
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
         saved.map(drop)
+    }
+
+    /// Returns once a primary may truncate the log of `partition`. After an error, it must stay.
+    pub(super) async fn salvage_tail(&self, partition: PartitionId) -> Result<(), StoreError> {
+        let node = self.host.node();
+        let has_tail = self.partitions.peek(partition, |local| {
+            local.replica.unapplied().next().is_some()
+        });
+        if has_tail == Some(true) && node.log_view().state.last_loss(partition).is_some() {
+            self.salvage(partition).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether the history of `partition` lacks the write at `position`, or may lack it after a known loss.

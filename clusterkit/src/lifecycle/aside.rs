@@ -1,12 +1,12 @@
-//! Sets the custom data of a diverged Raft log aside, before the node forgets that log and joins as a new member.
+//! Sets the custom data of a diverged Raft log aside, once the node has rejoined.
 
 use std::time::Duration;
 
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_http::api::backup::encode_custom_data;
 use clusterkit_raft::disk::Directory;
-use clusterkit_raft::diverged_state;
-use clusterkit_raft::storage::{Storage, StorageError};
+use clusterkit_raft::storage::StorageError;
+use clusterkit_raft::{forget_previous_state, forked_state};
 
 use crate::node::ClusterKit;
 use crate::node::inner::Inner;
@@ -20,12 +20,10 @@ const UNREPORTED_FILE: &str = "clusterkit.unreported";
 /// How long a start waits for that commit. Without it, the next start raises the alarm again.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does nothing if the log in `storage` has not diverged.
-pub(super) fn set_aside(
-    storage: &dyn Storage,
-    directory: &dyn Directory,
-) -> Result<(), StorageError> {
-    let Some(state) = diverged_state(storage)? else {
+/// Does nothing unless the node comes from a history that the cluster has lost.
+pub(super) fn set_aside(inner: &Inner) -> Result<(), StorageError> {
+    let (storage, directory) = (&*inner.local.storage, &*inner.settings.directory);
+    let Some(state) = forked_state(storage, &inner.view().state)? else {
         return Ok(());
     };
     let content = encode_custom_data(&state);
@@ -42,7 +40,8 @@ pub(super) fn set_aside(
             "cannot set custom data aside: move the files aside-*.custom-data away",
         ))
     };
-    write().map_err(|source| StorageError::of_file(&directory.path(), source))
+    write().map_err(|source| StorageError::of_file(&directory.path(), source))?;
+    forget_previous_state(storage)
 }
 
 /// Raises the alarm about data that this process or an earlier one has set aside.
@@ -51,7 +50,7 @@ pub(super) async fn report_aside(inner: &Inner, directory: &dyn Directory) -> st
         return Ok(());
     };
     let text = format!(
-        "{} had Raft entries that the cluster has lost: see the file {} in its data directory, and docs/backups.md for how to restore it",
+        "{} had writes that the cluster has lost: see {} and the other files aside-* in its data directory, and docs/backups.md for how to restore them",
         inner.local.spec.id,
         String::from_utf8_lossy(&file)
     );

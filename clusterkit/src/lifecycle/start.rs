@@ -85,9 +85,7 @@ async fn start_on(
                 continue;
             }
         };
-        let forgotten = set_aside(&**storage, &*settings.directory)
-            .and_then(|()| forget_member(&**storage, forget));
-        known = forgotten.map_err(|source| StartError::Storage {
+        known = forget_member(&**storage, forget).map_err(|source| StartError::Storage {
             path: storage.location(),
             source: Box::new(source),
         })?;
@@ -177,6 +175,7 @@ async fn open(
         Ok(driver) => (settle(&inner, &mut steps).await, Some(driver)),
         Err(ended) => (Err(ended), None),
     };
+    let became = became.and_then(|()| Ok(set_aside(&inner).map_err(at_storage)?));
     match (became, driver) {
         (Ok(()), Some(driver)) => {
             steps.log();

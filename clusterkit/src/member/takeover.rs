@@ -48,7 +48,7 @@ pub(crate) fn forbids_replacement(state: &ClusterState, member: RaftId) -> Optio
     (count > 0).then(|| {
         format!(
             "node `{id}` had another data directory, with {count} partitions that no live node has in sync: \
-             start it on that directory. If its disk is lost, run `clusterkit remove {id} --force`"
+             start it on that directory. If its disk is lost, or the node has found it stale, run `clusterkit remove {id} --force`"
         )
     })
 }
