@@ -298,6 +298,11 @@ const TABLE: &[Row] = &[
         "intact replicas drop acknowledged writes",
     ),
     full("trust-own-clock", 300, "timers fire a day early or late"),
+    full(
+        "ignore-fork",
+        500,
+        "writes that a restored majority lacks are deleted",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -10,6 +10,7 @@ pub(super) fn draw_faults(
     rng: &mut Rng,
     nodes: u32,
     has_store: bool,
+    is_on_etcd: bool,
     drawn: FaultSchedule,
 ) -> FaultSchedule {
     let mut victims = Vec::from_iter(1..=nodes);
@@ -116,6 +117,7 @@ pub(super) fn draw_faults(
             faults.extend(victims[1..].iter().map(|other| (cut_at, cut(other))));
         }
         7 => faults.push((at * u32::from(rng.chance(500)), Fault::MixedProfiles {})),
+        8 if has_store && !is_on_etcd => faults = vec![(at, Fault::RestoreMajority {})],
         _ => {}
     }
     FaultSchedule::new(

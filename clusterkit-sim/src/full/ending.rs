@@ -11,6 +11,7 @@ use clusterkit_core::operation::unsettled;
 use clusterkit_core::state::ClusterState;
 
 use super::machine::Machine;
+use super::program::SimClient;
 use super::world::{QUIET_MAX, World};
 use crate::check::owners;
 use crate::{Fault, Violation};
@@ -30,11 +31,7 @@ impl World {
         let quiet = self.now;
         self.note(format_args!("quiet"));
         self.shared.closing.store(true, Ordering::Relaxed);
-        for node in self.nodes.iter_mut().filter(|node| node.dies.is_some()) {
-            node.disk.spare();
-            // A crash that has already happened is handled in the next turn.
-            node.dies = node.dies.filter(|_| node.disk.is_dead());
-        }
+        self.spare_disks();
         loop {
             let all = self.clients.len();
             let running = self.clients.iter().filter(|client| !client.has_ended());
@@ -77,17 +74,32 @@ impl World {
         verdicts.open_checks.excused = excuses.partitions();
         (verdicts.excuses, verdicts.is_cluster_lost) = (excuses, self.is_lost);
         drop(verdicts);
-        self.verify()
+        let program = Arc::clone(&self.shared.program);
+        self.run_client(|client| async move { program.verify(client).await })?
     }
 
-    /// Runs the application's final checks.
-    fn verify(&mut self) -> Result<(), Violation> {
+    /// Cancels the crashes that wait for a disk operation.
+    pub(super) fn spare_disks(&mut self) {
+        for node in self.nodes.iter_mut().filter(|node| node.dies.is_some()) {
+            node.disk.spare();
+            // A crash that has already happened is handled in the next turn.
+            node.dies = node.dies.filter(|_| node.disk.is_dead());
+        }
+    }
+
+    /// Runs the world until `work` has ended, on the machine of a new client.
+    pub(super) fn run_client<F>(
+        &mut self,
+        work: impl FnOnce(SimClient) -> F,
+    ) -> Result<F::Output, Violation>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
         let verdict = Arc::new(Mutex::new(None));
-        let (client, said) = (self.client(AUDITOR), Arc::clone(&verdict));
-        let program = Arc::clone(&self.shared.program);
+        let (working, said) = (work(self.client(AUDITOR)), Arc::clone(&verdict));
         let mut machine = Machine::default();
         machine.start(self.now, &mut self.rng.split("audit"), || async move {
-            let found = program.verify(client).await;
+            let found = working.await;
             *said.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
         });
         let begun = self.now;
@@ -104,14 +116,14 @@ impl World {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take();
-        verdict.unwrap_or_else(|| {
+        verdict.ok_or_else(|| {
             let detail = "the program panicked while it verified its promises";
-            Err(Violation::new("audit-panics", detail, self.now))
+            Violation::new("audit-panics", detail, self.now)
         })
     }
 
     /// Waits until the cluster has been healthy for a while, or has lost its quorum for good.
-    fn recover(&mut self, limit: Duration) -> Result<(), Violation> {
+    pub(super) fn recover(&mut self, limit: Duration) -> Result<(), Violation> {
         let mut well_since = None;
         while !self.is_lost {
             self.turn()?;
@@ -146,7 +158,7 @@ impl World {
     }
 
     /// Returns the first problem of the cluster, or `None` if it is healthy.
-    fn trouble(&self) -> Option<String> {
+    pub(super) fn trouble(&self) -> Option<String> {
         if Arc::strong_count(&self.commands) > 1 {
             return Some(String::from("an operator still waits for an answer"));
         }

@@ -34,9 +34,9 @@ const KV_PORT: u16 = 9_080;
 const LINEAR_STEPS: u64 = 100_000;
 /// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
 /// and it finishes each within five seconds.
-const COPIES_MAX: Duration = Duration::from_secs(15);
+pub(super) const COPIES_MAX: Duration = Duration::from_secs(15);
 /// Pause before differing replicas are compared again.
-const COPIES_PAUSE: Duration = Duration::from_millis(250);
+pub(super) const COPIES_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
@@ -331,7 +331,7 @@ fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
 }
 
 /// Checks that `verify` finds all replicas intact and equal.
-async fn check_equal(client: &SimClient) -> Result<(), Violation> {
+pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
     let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
     let compared = backups(client).verify_replicas().await;
     let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;

@@ -34,6 +34,7 @@ mod ending;
 mod etcd;
 mod fabric;
 mod faults;
+mod forks;
 mod hooks;
 mod keyholders;
 mod keys;

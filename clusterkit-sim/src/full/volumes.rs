@@ -142,7 +142,7 @@ impl World {
 }
 
 /// Returns whether `member` is down, and has every write of a partition, which no live node has.
-fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
+pub(super) fn is_last_holder(state: &ClusterState, member: RaftId) -> bool {
     state.partitions_by_id().any(|(id, partition)| {
         let holders = || {
             partition

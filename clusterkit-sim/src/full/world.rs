@@ -164,6 +164,8 @@ pub(super) struct World {
     /// Members whose disk is lost, and whether that has cost the cluster its quorum of voters.
     pub(super) without_disk: BTreeSet<RaftId>,
     pub(super) is_lost: bool,
+    /// Whether the cluster has had two histories, so that its nodes cannot be compared.
+    pub(super) has_forked: bool,
     /// Number of machines that got a new address or were added for a copy.
     moves: u16,
     /// Whether a node was seen as a member. From then on no node may form a cluster.
@@ -201,6 +203,7 @@ impl World {
                     &mut root.split("accidents"),
                     count,
                     cast.has_store,
+                    cast.is_on_etcd,
                     drawn,
                 );
             }
@@ -229,6 +232,7 @@ impl World {
             log: [(5, 2), (5, 2), (3, 2), (3, 1)][root.split("log").index(4)],
             keys: Keys::draw(root.split("keys"))
                 .filter(|_| cast.has_tokens && !etcd::needs_recovery(&faults))
+                .filter(|_| !faults.has(FaultKind::RestoreMajority))
                 .map(Arc::new),
             is_on_etcd: cast.is_on_etcd,
             clocks_are_kept,
@@ -267,6 +271,7 @@ impl World {
             was_spoiled: false,
             without_disk: BTreeSet::new(),
             is_lost: false,
+            has_forked: false,
             commands: Arc::default(),
             has_cancelled: false,
             moves: 0,
@@ -388,6 +393,9 @@ impl World {
         for index in 0..self.nodes.len() {
             self.start(index);
         }
+        if self.faults.has(FaultKind::RestoreMajority) && self.has_store {
+            return self.play_fork();
+        }
         self.start_clients();
         self.tend_keys();
         let end = self
@@ -424,10 +432,14 @@ impl World {
         for index in 0..self.nodes.len() {
             self.nodes[index].machine.drive(self.now);
             self.attend(index)?;
-            self.look(index)?;
+            if !self.has_forked {
+                self.look(index)?;
+            }
         }
-        self.watch_durability();
-        self.check_last_copies()?;
+        if !self.has_forked {
+            self.watch_durability();
+            self.check_last_copies()?;
+        }
         if self.turns.is_multiple_of(TEND_EVERY) {
             self.give_up_lost_disks();
             self.reset_time_if_ahead();

@@ -518,7 +518,7 @@ faults! {
         /// Duration.
         lasts: Duration,
     }
-    /// Processes restart on empty disks by mistake, and later on their own ones. Only runs on etcd have this fault.
+    /// Processes restart on empty disks by mistake, and later on their own ones.
     WrongVolume = "wrong-volume" {
         /// The nodes.
         nodes: Vec<u32>,
@@ -547,6 +547,9 @@ faults! {
     }
     /// From now on, each process that starts draws its profile.
     MixedProfiles = "mixed-profiles" {}
+    /// Most voters continue from old copies of their directories, before the other nodes return. It takes a whole run of
+    /// the key-value service on Raft, and does nothing for other applications.
+    RestoreMajority = "restore-majority" {}
 }
 
 impl Fault {

@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 4] = [
+const STAGED: [FaultKind; 5] = [
+    FaultKind::RestoreMajority,
     FaultKind::WrongVolume,
     FaultKind::LoseWalEnd,
     FaultKind::WrongClock,
@@ -407,7 +408,8 @@ impl Drawing<'_> {
             FaultKind::WrongVolume
             | FaultKind::LoseWalEnd
             | FaultKind::WrongClock
-            | FaultKind::MixedProfiles => return None,
+            | FaultKind::MixedProfiles
+            | FaultKind::RestoreMajority => return None,
             FaultKind::Readdress => {
                 let nodes = self.all_or_some();
                 Fault::Readdress { nodes, lasts }

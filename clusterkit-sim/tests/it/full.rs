@@ -250,3 +250,18 @@ fn a_reset_of_the_time_after_a_jump_of_all_clocks_costs_no_write() {
     assert_passed(&report, &[]);
     assert!(report.trace.lines().concat().contains("resets the time"));
 }
+
+/// The restored nodes stop as stale or go on, by the seed.
+#[test]
+fn the_writes_of_both_histories_are_kept_after_a_majority_was_restored() {
+    for (seed, nodes) in [(13, 3), (28, 5), (105, 4)]
+        .into_iter()
+        .take(seeds(3).count())
+    {
+        assert_eq!(
+            run(seed, nodes, "2s restore-majority").outcome.violation,
+            None,
+            "seed {seed}"
+        );
+    }
+}
