@@ -14,11 +14,10 @@ use crate::member::grace::Grace;
 use crate::member::view::ViewCell;
 use crate::observer::serve::Relay;
 use crate::options::RaftOptions;
-use crate::recovery::divergence::Audit;
 use crate::rpc::peers::Peers;
 use crate::rpc::piggyback::Piggyback;
 use crate::rt::clock;
-use crate::types::TypeConfig;
+use crate::types::{TypeConfig, Vote};
 
 /// openraft with the state machine of this crate.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -80,4 +79,15 @@ impl Local {
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
+}
+
+/// A comparison with the leader's log that is due: see `recovery/divergence.rs`.
+#[derive(Clone, Copy)]
+pub(crate) struct Audit {
+    /// The commit index up to which the logs are compared.
+    pub(crate) end: u64,
+    /// The vote of the leader. Raft shows it only once it is durable.
+    pub(crate) vote: Vote,
+    /// Until then, the entries of that leader wait. Not for ever: this member may need them to reach it.
+    pub(crate) holds_until: Instant,
 }

@@ -10,9 +10,8 @@ use std::time::Duration;
 use clusterkit_core::id::RaftId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
-use tokio::time::Instant;
 
-use crate::member::shared::Local;
+use crate::member::shared::{Audit, Local};
 use crate::options::REQUEST_TIMEOUT;
 use crate::rpc::messages::{FollowAnswer, FollowRequest, News, SnapshotMessage};
 use crate::rt::clock;
@@ -25,17 +24,6 @@ const AUDITED: u64 = 4;
 
 /// The first and the longest pause between two attempts of an audit.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
-
-/// A comparison with the leader's log that is due.
-#[derive(Clone, Copy)]
-pub(crate) struct Audit {
-    /// The commit index up to which the logs are compared.
-    end: u64,
-    /// The vote of the leader. Raft shows it only once it is durable.
-    vote: Vote,
-    /// Until then, the entries of that leader wait. Not for ever: this member may need them to reach it.
-    holds_until: Instant,
-}
 
 impl Local {
     /// Checks a snapshot from a leader before it replaces the log.
@@ -105,7 +93,7 @@ impl Local {
         let pending = *self.unaudited.borrow();
         let end = pending
             .map(|audit| audit.end)
-            .or(committed.map(|id| id.index()));
+            .or_else(|| committed.map(|id| id.index()));
         let new = end.map(|end| Audit {
             end,
             vote,
