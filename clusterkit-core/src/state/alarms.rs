@@ -32,6 +32,8 @@ pub(super) struct Alarms {
     acknowledged: Epoch,
     /// The last restore from a backup.
     restore: Option<Loss>,
+    /// When a node last found writes that the cluster has lost, in any partition.
+    set_aside: Option<Loss>,
     /// When an operator last asked partitions to return to the present.
     time_reset_at: Option<UnixMillis>,
 }
@@ -137,6 +139,13 @@ impl ClusterState {
         self.alarms.restore
     }
 
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn last_set_aside(&self) -> Option<Loss> {
+        self.alarms.set_aside
+    }
+
     pub(super) fn record_restore(&mut self, restore: Loss) {
         Arc::make_mut(&mut self.alarms).restore = Some(restore);
     }
@@ -154,6 +163,12 @@ impl ClusterState {
             .partition(|alarm| alarm.kind.needs_acknowledgement());
         let alarms = Arc::make_mut(&mut self.alarms);
         for alarm in waiting {
+            if alarm.kind == AlarmKind::DataLoss {
+                alarms.set_aside = Some(Loss {
+                    epoch: self.epoch,
+                    at: alarm.since,
+                });
+            }
             alarms
                 .unacknowledged
                 .entry(node)

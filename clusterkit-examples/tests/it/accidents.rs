@@ -352,6 +352,11 @@ async fn data_that_a_restored_majority_lacks_is_set_aside() {
     assert!(!places_of_value(&site.file(2, "aside-1.partition-00000")).is_empty());
     site.start(&[2]).await;
     site.status(|status| status.text.contains("aside-")).await;
+    assert!(
+        !site
+            .acquire("held-in-the-lost-history", "second", 100)
+            .await
+    );
     site.stop(&[0, 1, 2]).await;
 }
 

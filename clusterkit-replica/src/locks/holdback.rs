@@ -66,7 +66,8 @@ impl Holdback {
                 .or_insert_with(|| (now, node.wall().saturating_since(at)));
             Some(wait.saturating_sub(age + now.saturating_since(met)))
         };
-        let after_loss = left_of(view.state.last_loss(partition), grace);
+        let after_loss = left_of(view.state.last_loss(partition), grace)
+            .max(left_of(view.state.last_set_aside(), grace));
         let after_restore = left_of(view.state.last_restore(), grace.min(ttl));
         // A restore raises the epoch, but keeps the primary.
         let epoch = view.topology.partition_epoch(partition);
