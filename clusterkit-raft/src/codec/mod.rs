@@ -6,6 +6,7 @@
 //! frames, for the Raft log and Raft RPCs. docs/formats.md has the rules for both. The JSON
 //! documents are in `clusterkit-http`.
 
+mod ignored;
 mod reader;
 
 use std::error::Error;
@@ -13,6 +14,10 @@ use std::error::Error;
 use clusterkit_core::state::ClusterState;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
+
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub use ignored::ignored_field;
 
 /// The version byte in front of every frame.
 const FRAME: u8 = 1;

@@ -10,7 +10,7 @@ use serde::de::{
 };
 
 /// The deepest nesting of lists and maps, which protects the stack.
-const DEPTH_MAX: usize = 128;
+pub(super) const DEPTH_MAX: usize = 128;
 
 const NIL: u8 = 0xc0;
 
@@ -24,7 +24,7 @@ pub(super) struct Reader<'de> {
 }
 
 /// A scalar, or the beginning of a list or map with its length.
-enum Token<'de> {
+pub(super) enum Token<'de> {
     Nil,
     Bool(bool),
     Unsigned(u64),
@@ -72,7 +72,7 @@ impl<'de> Reader<'de> {
     }
 
     #[inline(never)]
-    fn token(&mut self) -> Result<Token<'de>> {
+    pub(super) fn token(&mut self) -> Result<Token<'de>> {
         let [marker] = self.array()?;
         Ok(match marker {
             0x00..=0x7f => Token::Unsigned(marker.into()),

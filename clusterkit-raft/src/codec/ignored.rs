@@ -1,0 +1,127 @@
+//! Finds a field of a record that a type ignores when it is decoded.
+//!
+//! A wrapper around the deserializer would miss the fields of tagged enums and flattened structs, which serde buffers.
+//! So the value is encoded again. A field that is missing then may still have been read, under an alias for example: it
+//! was ignored only if the record also decodes with nonsense in its place.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::reader::{DEPTH_MAX, Reader, Token};
+
+/// A value that no ordinary type accepts: a map whose key is a list.
+const NONSENSE: &[u8] = b"\x81\x91\xc0\xc0";
+
+/// How many fields are tried. Each costs one decoding of the record.
+const PROBES_MAX: usize = 64;
+
+struct Field<'a> {
+    name: &'a str,
+    /// Its depth, its index and the length of its map. They mostly tell structs with equal names of fields apart.
+    place: [usize; 3],
+    value: Range<usize>,
+}
+
+/// Returns an ignored field of `record`. `again` is its value encoded again, and `decodes` tells whether the type
+/// accepts a record.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+pub fn ignored_field<'a>(
+    record: &'a [u8],
+    again: &[u8],
+    decodes: fn(&[u8]) -> bool,
+) -> Option<&'a str> {
+    if record == again {
+        return None;
+    }
+    let mut missing: BTreeMap<&str, isize> = BTreeMap::new();
+    visit_fields(record, &mut |field| {
+        *missing.entry(field.name).or_default() += 1
+    })?;
+    visit_fields(again, &mut |field| {
+        *missing.entry(field.name).or_default() -= 1
+    })?;
+    let (mut tried, mut found) = (BTreeSet::new(), None);
+    visit_fields(record, &mut |Field { name, place, value }| {
+        let is_suspect =
+            missing[name] > 0 && tried.len() < PROBES_MAX && tried.insert((name, place));
+        // A field is visited after those in it, so the outermost one is named.
+        if is_suspect && decodes(&[&record[..value.start], NONSENSE, &record[value.end..]].concat())
+        {
+            found = Some(name);
+        }
+    })?;
+    found
+}
+
+fn visit_fields<'a>(record: &'a [u8], visit: &mut dyn FnMut(Field<'a>)) -> Option<()> {
+    walk(&mut Reader::new(record.get(1..)?), record.len(), 0, visit).map(drop)
+}
+
+/// Reads one value of a record with `length` bytes, and returns its first token.
+fn walk<'a>(
+    reader: &mut Reader<'a>,
+    length: usize,
+    depth: usize,
+    visit: &mut dyn FnMut(Field<'a>),
+) -> Option<Token<'a>> {
+    let token = reader.token().ok().filter(|_| depth < DEPTH_MAX)?;
+    match token {
+        Token::List(count) => {
+            for _ in 0..count {
+                walk(reader, length, depth + 1, visit)?;
+            }
+        }
+        Token::Map(count) => {
+            for index in 0..count {
+                let key = walk(reader, length, depth + 1, visit)?;
+                let start = length - reader.rest.len();
+                walk(reader, length, depth + 1, visit)?;
+                if let Token::Text(name) = key {
+                    visit(Field {
+                        name,
+                        place: [depth, index, count],
+                        value: start..length - reader.rest.len(),
+                    });
+                }
+            }
+        }
+        _ => {}
+    }
+    Some(token)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::codec::{decode, encode};
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Op {
+        Pay {
+            #[serde(default, alias = "memo")]
+            note: String,
+            #[serde(default, skip_serializing, rename = "retired")]
+            _retired: String,
+        },
+    }
+
+    #[test]
+    fn only_a_field_that_the_type_does_not_read_is_found() {
+        for (field, is_ignored) in [
+            ("note", false),
+            ("memo", false),
+            ("retired", false),
+            ("tip", true),
+        ] {
+            let record = encode("op", &BTreeMap::from([("type", "Pay"), (field, "text")])).unwrap();
+            let again = encode("op", &decode::<Op>("op", &record).unwrap()).unwrap();
+            let found = ignored_field(&record, &again, |bytes| decode::<Op>("op", bytes).is_ok());
+            assert_eq!(found, is_ignored.then_some(field));
+        }
+    }
+}
