@@ -17,6 +17,8 @@ pub enum AlarmKind {
     DataLoss,
     /// The replicas of a partition differ at the same position.
     Divergence,
+    /// Replicas apply no further entries, because their build cannot read one, or has panicked on it.
+    ReplicaHalted,
     /// The wall clock of a node differs from the clocks of the others.
     WrongClock,
     /// Partitions have timestamps in the future, so their timers fire late.
@@ -29,6 +31,7 @@ impl AlarmKind {
         Self::AwaitsReplica,
         Self::DataLoss,
         Self::Divergence,
+        Self::ReplicaHalted,
         Self::WrongClock,
         Self::TimeAhead,
     ];
@@ -40,6 +43,7 @@ impl AlarmKind {
             Self::AwaitsReplica => "awaits_replica",
             Self::DataLoss => "data_loss",
             Self::Divergence => "divergence",
+            Self::ReplicaHalted => "replica_halted",
             Self::WrongClock => "wrong_clock",
             Self::TimeAhead => "time_ahead",
         }
@@ -62,6 +66,9 @@ impl AlarmKind {
             }
             Self::Divergence => {
                 "find the replicas with `clusterkit verify`, and run `clusterkit acknowledge` after their repair"
+            }
+            Self::ReplicaHalted => {
+                "finish the rollout of the application, or roll it back: see docs/versions.md"
             }
             Self::WrongClock => {
                 "correct the clock; until then, the node uses the time of the cluster"

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::alarm::Alarm;
 use crate::config::{ClusterConfig, ConfigChange};
 use crate::event::{Event, LeaveReason, PlanTrigger};
-use crate::health::HealthReport;
+use crate::health::{ApplicationReport, HealthReport};
 use crate::id::{
     ClusterId, Epoch, Incarnation, KeyId, LogIndex, PartitionId, PlanId, RaftId, StageId, TokenId,
 };
@@ -520,6 +520,16 @@ pub enum Command {
         /// Wall-clock time.
         at: UnixMillis,
     },
+    /// Replaces what a process reports about its application.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    ReportApplication {
+        node: RaftId,
+        incarnation: Incarnation,
+        report: ApplicationReport,
+        at: UnixMillis,
+    },
     /// Clears the alarms that need an acknowledgement.
     Acknowledge {
         /// Wall-clock time.
@@ -608,6 +618,7 @@ impl Command {
             | Self::CondenseEvents { .. }
             | Self::SetNearlyFull { .. }
             | Self::SetAlarms { .. }
+            | Self::ReportApplication { .. }
             | Self::SetLeaseTerms { .. }
             | Self::RaiseEpochs { .. }
             | Self::Lead { .. } => None,
@@ -672,6 +683,7 @@ impl Command {
             Self::ResetTime { .. }
             | Self::RaiseEpochs { .. }
             | Self::SetAlarms { .. }
+            | Self::ReportApplication { .. }
             | Self::Acknowledge { .. }
             | Self::SetLeaseTerms { .. } => ALARMS,
             Self::SetBalancing { .. } | Self::SetNearlyFull { .. } | Self::LoadPlan { .. } => LOAD,

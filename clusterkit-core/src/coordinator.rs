@@ -466,6 +466,7 @@ impl Coordinator {
             deadlines.may_start(id, now)
                 && (is_current || rescue.covers(id))
                 && !start::drops_needed_replica(state, id, wall)
+                && !state.is_move_halted(id)
         };
         let may_copy = |id| !self.protected || rescue.covers(id);
         let moves = self

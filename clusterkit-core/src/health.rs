@@ -2,12 +2,15 @@
 //!
 //! A node sends it to the leader with its heartbeats. `state/fitness.rs` and [`crate::coordinator`] act on it.
 
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::sync::Arc;
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::ConfigError;
+use crate::id::PartitionId;
 use crate::time::UnixMillis;
 
 /// The longest reason in a [`HealthReport`], in bytes.
@@ -110,4 +113,19 @@ impl UnhealthyReport {
     pub fn is_disk_full(&self) -> bool {
         self.reason.starts_with("disk full:")
     }
+}
+
+/// What a process reports about its application: see `state/application.rs`.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ApplicationReport {
+    /// The version of each state in this build, unless it is 0.
+    pub versions: BTreeMap<String, u32>,
+    /// Whether this node keeps the versions of the cluster from rising.
+    pub holds_version: bool,
+    pub halted: BTreeSet<PartitionId>,
 }

@@ -158,6 +158,8 @@ bugs! {
         TrustOwnClock = "trust-own-clock",
     /// A node takes another history with the same log indexes for its own.
     IgnoreFork = "ignore-fork",
+    /// A replica skips an entry that its build cannot read.
+    SkipUnreadableEntry = "skip-unreadable-entry",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A voter takes the lost end of its WAL for never written.

@@ -178,10 +178,12 @@ impl Status {
         } else if !votes.have_majority {
             let voters = down(&|node| votes.voters.contains(&node));
             status.text = String::from("no majority of the voters answers this node");
-            status.next = Some(match voters.is_empty() {
-                true => "start the other voters again, or mend the network between them".into(),
-                false => format!("start {} again", names(&voters)),
-            });
+            status.next = Some(
+                match voters.is_empty() {
+                    true => "start the other voters again, or mend the network between them".into(),
+                    false => format!("start {} again", names(&voters)),
+                } + "; a node that runs says in /v1/ready what it waits for",
+            );
         } else if !outages.is_empty() {
             (status.since, status.text, status.next) = outage::describe(state, &outages, now);
         } else if is_empty {
@@ -258,12 +260,21 @@ impl Status {
     ) {
         let mut is_outage_explained =
             !votes.have_majority || outages.iter().any(|(outage, _)| !outage.is_read_only());
+        let halted = state
+            .partitions_by_id()
+            .filter(|(id, _)| state.has_halted_primary(*id))
+            .count();
+        self.unserved = self.partitions.min(self.unserved + halted);
         for alarm in &self.alarms {
             let is_fine = matches!(self.verdict, Verdict::Healthy | Verdict::Moving);
             let verdict = match alarm.kind {
                 AlarmKind::AwaitsReplica => {
                     self.unserved = self.partitions.min(self.unserved + alarm.partitions);
                     self.read_only = self.read_only.saturating_sub(alarm.partitions);
+                    (!core::mem::replace(&mut is_outage_explained, true))
+                        .then_some(Verdict::Unavailable)
+                }
+                AlarmKind::ReplicaHalted if halted > 0 => {
                     (!core::mem::replace(&mut is_outage_explained, true))
                         .then_some(Verdict::Unavailable)
                 }
@@ -282,7 +293,7 @@ impl Status {
 }
 
 fn warnings(state: &ClusterState, takers: usize) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(state.rollouts());
     let full: Vec<_> = state
         .nodes()
         .filter(|it| state.is_nearly_full(it.raft_id))

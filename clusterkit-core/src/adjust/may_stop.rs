@@ -23,8 +23,11 @@ pub(crate) fn copies_without(
             continue;
         }
         let stays = |node: &RaftId| !stopped.contains(node) && !leaving.contains(node);
+        let able = || in_sync().filter(|node| !state.is_halted(*node, id));
+        let stops_last_able =
+            able().any(|node| stopped.contains(&node)) && !able().any(|node| stays(&node));
         match in_sync().filter(stays).count() {
-            0 => lost.push(id),
+            left if left == 0 || stops_last_able => lost.push(id),
             left if left < min_in_sync => short.push(id),
             _ => {}
         }

@@ -217,6 +217,12 @@ impl ClusterState {
                     false => self.report_unreached(*reporter, copies, &mut change),
                 }
             }
+            Command::ReportApplication {
+                node,
+                incarnation,
+                report,
+                ..
+            } => self.report_application(*node, *incarnation, report, &mut change)?,
             Command::SetAlarms {
                 node,
                 incarnation,
@@ -255,6 +261,9 @@ impl ClusterState {
             } => {
                 self.reserve_stop(*node, *ttl_ms, voters, promotions, &mut change)?;
             }
+        }
+        if change.published {
+            self.revise_application(&mut change);
         }
         if !self.handovers.is_empty() {
             self.revise_handovers(affected(command), &mut change);
@@ -454,6 +463,7 @@ fn command_time(command: &Command) -> UnixMillis {
         | Command::SetNearlyFull { at, .. }
         | Command::LoadPlan { at, .. }
         | Command::SetAlarms { at, .. }
+        | Command::ReportApplication { at, .. }
         | Command::Acknowledge { at, .. }
         | Command::SetLeaseTerms { at, .. }
         | Command::ResetTime { at, .. }

@@ -231,6 +231,7 @@ impl ClusterState {
             *successor != primary
                 && partition.is_in_sync(*successor)
                 && self.may_be_primary(*successor)
+                && !self.is_halted(*successor, id)
         };
         let named = promotions.iter().find(|(named, _)| *named == id);
         let named = named.map(|&(_, successor)| successor).filter(fit);

@@ -5,6 +5,7 @@
 //! computes no placements; plans arrive as commands.
 
 mod alarms;
+mod application;
 mod apply;
 mod cancelled_moves;
 mod change;
@@ -57,6 +58,7 @@ use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
 use alarms::Alarms;
+use application::Application;
 use data::Data;
 use home::Home;
 use records::{Absence, LoadState};
@@ -156,6 +158,8 @@ pub struct ClusterState {
     lease_terms: Option<(LeaseTerms, LogIndex)>,
     #[serde(default, skip_serializing_if = "Timeline::is_empty")]
     timeline: Arc<Timeline>,
+    #[serde(default, skip_serializing_if = "Application::is_unused")]
+    application: Arc<Application>,
 }
 
 impl ClusterState {

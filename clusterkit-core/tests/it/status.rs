@@ -91,7 +91,10 @@ fn the_verdict_names_the_worst_and_what_follows() {
             "no majority of the voters answers this node"
         )
     );
-    assert_eq!(lost.next.as_deref(), Some("start n3 again"));
+    assert_eq!(
+        lost.next.as_deref(),
+        Some("start n3 again; a node that runs says in /v1/ready what it waits for")
+    );
     world.down(&[1, 2]);
     let next = "start n1, n2 again: no other node has their newest data. If a node is permanently lost, \
                 `clusterkit remove NODE --force` continues with older data";

@@ -54,7 +54,7 @@ pub struct StatusDocument {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct AlarmDocument {
-    /// `awaits_replica`, `data_loss`, `divergence`, `wrong_clock` or `time_ahead`. Later releases may add kinds.
+    /// `awaits_replica`, `data_loss`, `divergence`, `replica_halted`, `wrong_clock` or `time_ahead`. Later releases may add kinds.
     pub kind: String,
     /// A description for people, which names the nodes or partitions.
     pub text: String,

@@ -338,8 +338,17 @@ fn safety_commands() -> Vec<Command> {
         .collect();
     let (node, at, by) = (RaftId(1), AT, Some(Arc::from("alice")));
     let incarnation = history().0.node(node).unwrap().incarnation;
+    let mut report = clusterkit_core::health::ApplicationReport::default();
+    report.versions.insert("default".into(), 2);
+    report.halted.insert(PartitionId(0));
     vec![
         Command::Acknowledge { at, by: by.clone() },
+        Command::ReportApplication {
+            node,
+            incarnation,
+            report,
+            at,
+        },
         Command::SetAlarms {
             node,
             incarnation,

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use clusterkit_core::config::{ClusterConfig, ConfigError};
 use clusterkit_core::hash::{CustomHash, HashAlgorithm};
+use clusterkit_core::health::ApplicationReport;
+use clusterkit_core::id::{Epoch, PartitionId};
 use clusterkit_core::level::FEATURE_LEVEL;
 use clusterkit_core::placement::{MinimalMove, PlacementStrategy};
 use clusterkit_http::transport::PeerTransport;
@@ -37,6 +39,7 @@ mod settings;
 mod tests;
 pub(crate) mod validate;
 mod variables;
+mod versions;
 
 #[cfg(feature = "clap")]
 pub use flags::NodeArgs;
@@ -94,6 +97,8 @@ pub struct Options {
     stop_limit: Duration,
     blocked_limit: Duration,
     scrub_interval: Duration,
+    application: ApplicationReport,
+    skipped_entries: Vec<(PartitionId, Epoch, u64)>,
     lock_grace: Duration,
     request_id_window: Duration,
     load: settings::LoadOptions,
@@ -163,6 +168,8 @@ impl Options {
             stop_limit: STOP_LIMIT,
             blocked_limit: Duration::from_secs(10),
             scrub_interval: Duration::from_hours(1),
+            application: ApplicationReport::default(),
+            skipped_entries: Vec::new(),
             lock_grace: Duration::from_secs(60),
             request_id_window: Duration::ZERO,
             load: settings::LoadOptions::default(),

@@ -73,7 +73,7 @@ pub(crate) async fn run(inner: Arc<Inner>, member: Member, inbox: mpsc::Receiver
         () = inner.keep_process_record() => {}
         () = inner.watch_raft_disk() => {}
         () = Box::pin(inner.compare_clocks()) => {}
-        () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, &*inner.clock)) => {}
+        () = Box::pin(inner.alarms.publish(&inner.raft, inner.local.spec.incarnation, inner.settings.application.clone(), &*inner.clock)) => {}
         () = Box::pin(inner.balance_load()) => {}
         () = inner.abdicate_on_disk_fault() => {}
         () = inner.local.stop.cancelled() => {}

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clusterkit_core::alarm::{Alarm, AlarmKind};
 use clusterkit_core::command::Command;
-use clusterkit_core::id::Incarnation;
+use clusterkit_core::health::ApplicationReport;
+use clusterkit_core::id::{Incarnation, PartitionId};
 use clusterkit_core::level::ALARMS;
 use clusterkit_core::state::ClusterState;
 use tokio::sync::watch;
@@ -22,6 +23,8 @@ pub(crate) struct OwnAlarms {
     /// An alarm that needs an acknowledgement is here only until it is committed.
     raised: watch::Sender<BTreeMap<AlarmKind, Alarm>>,
     warnings: watch::Sender<BTreeSet<&'static str>>,
+    /// The replicas that have halted. They go into the log with the versions of the application.
+    pub(crate) halted: watch::Sender<BTreeSet<PartitionId>>,
 }
 
 impl OwnAlarms {
@@ -70,24 +73,33 @@ impl OwnAlarms {
             .collect()
     }
 
-    /// Keeps the alarms in the log equal to those of the process `incarnation`. Never returns.
+    /// Keeps the alarms and the `report` in the log equal to those of the process `incarnation`. Never returns.
     pub(crate) async fn publish(
         &self,
         raft: &RaftHandle,
         incarnation: Incarnation,
+        mut report: ApplicationReport,
         clock: &dyn Clock,
     ) {
         let (node, mut changes) = (raft.control().raft_id(), self.raised.subscribe());
+        let mut halted = self.halted.subscribe();
         loop {
+            report.halted.clone_from(&halted.borrow_and_update());
             let alarms = Vec::from_iter(changes.borrow_and_update().values().cloned());
             let view = raft.view();
             let is_announced = view
                 .state
                 .node(node)
                 .is_some_and(|me| me.incarnation == incarnation);
+            let is_reported = view
+                .state
+                .application_report(node)
+                .cloned()
+                .unwrap_or_default()
+                == report;
             let is_due = is_announced
                 && view.state.feature_level() >= ALARMS
-                && view.state.current_alarms(node) != alarms;
+                && (view.state.current_alarms(node) != alarms || !is_reported);
             let version = view.version;
             drop(view);
             if !is_due {
@@ -95,8 +107,20 @@ impl OwnAlarms {
                 tokio::select! {
                     _ = raft.control().changed_for(version, None) => {}
                     _ = changes.changed() => {}
+                    _ = halted.changed() => {}
                 }
                 continue;
+            }
+            if !is_reported {
+                let command = Command::ReportApplication {
+                    node,
+                    incarnation,
+                    report: report.clone(),
+                    at: clock.wall(),
+                };
+                if let Err(error) = raft.propose(command).await {
+                    tracing::debug!(%error, "could not commit the report of the application yet");
+                }
             }
             let command = Command::SetAlarms {
                 node,

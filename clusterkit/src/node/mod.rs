@@ -9,6 +9,7 @@ pub(crate) mod inner;
 mod jobs;
 pub(crate) mod load;
 mod readiness;
+mod versions;
 mod work;
 
 use std::fmt;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clusterkit_core::config::ClusterConfig;
 use clusterkit_core::hash::HashAlgorithm;
+use clusterkit_core::health::ApplicationReport;
 use clusterkit_core::id::NodeId;
 use clusterkit_core::load::Balancing;
 use clusterkit_core::placement::PlacementStrategy;
@@ -63,6 +64,7 @@ pub struct Settings {
     pub(crate) stop_limit: Duration,
     pub(crate) blocked_limit: Duration,
     pub(crate) scrub_interval: Duration,
+    pub(crate) application: ApplicationReport,
     pub(crate) lock_grace: Duration,
     pub(crate) request_id_window: Duration,
     pub(crate) load: LoadOptions,

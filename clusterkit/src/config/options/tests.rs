@@ -112,7 +112,8 @@ fn outcome(variables: &[(&str, &str)]) -> String {
     let validated = from_variables(variables).and_then(|mut options| {
         // These variables are valid only together.
         let etcd = std::mem::take(&mut options.etcd);
-        Ok((options.validate()?, etcd))
+        let skipped = options.skipped_entries.clone();
+        Ok((options.validate()?, (etcd, skipped)))
     });
     let (it, etcd) = match validated {
         Ok(validated) => validated,
@@ -157,6 +158,7 @@ fn outcome(variables: &[(&str, &str)]) -> String {
         it.protection,
         it.reception,
         it.load,
+        it.application,
     );
     format!("{:?}", (addresses, node, cluster, timeouts, rest))
 }
@@ -178,6 +180,7 @@ fn every_variable_ignores_white_space_and_quotes_and_is_unset_when_blank() {
             ("FEATURE_LEVEL", _) => "0",
             (_, "NUMBER" | "PORT") => "3",
             (_, "MS") => "7000",
+            (_, "PARTITION:POSITION,..") => "3:12.7, 4:12.9",
             (_, "true|false") => "true",
             (_, "HOST:PORT" | "HOST:PORT,..") => "host:1",
             (_, "NAME=HOST:PORT,..") => "api=host:1",

@@ -154,6 +154,7 @@ impl Options {
             stop_limit: self.stop_limit,
             blocked_limit: self.blocked_limit,
             scrub_interval: self.scrub_interval,
+            application: self.application.clone(),
             lock_grace: self.lock_grace,
             request_id_window: self.request_id_window,
             load: self.load,

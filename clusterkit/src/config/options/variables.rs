@@ -231,6 +231,10 @@ variables! {
         |options, value| options.lock_grace(value.millis()?);
     "CLUSTERKIT_SCRUB_INTERVAL_MS" "MS" "Shortest time for one check of all replicated data; 0 turns the scrub off. Default: 3600000",
         |options, value| options.scrub_interval(value.millis()?);
+    "CLUSTERKIT_HOLD_VERSION" "true|false" "Whether the cluster keeps its version of the application, so that a rollback stays possible",
+        |options, value| options.hold_version(value.is_true()?);
+    "CLUSTERKIT_SKIP_ENTRIES" "PARTITION:POSITION,.." "Entries of replicated partitions to skip, because no build can apply them",
+        |options, value| options.skip_entries(value.text).ok_or_else(|| value.refuse("a list such as 3:12.7,4:12.9"))?;
     "CLUSTERKIT_HOOKS_AT_ONCE" "NUMBER" "Hooks that run at once", |it, value| it.hooks_at_once(value.number()?);
     "CLUSTERKIT_LEGACY_ADDRESSES" "true|false" "Whether responses to clients of the Go library show addresses as `:port`",
         |it, value| it.legacy_addresses(value.is_true()?);

@@ -18,7 +18,7 @@ use clusterkit_core::text::describe;
 use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
 use super::membership::{
-    attach_control, check_feature_level, control_error, create_ca, record_ca, start_driver,
+    attach_control, check_feature_level, control_error, create_ca, record_bootstrap, start_driver,
 };
 use super::outcome::Aborted;
 use super::retries::Retries;
@@ -195,7 +195,7 @@ impl<'a> Entering<'a> {
             return Err(Aborted::JoinAsNew(Forget::Cluster(Vec::new())));
         }
         self.become_member(cluster, me)?;
-        record_ca(inner).await?;
+        record_bootstrap(inner).await?;
         Ok(start_driver(inner, cluster, me, true)?)
     }
 

@@ -8,9 +8,11 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clusterkit_core::command::Rejected;
+use clusterkit_core::command::{Command, Rejected};
+use clusterkit_core::config::ConfigError;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
+use clusterkit_core::level::ALARMS;
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Member, MemberSettings, RETURN_LIMIT};
 use clusterkit_core::state::ClusterState;
@@ -101,6 +103,7 @@ pub(super) async fn resume(
 
 /// Fails if `state` already shows that the cluster uses features that this node does not announce.
 pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
+    check_versions(inner, state)?;
     let (given, current) = (inner.local.spec.feature_level, state.feature_level());
     if given >= current {
         return Ok(());
@@ -108,6 +111,29 @@ pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result
     let id = inner.local.spec.id.clone();
     let reason = Rejected::OlderFeatureLevel { id, given, current }.to_string();
     Err(StartError::Join(JoinError::OlderFeatureLevel { reason }))
+}
+
+/// Fails if the cluster uses a version of the application that this build does not have.
+pub(super) fn check_versions(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
+    for (name, &used) in state.application_versions() {
+        let own = inner
+            .settings
+            .application
+            .versions
+            .get(name)
+            .copied()
+            .unwrap_or(0);
+        if own < used {
+            let limit =
+                format_args!("at least {used}, which the cluster uses: start a newer build");
+            return Err(StartError::Config(ConfigError::new(
+                &format!("the version of the state `{name}`"),
+                own,
+                limit,
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Starts a new generation without the lost nodes, if an operator has ordered a recovery.
@@ -319,11 +345,23 @@ async fn bootstrap(inner: &Inner) -> Result<(), StartError> {
         .initialize(config, inner.local.spec.clone(), inner.clock.wall())
         .await;
     formed.map_err(control_error)?;
-    record_ca(inner).await
+    record_bootstrap(inner).await
 }
 
-/// Records the CA and the first token in the log of a new cluster, if it is secured.
-pub(super) async fn record_ca(inner: &Inner) -> Result<(), StartError> {
+/// Records the application's versions in the log of a new cluster. If it is secured, also the CA and the first token.
+pub(super) async fn record_bootstrap(inner: &Inner) -> Result<(), StartError> {
+    let mut report = inner.settings.application.clone();
+    if !report.versions.is_empty() && inner.view().state.feature_level() >= ALARMS {
+        // There is no earlier version to return to.
+        report.holds_version = false;
+        let command = Command::ReportApplication {
+            node: inner.raft.control().raft_id(),
+            incarnation: inner.local.spec.incarnation,
+            report,
+            at: inner.clock.wall(),
+        };
+        inner.raft.propose(command).await.map_err(control_error)?;
+    }
     let recorded = inner.security.record_bootstrap().await;
     recorded.map_err(control_error)
 }

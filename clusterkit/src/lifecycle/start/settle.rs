@@ -7,6 +7,7 @@ use clusterkit_core::id::RaftId;
 use clusterkit_core::member::joining::Next;
 use clusterkit_core::member::{IDENTIFY_LIMIT, Input, Participation, ROUND_PAUSE};
 
+use super::membership::check_versions;
 use super::outcome::{Aborted, abandon};
 use super::retries::Retries;
 use crate::error::{JoinError, StartError};
@@ -30,6 +31,7 @@ pub(super) async fn settle(inner: &Inner, steps: &mut Steps) -> Result<(), Abort
         steps.ended("announcing the process");
         catch_up(inner).await?;
         check_key_hasher(inner, &inner.view().state)?;
+        check_versions(inner, &inner.view().state)?;
         steps.ended("receiving the Raft log");
         Ok(())
     };

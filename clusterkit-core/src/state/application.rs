@@ -1,0 +1,182 @@
+//! What the nodes report about their application: the versions of its states, and the replicas that have halted because
+//! their build cannot apply an entry. A halted replica still stores entries, but is primary only if no other one can be.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use super::ClusterState;
+use super::change::Change;
+use crate::command::Rejected;
+use crate::event::ChangeReason;
+use crate::health::ApplicationReport;
+use crate::id::{Incarnation, PartitionId, RaftId};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Application {
+    /// The version of each state in the cluster. It never falls.
+    versions: BTreeMap<String, u32>,
+    /// The reports of the current processes, unless they are empty.
+    reports: BTreeMap<RaftId, (Incarnation, ApplicationReport)>,
+}
+
+impl Application {
+    pub(super) fn is_unused(&self) -> bool {
+        self.versions.is_empty() && self.reports.is_empty()
+    }
+}
+
+impl ClusterState {
+    /// Returns the version of each state that has one.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn application_versions(&self) -> &BTreeMap<String, u32> {
+        &self.application.versions
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn application_report(&self, node: RaftId) -> Option<&ApplicationReport> {
+        self.application
+            .reports
+            .get(&node)
+            .map(|(_, report)| report)
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_halted(&self, node: RaftId, partition: PartitionId) -> bool {
+        self.application_report(node)
+            .is_some_and(|report| report.halted.contains(&partition))
+    }
+
+    /// Returns whether the primary of `partition` has halted, so that no replica serves it.
+    pub(crate) fn has_halted_primary(&self, partition: PartitionId) -> bool {
+        let primary = self.partition(partition).and_then(|record| record.primary);
+        primary.is_some_and(|primary| self.is_halted(primary, partition))
+    }
+
+    /// Returns whether the move of `partition` must wait: it would promote a halted replica, or might drop the only one that
+    /// has applied all entries.
+    pub(crate) fn is_move_halted(&self, partition: PartitionId) -> bool {
+        let planned = self.target(partition).and_then(|row| row.first());
+        self.has_halted_primary(partition)
+            || planned.is_some_and(|node| self.is_halted(*node, partition))
+    }
+
+    /// Returns the highest version of each state among the builds of the members.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn newest_versions(&self) -> BTreeMap<String, u32> {
+        let mut newest = BTreeMap::new();
+        for (name, &version) in self
+            .application
+            .reports
+            .values()
+            .flat_map(|(_, report)| &report.versions)
+        {
+            let known = newest.entry(name.clone()).or_insert(version);
+            *known = version.max(*known);
+        }
+        newest
+    }
+
+    fn version_on(&self, node: RaftId, name: &str) -> u32 {
+        self.application_report(node)
+            .and_then(|report| report.versions.get(name).copied())
+            .unwrap_or(0)
+    }
+
+    fn version_holder(&self) -> Option<RaftId> {
+        self.application
+            .reports
+            .iter()
+            .find_map(|(node, (_, report))| report.holds_version.then_some(*node))
+    }
+
+    /// Describes each version that some members have, and that the cluster does not use yet.
+    pub(crate) fn rollouts(&self) -> impl Iterator<Item = String> {
+        self.newest_versions().into_iter().filter_map(|(name, newest)| {
+let current = self.application.versions.get(&name).copied().unwrap_or(0);
+let older = Vec::from_iter(self.nodes().filter(|node| self.version_on(node.raft_id, &name) < newest));
+let obstacle = match older.first() {
+Some(node) => format!("upgrade {} next", node.id),
+None => format!("restart {} without CLUSTERKIT_HOLD_VERSION", self.name_of(self.version_holder()?)),
+};
+let (upgraded, all) = (self.nodes().len() - older.len(), self.nodes().len());
+(newest > current).then(|| format!("version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the cluster uses version {current}; {obstacle}"))
+})
+    }
+
+    pub(super) fn report_application(
+        &mut self,
+        node: RaftId,
+        process: Incarnation,
+        report: &ApplicationReport,
+        change: &mut Change,
+    ) -> Result<(), Rejected> {
+        self.check_process(node, process)?;
+        Arc::make_mut(&mut self.application)
+            .reports
+            .insert(node, (process, report.clone()));
+        self.revise_application(change);
+        Ok(())
+    }
+
+    /// Forgets the reports of earlier processes, raises the versions, and replaces halted primaries.
+    pub(super) fn revise_application(&mut self, change: &mut Change) {
+        if self.application.reports.is_empty() {
+            return;
+        }
+        Arc::make_mut(&mut self.application)
+            .reports
+            .retain(|node, (process, report)| {
+                *report != ApplicationReport::default()
+                    && self
+                        .nodes
+                        .get(node)
+                        .is_some_and(|node| node.incarnation == *process)
+            });
+        for name in self.newest_versions().into_keys() {
+            let oldest = self
+                .nodes()
+                .map(|node| self.version_on(node.raft_id, &name))
+                .min()
+                .unwrap_or(0);
+            if self.version_holder().is_none()
+                && oldest > self.application.versions.get(&name).copied().unwrap_or(0)
+            {
+                Arc::make_mut(&mut self.application)
+                    .versions
+                    .insert(name, oldest);
+            }
+        }
+        let halted = self
+            .application
+            .reports
+            .values()
+            .flat_map(|(_, report)| &report.halted);
+        for id in Vec::from_iter(halted.copied().filter(|id| self.has_halted_primary(*id))) {
+            let able = self.partitions[id.index()]
+                .in_sync()
+                .filter(|node| self.is_live(*node) && !self.is_halted(*node, id));
+            if let Some(successor) = able.min_by_key(|node| self.reluctance(*node, change.at))
+                && self.has_halted_primary(id)
+            {
+                self.pass_on(id, successor, ChangeReason::Failover, change);
+                self.complete_plan_if_done(change);
+            }
+        }
+    }
+}

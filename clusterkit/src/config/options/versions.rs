@@ -1,0 +1,56 @@
+//! The options for changing the application: see `docs/versions.md`.
+
+use clusterkit_core::id::{Epoch, PartitionId};
+
+use super::Options;
+
+impl Options {
+    /// Sets the version of an application with its own replication, for
+    /// [`ClusterKit::application_version`](crate::ClusterKit::application_version). Default 0. The node does not start if the
+    /// cluster uses a higher one. `clusterkit-replica` takes it from the state instead.
+    pub fn application_version(self, version: u32) -> Self {
+        self.state_version("default", version)
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn state_version(mut self, name: &str, version: u32) -> Self {
+        self.application.versions.insert(name.to_owned(), version);
+        self.application.versions.retain(|_, version| *version > 0);
+        self
+    }
+
+    /// Sets whether this node keeps the cluster at its current version of the application, so that a rollback stays
+    /// possible. Default false.
+    pub const fn hold_version(mut self, holds: bool) -> Self {
+        self.application.holds_version = holds;
+        self
+    }
+
+    /// Makes `clusterkit-replica` skip the entry of `partition` at the position `epoch.seq`, which no build can apply. Its
+    /// write is lost. Set it on all nodes.
+    pub fn skip_entry(mut self, partition: PartitionId, epoch: Epoch, seq: u64) -> Self {
+        self.skipped_entries.push((partition, epoch, seq));
+        self
+    }
+
+    /// Skips the entries in a `list` such as `3:12.7,4:12.9`. Returns `None` if it is malformed.
+    pub(super) fn skip_entries(self, list: &str) -> Option<Self> {
+        list.split(',').try_fold(self, |options, entry| {
+            let (partition, position) = entry.split_once(':')?;
+            let (epoch, seq) = position.trim().split_once('.')?;
+            Some(options.skip_entry(
+                PartitionId(partition.trim().parse().ok()?),
+                Epoch(epoch.parse().ok()?),
+                seq.parse().ok()?,
+            ))
+        })
+    }
+
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn skipped_entries(&self) -> &[(PartitionId, Epoch, u64)] {
+        &self.skipped_entries
+    }
+}

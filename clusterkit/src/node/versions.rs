@@ -1,0 +1,29 @@
+//! The version of the application in the cluster. `member/alarms.rs` commits what this node reports.
+
+use std::collections::BTreeSet;
+
+use clusterkit_core::id::PartitionId;
+
+use crate::node::ClusterKit;
+
+impl ClusterKit {
+    /// Returns the highest [version](crate::Options::application_version) of the application that all members have had, also
+    /// those that are down. It never falls, and nodes learn of a rise at slightly different times.
+    #[must_use]
+    pub fn application_version(&self) -> u32 {
+        self.log_view()
+            .state
+            .application_versions()
+            .get("default")
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Tells the cluster which replicas on this node must not be primaries.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    pub fn report_halted(&self, partitions: BTreeSet<PartitionId>) {
+        self.inner.alarms.halted.send_replace(partitions);
+    }
+}
