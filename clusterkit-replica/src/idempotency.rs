@@ -29,9 +29,28 @@ impl IdempotencyKey {
             let limit = format_args!("1 to {ID_MAX_BYTES} printable ASCII characters");
             return Err(Error::invalid(field, String::from_utf8_lossy(text), limit));
         }
-        let hash = xxh3_128(id);
+        Ok(Self::of_bytes(id))
+    }
+
+    /// Returns this id within the scope of `client`, such as the name of the authenticated user. Equal ids of two clients
+    /// then stand for two writes.
+    #[must_use]
+    pub fn scoped(self, client: impl AsRef<[u8]>) -> Self {
+        // No id without a scope has a zero byte.
+        Self::of_bytes(
+            &[
+                &[0],
+                self.0.map(u64::to_be_bytes).as_flattened(),
+                client.as_ref(),
+            ]
+            .concat(),
+        )
+    }
+
+    fn of_bytes(bytes: &[u8]) -> Self {
+        let hash = xxh3_128(bytes);
         #[allow(clippy::cast_possible_truncation, reason = "it is split in halves")]
-        Ok(Self([(hash >> 64) as u64, hash as u64]))
+        Self([(hash >> 64) as u64, hash as u64])
     }
 }
 
