@@ -128,7 +128,10 @@ impl<S: Store<Answer: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, S, V> 
         let op = codec::decode("operation", &self.operations[count]);
         let op = op.map_err(|error| defect("operations", describe(&error)))?;
         let time = UnixMillis(1_700_000_000_000 + 1_000 * count as u64);
-        Ok(Write::new(position(count + 1), time, op))
+        Ok(Write {
+            version: S::VERSION,
+            ..Write::new(position(count + 1), time, op)
+        })
     }
 
     fn state(&self, store: &S, partition: PartitionId) -> V {

@@ -12,7 +12,7 @@ use clusterkit::PartitionId;
 use crate::host::Host;
 use crate::machine::Machine;
 use crate::machine::adapter::AnyStore;
-use crate::machine::pages::Purpose;
+use crate::machine::pages::{Purpose, UnreadableSnapshot};
 use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 use crate::persist::compacted::{Start, unless_panic};
@@ -85,6 +85,12 @@ impl Compactor {
         let (mut starts, mut unsynced) = (Vec::new(), 0);
         for partition in self.partitions.ids() {
             let copied = self.copy_partition(partition, &mut unsynced).await;
+            if copied
+                .as_ref()
+                .is_err_and(|error| error.is::<UnreadableSnapshot>())
+            {
+                self.host.node().warn_in_status("the application cannot read its own snapshot back, so the WAL grows and backups fail: the log output has the reason");
+            }
             let seq = copied.map_err(|it| format!("no snapshot of partition {partition}: {it}"))?;
             starts.push((partition, seq));
         }
@@ -154,6 +160,11 @@ impl Compactor {
                 starts.push(start);
             }
         }
+        let purpose = if self.disk.space().is_last() {
+            Purpose::Shutdown
+        } else {
+            Purpose::Compaction
+        };
         let retain = |local: &mut LocalPartition| {
             let applied = local.replica.applied();
             local.replica.retain_log_after(Some(applied.seq));
@@ -164,10 +175,8 @@ impl Compactor {
             time,
             is_all_kept: states.len() == self.machine.used().count(),
             layout: Layout { pages_at, kept },
-            snapshot: (pages_at != Position::START).then(|| {
-                self.partitions
-                    .snapshot(partition, Purpose::Compaction, &states)
-            }),
+            snapshot: (pages_at != Position::START)
+                .then(|| self.partitions.snapshot(partition, purpose, &states)),
         };
         Ok(self.partitions.between_operations(partition, retain, start))
     }
@@ -179,7 +188,12 @@ impl Compactor {
         partition: PartitionId,
     ) -> Result<Option<(Position, Position)>, StoreError> {
         let partitions = &self.partitions;
-        if let Some(found) = self.retain_for(store, partition, UNSYNCED_MAX_BYTES) {
+        let mut max_bytes = UNSYNCED_MAX_BYTES;
+        if self.disk.space().is_last() {
+            store.sync(partition)?;
+            max_bytes = 0;
+        }
+        if let Some(found) = self.retain_for(store, partition, max_bytes) {
             return Ok(Some(found));
         }
         store.sync(partition)?;

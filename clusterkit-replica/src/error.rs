@@ -143,7 +143,7 @@ pub enum Error {
     /// A request id, a cursor or a parameter of a request is invalid. Nothing was written.
     #[error(transparent)]
     Invalid(ConfigError),
-    /// The operation could not be encoded. Nothing was written.
+    /// The operation could not be encoded, or not be decoded again. Nothing was written.
     #[error("the operation cannot be encoded")]
     Encode(#[source] StoreError),
     /// The store failed.

@@ -48,6 +48,8 @@ pub struct Write<Op> {
     /// decreases from one operation to the next, unless an operator runs `clusterkit reset-time`.
     /// Use it in place of a clock, which differs between replicas.
     pub time: UnixMillis,
+    /// The [version](crate::State::VERSION) that the partition had when the operation was written. [`Self::new`] sets 0.
+    pub version: u32,
     /// The operation.
     pub op: Op,
 }
@@ -71,6 +73,11 @@ impl<Answer> Written<Answer> {
 impl<Op> Write<Op> {
     /// Creates an operation for a test of [`State::apply`](crate::State::apply) without a cluster.
     pub const fn new(position: Position, time: UnixMillis, op: Op) -> Self {
-        Self { position, time, op }
+        Self {
+            position,
+            time,
+            version: 0,
+            op,
+        }
     }
 }

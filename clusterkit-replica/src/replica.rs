@@ -243,7 +243,11 @@ impl<S: Store> Replica<S> {
     }
 
     fn encode(&self, op: &S::Op, id: Option<IdHash>) -> Result<Encoded, Error> {
-        let record = codec::encode("operation", op).map_err(|error| Error::Encode(error.into()));
+        let record = self
+            .0
+            .engine
+            .require_version(self.0.state, S::needs_version(op))
+            .and_then(|()| Adapter::<S>::encode(op).map_err(Error::Encode));
         let (machine, state) = (self.0.engine.machine(), self.0.state);
         let encoded =
             record.and_then(|record| machine.encode(state, id, &record, S::is_delete(op)));

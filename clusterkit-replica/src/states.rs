@@ -18,7 +18,7 @@ use crate::machine::ids::IdLimits;
 use crate::machine::{DEFAULT, Machine, NamedState, check_name};
 use crate::replica::Replica;
 use crate::rt::calls::Calls;
-use crate::store::Store;
+use crate::store::{Store, name_panicking_entries};
 
 /// Twice the time for which the clients retry.
 const WINDOW_MIN: Duration = Duration::from_secs(60);
@@ -130,9 +130,14 @@ impl<S: Store> ReplicaBuilder<S> {
             let error = ConfigError::new("the window of request_ids", window, "at least 1 min");
             return Err(StartError::Config(error));
         }
-        let machine = Machine::new(self.states, self.ids, self.calls);
+        name_panicking_entries();
+        let options = self.states.iter().fold(self.options, |options, state| {
+            options.state_version(&state.name, state.versions.own)
+        });
+        let mut machine = Machine::new(self.states, self.ids, self.calls);
+        machine.skipped = options.skipped_entries().to_vec();
         Ok((
-            self.options.request_id_window(self.ids.window),
+            options.request_id_window(self.ids.window),
             self.first,
             machine,
         ))
@@ -150,8 +155,8 @@ impl<S: Store> Replica<S> {
     /// it before this returns.
     ///
     /// # Errors
-    /// [`Error::Start`] when the node does not start, when a snapshot or an operation that an earlier build of the
-    /// application wrote cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
+    /// [`Error::Start`] when the node does not start, when the data has a newer [version](crate::State::VERSION), when
+    /// a snapshot cannot be decoded, or when `store` is newer than the WAL or lacks data that only it had.
     /// Nothing is deleted then. [`Error::Store`] when `store` cannot be emptied.
     ///
     /// # Cancel safety

@@ -1,13 +1,14 @@
 //! What the application implements: a [`State`] for one partition in memory, or a [`Store`] for all partitions.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, Once, PoisonError, RwLock};
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::{PartitionId, UnixMillis, describe};
 use clusterkit_raft::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,8 +35,22 @@ pub trait State: Clone + Default + Serialize + DeserializeOwned + Send + 'static
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
 
+    /// The version of the meaning of operations and data: see `docs/versions.md`. Raise it when `apply` gets a new rule, and
+    /// keep the old rule for a lower [`Write::version`]. The default is 0.
+    const VERSION: u32 = 0;
+
     /// Applies the next operation.
     fn apply(&mut self, write: Write<Self::Op>) -> Self::Answer;
+
+    /// Returns the version that `op` needs. Until the cluster uses it, the write gets
+    /// [`Error::NotUpgraded`](crate::Error::NotUpgraded). The default is 0.
+    fn needs_version(_op: &Self::Op) -> u32 {
+        0
+    }
+
+    /// Converts the data from the version `from` to the higher one `to`. Every replica calls it between the same two
+    /// operations, also for an empty partition, so it must be deterministic. The default does nothing.
+    fn upgrade(&mut self, _from: u32, _to: u32) {}
 
     /// Returns whether `op` only removes data. Such an operation is also written when the disk is full, while others
     /// get [`Error::DiskFull`](crate::Error::DiskFull). The default is false.
@@ -85,10 +100,33 @@ pub trait Store: Send + Sync + 'static {
     /// What a read sees of one partition.
     type View: ?Sized;
 
+    /// See [`State::VERSION`].
+    const VERSION: u32 = 0;
+
+    /// See [`State::needs_version`].
+    fn needs_version(_op: &Self::Op) -> u32 {
+        0
+    }
+
+    /// Converts the data of `partition`: see [`State::upgrade`]. A durable store writes `position` with the change, as for an
+    /// operation. The default does nothing.
+    ///
+    /// # Errors
+    /// As [`Self::apply_batch`].
+    fn upgrade(
+        &self,
+        _partition: PartitionId,
+        _position: Position,
+        _from: u32,
+        _to: u32,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Applies the next operation of `partition`. Must be deterministic: see [`State`].
     ///
     /// A store whose database can fail implements [`Self::apply_batch`], or ends the process with
-    /// [`std::process::abort`]. After a panic, this replica would continue without the operation, and diverge.
+    /// [`std::process::abort`]. A panic that other replicas do not have halts this one until a restart.
     fn apply(&self, partition: PartitionId, write: Write<Self::Op>) -> Self::Answer;
 
     /// Applies the next operations of `partition`, for example in one transaction. Returns one result for each: `None`
@@ -267,6 +305,14 @@ pub trait Store: Send + Sync + 'static {
     /// Any error of the store. The snapshot transfer starts over.
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
 
+    /// Returns a field of `page`, the whole snapshot, that [`Self::restore`] would drop.
+    ///
+    /// Unstable: only for the crates of ClusterKit.
+    #[doc(hidden)]
+    fn ignored_field(&self, _page: &[u8]) -> Option<String> {
+        None
+    }
+
     /// Deletes the data of `partition`, if there is any.
     ///
     /// # Errors
@@ -283,19 +329,43 @@ pub trait Snapshot: Send {
     fn next_page(&mut self, max_bytes: usize) -> Result<Option<Bytes>, StoreError>;
 }
 
+/// Returns a field of `record` that was ignored when it was decoded to `value`.
+pub(crate) fn ignored_field<T: Serialize + DeserializeOwned>(
+    record: &[u8],
+    value: &T,
+) -> Option<String> {
+    let decodes = |bytes: &[u8]| codec::decode::<T>("record", bytes).is_ok();
+    codec::ignored_field(record, &codec::encode("record", value).ok()?, decodes).map(String::from)
+}
+
+thread_local! {
+    /// The entry that this thread is applying.
+    static APPLYING: Cell<Option<(PartitionId, Position)>> = const { Cell::new(None) };
+}
+
+/// Makes a panic in `apply` name its entry. Only a hook can do that if the panic aborts the process.
+pub(crate) fn name_panicking_entries() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+let previous = std::panic::take_hook();
+std::panic::set_hook(Box::new(move |panic| {
+if let Some((partition, position)) = APPLYING.get() {
+tracing::error!("the application panicked in apply; if that ends every node, start them with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}");
+}
+previous(panic);
+}));
+});
+}
+
 /// Runs the application's `apply`. Returns `None` if it panics.
 pub(crate) fn catch_apply<A>(
     partition: PartitionId,
     position: Position,
     apply: impl FnOnce() -> A,
 ) -> Option<A> {
+    APPLYING.set(Some((partition, position)));
     let answer = catch_unwind(AssertUnwindSafe(apply)).ok();
-    if answer.is_none() {
-        tracing::error!(
-            %partition, %position,
-            "the application panicked in apply; its partial changes stay on every replica"
-        );
-    }
+    APPLYING.set(None);
     answer
 }
 
@@ -321,6 +391,27 @@ impl<T: State> Store for InMemory<T> {
     type Op = T::Op;
     type Answer = T::Answer;
     type View = T;
+
+    const VERSION: u32 = T::VERSION;
+
+    fn needs_version(op: &T::Op) -> u32 {
+        T::needs_version(op)
+    }
+
+    fn upgrade(
+        &self,
+        partition: PartitionId,
+        _: Position,
+        from: u32,
+        to: u32,
+    ) -> Result<(), StoreError> {
+        self.0.with(partition, |state| state.upgrade(from, to));
+        Ok(())
+    }
+
+    fn ignored_field(&self, page: &[u8]) -> Option<String> {
+        ignored_field(page, &codec::decode::<T>("state", page).ok()?)
+    }
 
     fn apply(&self, partition: PartitionId, write: Write<T::Op>) -> T::Answer {
         self.0.with(partition, |state| state.apply(write))
@@ -362,7 +453,10 @@ impl<T: State> Store for InMemory<T> {
     fn check_page(&self, page: Bytes) -> Result<bool, StoreError> {
         let decoded = codec::decode::<T>("state", &page).map(|_| true);
         Ok(decoded.map_err(|error| {
-            format!("the snapshot is not from an InMemory store with this State: {error}")
+            format!(
+                "the snapshot is not from an InMemory store with this State: {}",
+                describe(&error)
+            )
         })?)
     }
 

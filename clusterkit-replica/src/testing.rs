@@ -1,10 +1,13 @@
 //! A cluster of [`Replica`]s in one process, for the integration tests of an application: see
 //! [`TestCluster::start_application`], and `docs/testing.md` for an example.
 
+mod upgrade;
+
 use async_trait::async_trait;
 use clusterkit::ClusterKit;
 pub use clusterkit::testing::{Application, ApplicationCluster, TestCluster};
 
+pub use self::upgrade::check_upgrade;
 use crate::replica::Replica;
 use crate::store::Store;
 

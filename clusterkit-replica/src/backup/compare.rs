@@ -48,9 +48,12 @@ impl Backups {
         let record = view.state.partition(partition);
         let record = record.ok_or_else(|| try_again(partition, "it is not placed"))?;
         let others = record.members().filter_map(|it| view.state.node(it));
-        let (followers, skipped): (Vec<_>, Vec<_>) = others
-            .filter(|it| it.id != *me)
-            .partition(|it| it.status.is_live() && record.is_in_sync(it.raft_id));
+        let (followers, skipped): (Vec<_>, Vec<_>) =
+            others.filter(|it| it.id != *me).partition(|it| {
+                it.status.is_live()
+                    && record.is_in_sync(it.raft_id)
+                    && !view.state.is_halted(it.raft_id, partition)
+            });
         let holding = followers
             .iter()
             .map(|it| self.request_hold(it.raft_id, partition, transfer));

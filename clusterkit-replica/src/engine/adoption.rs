@@ -1,5 +1,5 @@
-//! Keeps operations out of the log until the other nodes can apply them, so that an application can adopt request ids
-//! and further states by a rolling upgrade.
+//! Keeps operations out of the log until the other nodes can apply them, so that an application can adopt request ids,
+//! further states and versions by a rolling upgrade.
 //!
 //! A node that was down meanwhile, or joins later, may still lack a state. It stops when it meets the data of that
 //! state: see `partitions::apply` and `partitions::install`.
@@ -16,6 +16,17 @@ use crate::net::queries::{Query, QueryReply};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Engine {
+    /// Fails unless the cluster uses `version` of `state`, or a later one.
+    pub(crate) fn require_version(&self, state: usize, version: u32) -> Result<(), Error> {
+        let NamedState { name, versions, .. } = &self.machine.states[state];
+        if versions.cluster() < version {
+            self.machine
+                .observe_versions(&self.host.node().log_view().state);
+        }
+        let used = versions.cluster();
+        (version <= used).then_some(()).ok_or_else(|| Error::NotUpgraded { needs: format!("the operation needs version {version} of the state `{name}`, but the cluster uses version {used}") })
+    }
+
     /// Lets a write to `state` pass.
     pub(crate) async fn admit_state(&self, state: usize) -> Result<(), Error> {
         self.host.pass_fence().await?;

@@ -55,6 +55,14 @@ impl Engine {
             self.backups
                 .report_restore(awaits_restore(&view), awaits_restore(&next));
             self.partitions.update_changed(&view, &next);
+            // A follower that is about to stop must learn the commit index, or its next build would apply the last entries.
+            if next
+                .state
+                .nodes()
+                .any(|node| next.state.is_stopping(node.raft_id))
+            {
+                self.partitions.tick_active(|_, _| ());
+            }
             view = next;
         }
     }

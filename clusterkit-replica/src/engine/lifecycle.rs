@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use clusterkit::{ClusterKit, Options, PartitionId, StartError, Volatile};
 
@@ -33,6 +34,7 @@ impl Engine {
                 Some(_) => restore(&machine, &disk, indexed)?,
                 None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
             };
+            disk.load_panics(&machine.halts)?;
             Ok((machine, disk, replicas, unclean))
         });
         let (machine, disk, mut replicas, unclean) =
@@ -130,6 +132,7 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.peers).maintain_routes());
         tasks.spawn(Arc::clone(&self.replication).delete_orphans());
         tasks.spawn(Arc::clone(self).watch_peers());
+        tasks.spawn(Arc::clone(&self.replication).resolve_halts(self.disk.clone()));
         tasks.spawn(Arc::clone(&self.monitor).report_lost_replicas());
         tasks.spawn(Arc::clone(self).stop_when_failed());
         tasks.spawn(Arc::clone(self).submit_timers());
@@ -186,6 +189,15 @@ impl Engine {
         if let Err(error) = &flushed {
             tracing::warn!(%error, "could not flush the WAL at shutdown");
         }
+        if let Some(disk) = self.disk.as_ref().filter(|_| flushed.is_ok())
+            && tokio::time::timeout(WAIT_TIMEOUT, self.compact_last(disk))
+                .await
+                .is_err()
+        {
+            tracing::warn!(
+                "could not compact the WAL at shutdown in time: the next start replays it"
+            );
+        }
         self.host.tasks.end().await;
         let _ = tokio::time::timeout(WAIT_TIMEOUT, self.machine.calls_ended()).await;
         if let Some(disk) = &self.disk {
@@ -193,6 +205,34 @@ impl Engine {
                 self.mark_clean_shutdown(Arc::clone(disk)).await;
             }
             disk.close();
+        }
+    }
+
+    /// Compacts the WAL, so that the next build of the application replays nothing.
+    async fn compact_last(&self, disk: &Disk) {
+        // A compaction would wait for the commit of a quorum write.
+        let is_settled = |partition| {
+            let mut is_settled = true;
+            self.partitions.try_peek(partition, |local| {
+                is_settled = !local
+                    .replica
+                    .is_applied_uncommitted(local.replica.applied().seq)
+            });
+            is_settled
+        };
+        let is_due = self.machine.has_applied.swap(false, Ordering::Relaxed)
+            && self.machine.failure().is_none();
+        if is_due && !disk.space().is_full() && self.partitions.ids().all(is_settled) {
+            disk.space().request_last();
+        }
+        disk.wake();
+        loop {
+            let measured = disk.measured();
+            let is_running = disk.space().awaits_compaction();
+            if !is_running || !disk.space().is_last() || disk.failure().is_some() {
+                return;
+            }
+            measured.await;
         }
     }
 

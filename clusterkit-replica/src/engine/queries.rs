@@ -26,6 +26,10 @@ impl Engine {
             Query::Version(name, seen) => {
                 QueryReply::Version(Feeds::await_change(machine.history(&name)?, seen).await)
             }
+            Query::Outcomes(partition, entry) => {
+                let can_read = entry.is_some_and(|entry| machine.can_read(&entry));
+                QueryReply::Outcomes(machine.halts.outcomes(partition), can_read)
+            }
             Query::Write(partition, id) => QueryReply::Write(machine.ids.get(partition, id)?),
         })
     }

@@ -49,7 +49,12 @@ impl Engine {
         };
         let applied = ids.get(partition, id).map(|it| (it.at, it.op));
         match applied.or_else(in_flight) {
-            Some((position, first)) if first == fingerprint(&op.bytes) => Ok(Some(position)),
+            Some((position, first))
+                if first == fingerprint(&op.bytes)
+                    || self.may_have_other_encoding(partition, position, op) =>
+            {
+                Ok(Some(position))
+            }
             Some((position, _)) => Err(Error::RequestIdReused {
                 partition,
                 position,
@@ -59,6 +64,28 @@ impl Engine {
             }),
             None => Ok(None),
         }
+    }
+
+    /// Returns whether the write at `position` is from before the newest version of the state of `op`. Its build may have
+    /// encoded the same request in other bytes.
+    fn may_have_other_encoding(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        op: &Encoded,
+    ) -> bool {
+        let name = Operation::decode(&op.bytes).state;
+        let newest = self
+            .host
+            .node()
+            .log_view()
+            .state
+            .newest_versions()
+            .remove(name);
+        self.machine.index_of(name).is_ok_and(|index| {
+            let versions = &self.machine.states[index].versions;
+            versions.before(partition, position.seq) < newest.unwrap_or(0).max(versions.own)
+        })
     }
 
     /// Waits until the write with `id` at `position` is acknowledged, and returns its answer as a record.

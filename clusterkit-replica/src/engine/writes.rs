@@ -162,6 +162,7 @@ impl Engine {
         if local.is_restoring && self.machine.is_damaged(partition) {
             return Err(Error::Damaged { partition });
         }
+        self.partitions.check_running(partition)?;
         let waits_as = match ack {
             Ack::Primary if local.replica.is_held_back() => Ack::All,
             ack => ack,

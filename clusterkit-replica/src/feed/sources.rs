@@ -46,7 +46,9 @@ fn sources(view: &View, me: Option<RaftId>, wanted: Wanted) -> impl Iterator<Ite
     let record = view.state.partition(wanted.0).into_iter();
     record.flat_map(move |record| {
         let is_enough = wanted.1.is_some();
-        let me = me.filter(|me| is_enough && record.is_in_sync(*me));
+        let me = me.filter(|me| {
+            is_enough && record.is_in_sync(*me) && !view.state.is_halted(*me, wanted.0)
+        });
         let primary = record.primary.filter(|it| Some(*it) != me);
         let others = record.in_sync().filter(move |it| {
             is_enough && ![me, primary].contains(&Some(*it)) && view.state.is_live(*it)

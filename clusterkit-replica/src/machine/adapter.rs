@@ -7,21 +7,29 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use clusterkit::{PartitionId, UnixMillis};
+use clusterkit::{PartitionId, UnixMillis, describe};
 use clusterkit_raft::codec::{self, CodecError};
 
-use super::due::Due;
+use super::due::{Action, Due};
+use super::results::hash_answer;
 use crate::position::{Position, Write};
 use crate::rt::calls::Calls;
-use crate::store::{Snapshot, Store, StoreError, catch_apply};
+use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
 
 /// A [`Store`] without its types. Most methods are those of that trait.
 pub(crate) trait AnyStore: Any + Send + Sync {
-    fn check_operation(&self, record: &[u8]) -> Result<(), CodecError>;
-    fn apply(&self, partition: PartitionId, due: &mut Due);
+    fn version(&self) -> u32;
+    /// Decodes an operation. If `is_strict`, it must have no field that this build ignores.
+    fn read(&self, record: &[u8], is_strict: bool) -> Result<Box<dyn Any + Send>, Unreadable>;
+    fn ignored_field(&self, page: &[u8]) -> Option<String>;
+    fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
-    /// Returns the time, the record, and whether the operation is a delete.
-    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, Vec<u8>, bool)>;
+    /// Returns the time, the record, and whether the operation is a delete. It must need at most `version`.
+    fn next_timer(
+        &self,
+        partition: PartitionId,
+        version: u32,
+    ) -> Option<(UnixMillis, Vec<u8>, bool)>;
     fn encodes_answers(&self) -> bool;
     /// Returns whether the store has applied nothing after `kept`.
     fn ends_at(&self, partition: PartitionId, kept: Position) -> bool;
@@ -47,6 +55,15 @@ pub(crate) trait AnyStore: Any + Send + Sync {
     fn is_partition_empty(&self, partition: PartitionId) -> Result<bool, StoreError>;
     fn restore(&self, partition: PartitionId, page: Bytes) -> Result<(), StoreError>;
     fn clear(&self, partition: PartitionId) -> Result<(), StoreError>;
+}
+
+/// Why this build cannot use an entry or a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unreadable {
+    #[error("unknown field `{}`", .0.escape_debug())]
+    Field(String),
+    #[error("{0}")]
+    Other(String),
 }
 
 pub(crate) type EncodeAnswer<A> = fn(&A) -> Result<Vec<u8>, CodecError>;
@@ -88,54 +105,78 @@ impl<S: Store> Adapter<S> {
         }
     }
 
-    /// Decodes an operation. Every replica runs this code, so all of them skip one that cannot be decoded.
-    fn decode(partition: PartitionId, due: &mut Due) -> Option<Write<S::Op>> {
-        let position = due.position;
+    /// Returns the record of `op`, which is known to be readable.
+    pub(crate) fn encode(op: &S::Op) -> Result<Vec<u8>, StoreError> {
+        let record = codec::encode("operation", op)?;
+        Self::decode(&record, true)
+            .map_err(|error| format!("serde cannot read back what it has written: {error}"))?;
+        Ok(record)
+    }
+
+    fn decode(record: &[u8], is_strict: bool) -> Result<S::Op, Unreadable> {
+        let op = codec::decode("operation", record)
+            .map_err(|error| Unreadable::Other(describe(&error)))?;
+        let ignored = is_strict.then(|| ignored_field(record, &op)).flatten();
+        ignored.map_or(Ok(op), |field| Err(Unreadable::Field(field)))
+    }
+
+    fn take_write(due: &mut Due) -> Option<Write<S::Op>> {
         due.encoded = due.needs_encoded.then(Bytes::new);
-        let op = codec::decode("operation", due.record()).inspect_err(|error| {
-            tracing::error!(%partition, %position, %error, "skipped an operation that cannot be decoded");
-        });
-        Some(Write::new(position, due.time, op.ok()?))
+        let Action::Apply(op) = &mut due.action else {
+            return None;
+        };
+        let op = op
+            .take()
+            .and_then(|op| op.downcast().ok())
+            .expect("invariant: this store has read the entry");
+        Some(Write {
+            version: due.version,
+            ..Write::new(due.position, due.time, *op)
+        })
     }
 
     fn finish(&self, due: &mut Due, answer: Option<S::Answer>) {
-        let Some(answer) = answer else { return };
-        if due.needs_encoded {
-            due.encoded = self.encode_answer.map(|encode| {
-                let encoded = encode(&answer).inspect_err(|error| {
-                    tracing::error!(position = %due.position, %error, "cannot encode an answer");
-                });
-                Bytes::copy_from_slice(&encoded.unwrap_or_default())
+        let Some(answer) = answer else {
+            due.result = None;
+            return;
+        };
+        let encoded = self.encode_answer.map(|encode| {
+            let encoded = encode(&answer).inspect_err(|error| {
+                tracing::error!(position = %due.position, %error, "cannot encode an answer");
             });
-        }
+            encoded.unwrap_or_default()
+        });
+        due.result = Some(encoded.as_deref().map_or(0, hash_answer));
+        due.encoded = encoded
+            .filter(|_| due.needs_encoded)
+            .as_deref()
+            .map(Bytes::copy_from_slice);
         due.answer = due.writer.is_some().then(|| Box::new(answer) as _);
     }
 
-    fn watched(&self, snapshot: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
-        Box::new(Watched(snapshot, Arc::clone(&self.calls)))
-    }
-}
-
-impl<S: Store> AnyStore for Adapter<S> {
-    fn check_operation(&self, record: &[u8]) -> Result<(), CodecError> {
-        codec::decode::<S::Op>("operation", record).map(drop)
-    }
-
-    fn apply(&self, partition: PartitionId, due: &mut Due) {
-        let Some(write) = Self::decode(partition, due) else {
-            return;
+    /// Converts the data, if `due` asks for that.
+    fn upgrade(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError> {
+        let Action::Upgrade(to) = due.action else {
+            return Ok(());
         };
-        let _call = self.calls.begin("Store::apply");
+        let _call = self.calls.begin("Store::upgrade");
         self.set_last(partition, Some(due.position));
-        let apply = || self.store.apply(partition, write);
-        let answer = catch_apply(partition, due.position, apply);
-        self.finish(due, answer);
+        let upgraded = catch_apply(partition, due.position, || {
+            self.store.upgrade(partition, due.position, due.version, to)
+        });
+        due.result = upgraded.transpose()?.map(|()| 0);
+        Ok(())
     }
 
-    fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError> {
-        let decoded = batch.into_iter();
-        let decoded = decoded.filter_map(|due| Some((Self::decode(partition, due)?, due)));
-        let (writes, batch): (Vec<_>, Vec<_>) = decoded.unzip();
+    fn apply_operations(
+        &self,
+        partition: PartitionId,
+        batch: &mut [&mut Due],
+    ) -> Result<(), StoreError> {
+        let taken = batch
+            .iter_mut()
+            .filter_map(|due| Some((Self::take_write(due)?, due)));
+        let (writes, batch): (Vec<_>, Vec<_>) = taken.unzip();
         let Some(last) = writes.last() else {
             return Ok(());
         };
@@ -154,14 +195,63 @@ impl<S: Store> AnyStore for Adapter<S> {
         Ok(())
     }
 
-    fn next_timer(&self, partition: PartitionId) -> Option<(UnixMillis, Vec<u8>, bool)> {
+    fn watched(&self, snapshot: Box<dyn Snapshot>) -> Box<dyn Snapshot> {
+        Box::new(Watched(snapshot, Arc::clone(&self.calls)))
+    }
+}
+
+impl<S: Store> AnyStore for Adapter<S> {
+    fn version(&self) -> u32 {
+        S::VERSION
+    }
+
+    fn read(&self, record: &[u8], is_strict: bool) -> Result<Box<dyn Any + Send>, Unreadable> {
+        Ok(Box::new(Self::decode(record, is_strict)?))
+    }
+
+    fn ignored_field(&self, page: &[u8]) -> Option<String> {
+        self.store.ignored_field(page)
+    }
+
+    fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError> {
+        let Some(write) = Self::take_write(due) else {
+            return self.upgrade(partition, due);
+        };
+        let _call = self.calls.begin("Store::apply");
+        self.set_last(partition, Some(due.position));
+        let apply = || self.store.apply(partition, write);
+        let answer = catch_apply(partition, due.position, apply);
+        self.finish(due, answer);
+        Ok(())
+    }
+
+    fn apply_batch(
+        &self,
+        partition: PartitionId,
+        mut batch: Vec<&mut Due>,
+    ) -> Result<(), StoreError> {
+        for run in batch.split_inclusive_mut(|due| matches!(due.action, Action::Upgrade(_))) {
+            self.apply_operations(partition, run)?;
+            run.last_mut()
+                .map_or(Ok(()), |due| self.upgrade(partition, due))?;
+        }
+        Ok(())
+    }
+
+    fn next_timer(
+        &self,
+        partition: PartitionId,
+        version: u32,
+    ) -> Option<(UnixMillis, Vec<u8>, bool)> {
         let _call = self.calls.begin("Store::next_timer");
         let next = catch_unwind(AssertUnwindSafe(|| self.store.next_timer(partition)));
         let next = next.inspect_err(|_| {
             tracing::error!(%partition, "the application panicked in next_timer");
         });
-        let (due, op) = next.ok()??;
-        let record = codec::encode("operation", &op).inspect_err(|error| {
+        let (due, op) = next
+            .ok()?
+            .filter(|(_, op)| S::needs_version(op) <= version)?;
+        let record = Self::encode(&op).inspect_err(|error| {
             tracing::error!(%partition, %error, "cannot encode the operation of a timer");
         });
         Some((due, record.ok()?, S::is_delete(&op)))

@@ -21,6 +21,11 @@ pub(crate) struct Due {
     /// The bytes of the entry, and where the application's operation begins in them.
     pub(super) bytes: Bytes,
     pub(super) record_at: usize,
+    /// The version of its state before it.
+    pub(super) version: u32,
+    pub(super) action: Action,
+    /// A hash of the answer, or `None` if `apply` has panicked or was skipped.
+    pub(super) result: Option<u64>,
     /// Whether its store had it before the start of this process.
     pub(crate) was_kept: bool,
     /// Whether an id or a feed needs `encoded`.
@@ -29,6 +34,15 @@ pub(crate) struct Due {
     pub(crate) encoded: Option<Bytes>,
     pub(crate) writer: Option<oneshot::Sender<AnyAnswer>>,
     pub(super) answer: Option<AnyAnswer>,
+}
+
+/// What an entry asks of its store.
+pub(super) enum Action {
+    /// To apply an operation. It is here from `Machine::read` until it is applied.
+    Apply(Option<Box<dyn Any + Send>>),
+    /// To convert the data to this version.
+    Upgrade(u32),
+    Nothing,
 }
 
 impl Due {

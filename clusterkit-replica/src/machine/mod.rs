@@ -11,25 +11,32 @@ pub(crate) mod adapter;
 pub(crate) mod chunks;
 mod due;
 pub(crate) mod format;
+pub(crate) mod halts;
 pub(crate) mod history;
 pub(crate) mod ids;
 pub(crate) mod operation;
 pub(crate) mod pages;
+pub(crate) mod results;
+pub(crate) mod versions;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use clusterkit::{ConfigError, Execution, PartitionId, StartError};
+use clusterkit::{ClusterState, ConfigError, Epoch, Execution, PartitionId, StartError};
+use clusterkit_core::planted;
 use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::adapter::AnyStore;
+use self::adapter::{AnyStore, Unreadable};
+use self::due::Action;
 pub(crate) use self::due::{AnyAnswer, Due};
+use self::halts::{Cause, Halts};
 use self::history::{History, Record};
 use self::ids::{IdHash, IdLimits, Ids, Remembered};
 pub(crate) use self::operation::DEFAULT;
 use self::operation::{Encoded, Operation};
+use self::versions::{Versions, check_version, decode_upgrade};
 use crate::error::Error;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -48,6 +55,11 @@ pub(crate) struct Machine {
     /// The default state comes first. Other code names a state by its index.
     pub(crate) states: Vec<NamedState>,
     pub(crate) ids: Ids,
+    pub(crate) halts: Halts,
+    /// The entries that an operator has given up.
+    pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
+    /// Whether the next start could have an operation to replay.
+    pub(crate) has_applied: AtomicBool,
     pub(crate) calls: Arc<Calls>,
     is_blocking: bool,
     execution: Execution,
@@ -62,6 +74,7 @@ pub(crate) struct NamedState {
     pub(crate) name: String,
     pub(crate) store: Arc<dyn AnyStore>,
     pub(crate) history: Option<History>,
+    pub(crate) versions: Versions,
     /// Whether the cluster may have data of this state. Until then it is in no snapshot, so other nodes may lack it.
     is_used: AtomicBool,
     /// The number of operations since the metrics last took it.
@@ -72,6 +85,7 @@ impl NamedState {
     pub(crate) fn new(name: &str, store: Arc<dyn AnyStore>) -> Self {
         Self {
             name: name.to_owned(),
+            versions: Versions::new(store.version()),
             store,
             history: None,
             is_used: AtomicBool::new(name == DEFAULT),
@@ -116,6 +130,9 @@ impl Machine {
             is_blocking: states.iter().any(|state| state.store.is_blocking()),
             states,
             ids: Ids::new(limits),
+            halts: Halts::default(),
+            skipped: Vec::new(),
+            has_applied: AtomicBool::new(false),
             calls,
             execution: Execution::Inline,
             store_failure: OnceLock::new(),
@@ -166,14 +183,111 @@ impl Machine {
         states.filter_map(|(index, it)| Some((index, it.history.as_ref()?)))
     }
 
-    /// Checks that the application can decode the operation of an entry.
-    pub(crate) fn check_operation(&self, bytes: &[u8]) -> Result<(), StoreError> {
-        let operation = Operation::decode(bytes);
-        let store = &self.states[self.mark_used(operation.state)?].store;
-        Ok(store.check_operation(operation.record)?)
+    /// Takes the versions that the cluster uses from `cluster`.
+    pub(crate) fn observe_versions(&self, cluster: &ClusterState) {
+        for (name, &version) in cluster.application_versions() {
+            if let Ok(index) = self.index_of(name) {
+                self.states[index].versions.raise_cluster(version);
+            }
+        }
     }
 
-    /// Finds the state of `entry`.
+    pub(crate) fn encodes_answers(&self) -> bool {
+        self.stores().all(AnyStore::encodes_answers)
+    }
+
+    /// Checks that this build has the state of an entry, and the version to which it upgrades.
+    pub(crate) fn check_operation(&self, bytes: &[u8]) -> Result<(), StoreError> {
+        let operation = Operation::decode(bytes);
+        let own = self.states[self.mark_used(operation.state)?].versions.own;
+        Ok(check_version(
+            operation.state,
+            decode_upgrade(operation.record).unwrap_or(0),
+            ("this build", own),
+        )?)
+    }
+
+    /// Returns whether this build reads all of the entry with these `bytes`.
+    pub(crate) fn can_read(&self, bytes: &[u8]) -> bool {
+        let operation = Operation::decode(bytes);
+        self.index_of(operation.state).is_ok_and(|index| {
+            let state = &self.states[index];
+            decode_upgrade(operation.record).map_or_else(
+                || state.store.read(operation.record, true).is_ok(),
+                |version| version <= state.versions.own,
+            )
+        })
+    }
+
+    /// Decodes `due`, the next entry of `partition`, for its store. An error halts the replica.
+    pub(crate) fn read(
+        &self,
+        partition: PartitionId,
+        due: &mut Due,
+        is_strict: bool,
+    ) -> Result<(), Unreadable> {
+        let Some(state) = due.state else {
+            return Ok(());
+        };
+        let read = self.choose_action(partition, &self.states[state], due, is_strict);
+        planted!(SkipUnreadableEntry if read.is_err() => return Ok(()));
+        due.action = read.inspect_err(|error| {
+            let cause = Cause::Entry {
+                bytes: due.bytes.clone(),
+                is_field: matches!(error, Unreadable::Field(_)),
+            };
+            // The data may differ already after a panic, so that halt stays.
+            if self.halts.get(partition).is_none() {
+                self.halts
+                    .halt(partition, due.position, cause, &error.to_string());
+            }
+        })?;
+        Ok(())
+    }
+
+    fn choose_action(
+        &self,
+        partition: PartitionId,
+        state: &NamedState,
+        due: &mut Due,
+        is_strict: bool,
+    ) -> Result<Action, Unreadable> {
+        let Position { epoch, seq } = due.position;
+        let is_skipped = !due.was_kept && self.skipped.contains(&(partition, epoch, seq));
+        due.version = state.versions.before(partition, seq);
+        if let Some(version) = decode_upgrade(due.record()) {
+            check_version(&state.name, version, ("this build", state.versions.own))
+                .map_err(Unreadable::Other)?;
+            due.needs_encoded = false;
+            // Each new primary may repeat an upgrade that is not applied yet.
+            if version <= due.version {
+                return Ok(Action::Nothing);
+            }
+            state
+                .versions
+                .upgrades
+                .with(partition, |upgrades| upgrades.insert(seq, version));
+            if !is_skipped {
+                return Ok(Action::Upgrade(version));
+            }
+        } else if due.was_kept {
+            return Ok(Action::Apply(None));
+        }
+        if is_skipped {
+            tracing::warn!(%partition, position = %due.position, "skipping an entry, as the options say");
+            due.result = None;
+            return Ok(Action::Nothing);
+        }
+        let op = match state.store.read(due.record(), is_strict) {
+            Err(Unreadable::Field(_)) if self.halts.is_lenient(partition, seq) => {
+                state.store.read(due.record(), false)
+            }
+            read => read,
+        };
+        Ok(Action::Apply(Some(op?)))
+    }
+
+    /// Finds the state of `entry`. [`Self::read`] comes next.
     pub(crate) fn prepare(&self, position: Position, entry: Entry) -> Result<Due, MissingState> {
         let operation = entry.op().map(Operation::decode);
         let state = operation.as_ref().map(|it| self.mark_used(it.state));
@@ -187,6 +301,9 @@ impl Machine {
             id,
             record_at: bytes.len() - length,
             bytes,
+            version: 0,
+            action: Action::Nothing,
+            result: Some(0),
             was_kept: false,
             needs_encoded: id.is_some()
                 || state.is_some_and(|it| self.states[it].history.is_some()),
@@ -198,8 +315,10 @@ impl Machine {
 
     /// Applies one entry to a store that does not block.
     pub(crate) fn apply(&self, partition: PartitionId, due: &mut Due) {
-        if let Some(state) = due.state {
-            self.states[state].store.apply(partition, due);
+        if let Some(state) = due.state
+            && let Err(error) = self.states[state].store.apply(partition, due)
+        {
+            self.fail(error.to_string());
         }
     }
 
@@ -234,9 +353,13 @@ impl Machine {
     /// Adds an applied entry to the request ids and the histories.
     pub(crate) fn record(&self, partition: PartitionId, due: &Due) {
         self.remember(partition, due, false);
+        self.halts.record(partition, due);
+        let is_operation = matches!(due.action, Action::Apply(_));
         for (index, history) in self.histories() {
             match &due.encoded {
-                _ if due.state != Some(index) => history.advance(partition, due.position),
+                _ if due.state != Some(index) || !is_operation => {
+                    history.advance(partition, due.position)
+                }
                 Some(answer) => {
                     let op = due.bytes.slice(due.record_at..);
                     let record = Record::new(due.position, due.time, op, answer.clone());
@@ -247,6 +370,7 @@ impl Machine {
         }
         if let Some(state) = due.state {
             self.states[state].applied.fetch_add(1, Ordering::Relaxed);
+            self.has_applied.store(true, Ordering::Relaxed);
         }
     }
 
@@ -256,9 +380,13 @@ impl Machine {
         due.encoded.is_some() && due.state.is_some_and(may_keep)
     }
 
-    /// Forgets the request ids and the histories of `partition`, which continues after a snapshot at `position`.
+    /// Forgets all but the data of `partition`, which continues after a snapshot at `position`.
     pub(crate) fn forget(&self, partition: PartitionId, position: Position) {
         self.ids.clear(partition);
+        self.halts.reset(partition, position);
+        for state in &self.states {
+            state.versions.upgrades.remove(partition);
+        }
         for (_, history) in self.histories() {
             history.reset(partition, position);
         }

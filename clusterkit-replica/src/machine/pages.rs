@@ -2,11 +2,15 @@
 //!
 //! The pages of the default state are unchanged, as in every earlier build. Any other page has a tag before it.
 
+use std::sync::Arc;
+
 use bytes::{Buf as _, Bytes};
-use clusterkit::PartitionId;
+use clusterkit::{PartitionId, describe};
 use clusterkit_raft::codec;
 
+use super::adapter::Unreadable;
 use super::operation::{put_name, take_name};
+use super::versions::{Upgrades, check_version};
 use super::{DEFAULT, Machine};
 use crate::store::{PAGE_BYTES, Snapshot, StoreError};
 
@@ -19,9 +23,13 @@ const NAMES: u8 = 1;
 const IDS: u8 = 2;
 const NEWEST_CHANGES: u8 = 3;
 const OLDER_CHANGES: u8 = 4;
+const VERSIONS: u8 = 5;
 
 /// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
 const LOGGED_CHANGES_BYTES: usize = 1 << 20;
+
+/// The same at a shutdown, which should not cost subscribers the changes that the log had.
+const LAST_CHANGES_BYTES: usize = 32 << 20;
 
 /// What a snapshot is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +40,13 @@ pub(crate) enum Purpose {
     Transfer,
     /// It has the newest changes of the feed.
     Compaction,
+    /// It has more of them.
+    Shutdown,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the application cannot read its own snapshot back: {0}")]
+pub(crate) struct UnreadableSnapshot(String);
 
 type Pages = Box<dyn Iterator<Item = Result<Bytes, StoreError>> + Send>;
 
@@ -76,7 +90,7 @@ fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     let Some(mut rest) = page.strip_prefix(MAGIC) else {
         return Ok((STORE, DEFAULT, page.clone()));
     };
-    let kind = rest.try_get_u8().ok().filter(|it| *it <= OLDER_CHANGES);
+    let kind = rest.try_get_u8().ok().filter(|it| *it <= VERSIONS);
     let tag = kind.zip(take_name(&mut rest));
     let (kind, name) = tag.ok_or("a page of the snapshot is malformed, or from a later build")?;
     Ok((kind, name, page.slice_ref(rest)))
@@ -91,14 +105,20 @@ fn has_kind(page: &[u8], kind: u8) -> bool {
     page.strip_prefix(MAGIC).and_then(<[u8]>::first) == Some(&kind)
 }
 
-/// Returns whether `page` lists the states of a backup. The first page of a store follows it.
+/// Returns whether `page` lists the states of a backup, or their versions. The first page of a store follows it.
 pub(crate) fn lists_names(page: &[u8]) -> bool {
-    has_kind(page, NAMES)
+    has_kind(page, NAMES) || has_kind(page, VERSIONS)
 }
 
 /// Returns whether the page that begins with these bytes stays out of the WAL, so that it needs no disk space.
 pub(crate) fn is_unlogged(page: &[u8]) -> bool {
     has_kind(page, OLDER_CHANGES)
+}
+
+fn decode_upgrades(name: &str, body: &[u8], limit: (&str, u32)) -> Result<Upgrades, StoreError> {
+    let upgrades: Upgrades = codec::decode_own("versions", body)?;
+    check_version(name, upgrades.values().max().copied().unwrap_or(0), limit)?;
+    Ok(upgrades)
 }
 
 impl Machine {
@@ -117,10 +137,40 @@ impl Machine {
             let page = tag(NAMES, "", names.join(" ").as_bytes());
             parts.push(Box::new([Ok(page)].into_iter()));
         }
-        for (_, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
-            let name = state.name.clone();
-            let pages = pages_of(state.store.snapshot(partition));
-            parts.push(Box::new(pages.map(move |it| Ok(store_page(&name, it?)))));
+        for state in &self.states {
+            let upgrades = state
+                .versions
+                .upgrades
+                .with_existing(partition, |upgrades| upgrades.clone());
+            let page = upgrades
+                .filter(|upgrades| !upgrades.is_empty())
+                .map(|upgrades| {
+                    Ok(tag(
+                        VERSIONS,
+                        &state.name,
+                        &codec::encode("versions", &upgrades)?,
+                    ))
+                });
+            parts.push(Box::new(page.into_iter()));
+        }
+        for (index, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
+            if let Some(page) = self.halts.unread(partition, index) {
+                parts.push(Box::new([Ok(page)].into_iter()));
+                continue;
+            }
+            let (name, store) = (state.name.clone(), Arc::clone(&state.store));
+            parts.push(Box::new(pages_of(store.snapshot(partition)).map(
+                move |page| {
+                    let page = page?;
+                    // The receiver of a transfer reads the page at once.
+                    if purpose != Purpose::Transfer {
+                        store
+                            .check_page(page.clone())
+                            .map_err(|error| UnreadableSnapshot(describe(&*error)))?;
+                    }
+                    Ok(store_page(&name, page))
+                },
+            )));
         }
         let ids = self.ids.pages(partition);
         parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
@@ -129,7 +179,12 @@ impl Machine {
             let Some(history) = &state.history else {
                 continue;
             };
-            let newest_bytes = LOGGED_CHANGES_BYTES / count as usize;
+            let total = if purpose == Purpose::Shutdown {
+                LAST_CHANGES_BYTES
+            } else {
+                LOGGED_CHANGES_BYTES
+            };
+            let newest_bytes = total / count as usize;
             let (name, has_all) = (state.name.clone(), purpose == Purpose::Transfer);
             let slices = history.slices(partition, newest_bytes, has_all);
             let pages = slices.into_iter().enumerate().map(move |(number, slice)| {
@@ -177,6 +232,10 @@ impl Machine {
                 }
                 Ok(true)
             }
+            (VERSIONS, name, body) => {
+                let used = self.states[self.index_of(name)?].versions.cluster();
+                decode_upgrades(name, &body, ("this cluster", used)).map(|_| true)
+            }
             (IDS, _, body) => super::ids::decode_page(&body).map(|_| true),
             _ => Err("a backup has no change feed".into()),
         }
@@ -200,12 +259,38 @@ impl Machine {
         ))
     }
 
+    /// Returns whether this build reads all of `page`.
+    pub(crate) fn can_read_page(&self, page: &Bytes) -> bool {
+        match untag(page) {
+            Ok((STORE, name, body)) => self.index_of(name).is_ok_and(|index| {
+                let store = &self.states[index].store;
+                store.ignored_field(&body).is_none() && store.check_page(body).is_ok()
+            }),
+            Ok((VERSIONS, ..)) => self.check_page(page).is_ok(),
+            other => other.is_ok(),
+        }
+    }
+
     /// Adds one page of a snapshot to `partition`.
     pub(crate) fn restore(&self, partition: PartitionId, page: &Bytes) -> Result<(), StoreError> {
         match untag(page)? {
             (STORE, name, body) => {
-                let state = &self.states[self.mark_used(name)?];
-                state.store.restore(partition, body)
+                let index = self.mark_used(name)?;
+                let store = &self.states[index].store;
+                if let Some(field) = store.ignored_field(&body) {
+                    let reason = format!("its snapshot has the {}", Unreadable::Field(field));
+                    self.halts
+                        .halt_at_snapshot(partition, index, page.clone(), &reason);
+                }
+                store.restore(partition, body)
+            }
+            (VERSIONS, name, body) => {
+                let versions = &self.states[self.mark_used(name)?].versions;
+                let found = decode_upgrades(name, &body, ("this build", versions.own))?;
+                versions
+                    .upgrades
+                    .with(partition, |upgrades| *upgrades = found);
+                Ok(())
             }
             (NAMES, ..) => Ok(()),
             (IDS, _, body) => self.ids.restore(partition, &body),
@@ -232,6 +317,6 @@ mod tests {
         let plain = stored.slice(1..);
         assert_eq!(untag(&plain).unwrap(), (STORE, DEFAULT, plain.clone()));
         untag(&stored.slice(..MAGIC.len() + 3)).unwrap_err();
-        untag(&tag(OLDER_CHANGES + 1, "", &[])).unwrap_err();
+        untag(&tag(VERSIONS + 1, "", &[])).unwrap_err();
     }
 }

@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clusterkit::{PartitionId, RaftId};
 use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
+use crate::machine::halts::Outcomes;
 use crate::machine::history::{Found, Wanted};
 use crate::machine::ids::{IdHash, Remembered};
 use crate::net::Peers;
@@ -25,6 +27,8 @@ pub(crate) enum Query {
     Version(String, u64),
     /// The write with this request id.
     Write(PartitionId, IdHash),
+    /// How the entries of this partition have ended, and whether the node reads this entry. Sent from feature level 9 on.
+    Outcomes(PartitionId, Option<Bytes>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,6 +41,7 @@ pub(crate) enum QueryReply {
     Write(Remembered),
     /// The node has no such state, feed or write.
     Missing,
+    Outcomes(Outcomes, bool),
 }
 
 impl Peers {

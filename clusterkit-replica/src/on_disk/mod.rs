@@ -13,6 +13,7 @@ mod view;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -39,6 +40,17 @@ pub trait DiskState: 'static {
     type Op: Serialize + DeserializeOwned + Send + 'static;
     /// The result of an operation, which is returned to the writer.
     type Answer: Send + 'static;
+
+    /// See [`State::VERSION`](crate::State::VERSION).
+    const VERSION: u32 = 0;
+
+    /// See [`State::needs_version`](crate::State::needs_version).
+    fn needs_version(_op: &Self::Op) -> u32 {
+        0
+    }
+
+    /// Converts the `data` of a partition, in one transaction: see [`State::upgrade`](crate::State::upgrade).
+    fn upgrade(_data: &mut Transaction<'_>, _from: u32, _to: u32) {}
 
     /// Applies the next operation to the `data` of its partition. A crash keeps all of its changes or none.
     fn apply(data: &mut Transaction<'_>, write: Write<Self::Op>) -> Self::Answer;
@@ -175,6 +187,34 @@ impl<T: DiskState> Store for OnDisk<T> {
     type Op = T::Op;
     type Answer = T::Answer;
     type View = DiskView;
+
+    const VERSION: u32 = T::VERSION;
+
+    fn needs_version(op: &T::Op) -> u32 {
+        T::needs_version(op)
+    }
+
+    fn upgrade(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        from: u32,
+        to: u32,
+    ) -> Result<(), StoreError> {
+        let upgrade = |data: &mut Transaction<'_>| {
+            catch_unwind(AssertUnwindSafe(|| {
+                data.run(|data| T::upgrade(data, from, to))
+            }))
+        };
+        // Within the transaction, a panic would count as damage of the file.
+        if let Err(panic) = self
+            .database
+            .write(partition, Commit::Applied(position), upgrade)?
+        {
+            resume_unwind(panic);
+        }
+        Ok(())
+    }
 
     /// A node calls [`Self::apply_batch`] instead.
     ///

@@ -47,11 +47,11 @@ impl LocalPartition {
 
 impl Partitions {
     /// Returns the next entry to apply, and counts it as applied.
-    fn next_due(&self, local: &mut LocalPartition) -> Option<Due> {
-        if !local.can_apply() {
+    fn next_due(&self, partition: PartitionId, local: &mut LocalPartition) -> Option<Due> {
+        if !local.can_apply() || self.machine.halts.get(partition).is_some() {
             return None;
         }
-        let (position, entry) = local.replica.next_to_apply()?;
+        let (position, entry) = local.replica.next_entry()?;
         let prepared = self
             .machine
             .prepare(position, entry)
@@ -60,6 +60,10 @@ impl Partitions {
                 self.machine.fail(missing.to_string());
             });
         let mut due = prepared.ok()?;
+        // This process has checked the entries that it has appended.
+        let is_own = local.replica.is_primary_in(position.epoch);
+        self.machine.read(partition, &mut due, !is_own).ok()?;
+        local.replica.next_to_apply()?;
         // The ISR may have shrunk since the write was accepted. If it is too small now, the outcome is unknown.
         let waiting = local.in_flight.get_mut(&position.seq);
         let waiting = waiting.and_then(|it| Some((it.writer.take()?, it.ack)));
@@ -86,7 +90,7 @@ impl Partitions {
             self.queue_committed(partition, local);
         } else {
             let mut applied = None;
-            while let Some(mut due) = self.next_due(local) {
+            while let Some(mut due) = self.next_due(partition, local) {
                 applied = Some(due.position);
                 self.machine.apply(partition, &mut due);
                 self.complete(partition, due);
@@ -114,7 +118,7 @@ impl Partitions {
     }
 
     fn queue_committed(&self, partition: PartitionId, local: &mut LocalPartition) {
-        if !local.awaits_apply && local.can_apply() {
+        if !local.awaits_apply && local.can_apply() && self.machine.halts.get(partition).is_none() {
             local.awaits_apply = true;
             self.unapplied.add([partition]);
         }
@@ -172,7 +176,7 @@ impl Partitions {
             local.awaits_apply = false;
             while bytes < BATCH_BYTES
                 && batch.len() < BATCH_OPERATIONS
-                && let Some(due) = self.next_due(local)
+                && let Some(due) = self.next_due(partition, local)
             {
                 // The log may drop the entry before the store has it.
                 self.machine.remember(partition, &due, true);

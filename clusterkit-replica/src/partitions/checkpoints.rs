@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use clusterkit_core::level::ALARMS;
+
 use crate::partitions::Partitions;
 use crate::persist::record::Change;
 
@@ -32,6 +34,8 @@ impl Partitions {
         let Some(disk) = self.disk.as_ref().filter(|_| is_readable) else {
             return;
         };
+        let logs_results = self.machine.encodes_answers()
+            && self.host.node().log_view().state.feature_level() >= ALARMS;
         for partition in self.uncheckpointed.take(usize::MAX) {
             self.peek(partition, |local| {
                 local.awaits_checkpoint = false;
@@ -40,6 +44,16 @@ impl Partitions {
                     disk.submit(partition, &mut local.replica, None);
                     let change = Change::Checkpoint(partition, checkpoint);
                     disk.submit(partition, &mut local.replica, Some(change));
+                    let results = self
+                        .machine
+                        .halts
+                        .take_results(partition)
+                        .filter(|_| logs_results);
+                    disk.submit(
+                        partition,
+                        &mut local.replica,
+                        results.map(|results| Change::Results(partition, results)),
+                    );
                 }
             });
         }

@@ -15,13 +15,15 @@ pub(crate) struct FetchedSnapshot {
     pub(crate) position: Position,
     pub(crate) time: UnixMillis,
     /// The pages for the WAL, and those that stay out of it.
-    pub(super) pages: Vec<Bytes>,
+    pub(crate) pages: Vec<Bytes>,
     pub(super) unlogged: Vec<Bytes>,
     /// The pages of the stores that keep snapshots, and their states.
     pub(super) spool: Option<Spool>,
     pub(super) spooled: BTreeSet<usize>,
     /// The log after it.
     pub(crate) entries: Vec<Entry>,
+    /// Whether the replica keeps its own log after it instead.
+    pub(crate) keeps_log: bool,
 }
 
 impl FetchedSnapshot {

@@ -140,7 +140,12 @@ impl Partitions {
         data: &mut FetchedSnapshot,
     ) {
         local.is_restoring = true;
-        local.replica.reset_to(data.position);
+        local.upgraded = None;
+        if data.keeps_log {
+            local.replica.skip_to(data.position);
+        } else {
+            local.replica.reset_to(data.position);
+        }
         local.replica.advance_time(data.time);
         local
             .replica

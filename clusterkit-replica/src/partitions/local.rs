@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use clusterkit::{ClusterKit, PartitionId, UnixMillis, View};
+use clusterkit::{ClusterKit, Epoch, PartitionId, UnixMillis, View};
 use clusterkit_core::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -47,6 +47,8 @@ pub(crate) struct LocalPartition {
     pub(super) awaits_checkpoint: bool,
     /// Whether writes wait for an unresponsive peer.
     pub(crate) is_stalled: bool,
+    /// The epoch and the sum of the versions for which this primary has appended the upgrades.
+    pub(super) upgraded: Option<(Epoch, u64)>,
     /// Only a primary with timers has it.
     pub(super) timing: Option<Box<Timing>>,
 }

@@ -16,6 +16,7 @@ pub(crate) mod local;
 mod reads;
 pub(crate) mod time;
 mod timers;
+mod upgrades;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,7 +28,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, RwLock, watch};
 
 use self::alarms::Alarms;
 use self::local::LocalPartition;
-use crate::host::Host;
+use crate::host::{Host, awaits_restore};
 use crate::machine::Machine;
 use crate::net::Peers;
 use crate::persist::record::Change;
@@ -153,7 +154,10 @@ impl Partitions {
             (true, false) => self.replica_count.fetch_sub(1, Ordering::Relaxed) - 1,
             _ => self.replica_count.load(Ordering::Relaxed),
         };
+        self.append_upgrades(partition, &mut local, &view);
         let done = work(&mut local);
+        // `work` may have made it the primary.
+        self.append_upgrades(partition, &mut local, &view);
         self.apply_committed(partition, &mut local);
         local.replica.assert_positions();
         if let Some(disk) = &self.disk {
@@ -202,7 +206,10 @@ impl Partitions {
                 it.state.enforces_min_in_sync(),
             )
         };
-        if rule(next) != rule(view) {
+        let versions = next.state.application_versions();
+        let may_upgrade = versions != view.state.application_versions()
+            || (!versions.is_empty() && awaits_restore(view) && !awaits_restore(next));
+        if rule(next) != rule(view) || may_upgrade {
             self.update_all();
         }
     }

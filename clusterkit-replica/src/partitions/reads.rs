@@ -26,6 +26,20 @@ pub(crate) struct OpenSnapshot {
 }
 
 impl Partitions {
+    /// Fails if the replica of `partition` has halted.
+    pub(crate) fn check_running(&self, partition: PartitionId) -> Result<(), Error> {
+        self.machine
+            .halts
+            .lasting(partition)
+            .map_or(Ok(()), |halt| {
+                let needs = format!(
+                    "partition {partition} has halted at {} on this node: {}",
+                    halt.position, halt.reason
+                );
+                Err(Error::NotUpgraded { needs })
+            })
+    }
+
     /// The read barrier of the primary of `epoch`: waits until it has applied every acknowledged write, and knows the
     /// outcome of those whose writers have stopped waiting. Returns the applied position.
     pub(crate) async fn read_barrier(
@@ -33,6 +47,7 @@ impl Partitions {
         partition: PartitionId,
         epoch: Epoch,
     ) -> Result<Position, Error> {
+        self.check_running(partition)?;
         let mut last_abandoned = None;
         let mut outcome = |local: &mut LocalPartition| {
             let replica = &local.replica;
@@ -132,7 +147,12 @@ impl Partitions {
         let opening = self.machine.call_store(move |_| {
             let _guard = guard;
             let prepare = |local: &mut LocalPartition| {
-                if local.is_restoring {
+                let may_differ = partitions
+                    .machine
+                    .halts
+                    .get(partition)
+                    .is_some_and(|halt| halt.cause.is_panic());
+                if local.is_restoring || (may_differ && purpose == Purpose::Transfer) {
                     return Err(NotFollowed::NeedsData);
                 }
                 check(&mut local.replica)?;
@@ -183,6 +203,14 @@ impl Partitions {
         self: &Arc<Self>,
         partition: PartitionId,
     ) -> Result<Option<String>, StoreError> {
+        if self
+            .machine
+            .halts
+            .get(partition)
+            .is_some_and(|halt| halt.cause.is_panic())
+        {
+            self.machine.halts.resume(partition, 0);
+        }
         let last = self.update(partition, |local| local.replica.commit_tail());
         let applied = self.wait_for(partition, WAIT_TIMEOUT, |local| {
             (local.is_restoring || Some(local.replica.applied()) >= last).then_some(())

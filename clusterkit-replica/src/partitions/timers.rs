@@ -27,8 +27,10 @@ impl Partitions {
     /// Asks the states, which have applied the entries up to `after`.
     pub(super) fn next_timer(&self, partition: PartitionId, after: Position) -> Option<Timer> {
         let timers = self.machine.used();
-        let timers =
-            timers.filter_map(|(index, it)| Some((it.store.next_timer(partition)?, index)));
+        let timers = timers.filter_map(|(index, state)| {
+            let version = state.versions.before(partition, after.seq + 1);
+            Some((state.store.next_timer(partition, version)?, index))
+        });
         let ((due, record, is_delete), state) = timers.min_by_key(|it| it.0.0)?;
         let op = self.machine.encode(state, None, &record, is_delete);
         let op = op.inspect_err(|error| tracing::error!(%partition, %error, "a timer cannot fire"));

@@ -1,18 +1,19 @@
 //! [`Index`]: the first pass over the WAL at startup. It finds out which changes are still valid, and keeps none of
 //! their data but the answers. `restore` is the second pass, which streams them into the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use clusterkit::{Epoch, PartitionId, UnixMillis};
 
 use crate::machine::DEFAULT;
+use crate::machine::results::Results;
 use crate::persist::record::{Change, Layout, Owner};
 use crate::position::Position;
 use crate::protocol::log::Entry;
 use crate::protocol::{Checkpoint, Quorum};
 
-/// Checks that the application can decode an operation.
+/// Checks that the application has the state and the version of an entry.
 pub(crate) type CheckOperation<'a> = &'a dyn Fn(&[u8]) -> Result<(), String>;
 
 /// What the WAL has.
@@ -41,13 +42,14 @@ pub(crate) struct Indexed {
     epochs: Vec<(u64, Epoch)>,
     /// The changes that truncated the log, each with the number of entries that it left. Both numbers ascend.
     truncations: Vec<(u64, u64)>,
-    /// The first operation that the application cannot decode: the number of entries before it, and the error.
+    /// The first entry that fails the check: the number of entries before it, and the error.
     pub(super) unreadable: Option<(u64, String)>,
     pub(super) snapshot_bytes: usize,
     /// The size of the entries, including truncated ones.
     pub(super) log_bytes: usize,
     pub(super) quorum: Option<Quorum>,
     pub(super) checkpoint: Option<Checkpoint>,
+    pub(super) results: VecDeque<Results>,
 }
 
 impl Index {
@@ -104,6 +106,11 @@ impl Index {
                 let replica = replica.or_insert_with(|| empty(false));
                 replica.answers.insert(position, answer);
                 replica.log_bytes += size;
+            }
+            Change::Results(partition, results) => {
+                if let Some(replica) = self.replicas.get_mut(&partition) {
+                    replica.results.push_back(results);
+                }
             }
             Change::Owner(owner) => {
                 if owner.cluster != self.owner.cluster {

@@ -6,6 +6,7 @@
 pub(crate) mod aside;
 pub(crate) mod compacted;
 pub(crate) mod index;
+pub(crate) mod panics;
 pub(crate) mod record;
 pub(crate) mod restore;
 mod scrub;

@@ -8,6 +8,7 @@ use clusterkit_raft::codec;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::DEFAULT;
+use crate::machine::results::Results;
 use crate::persist::space::Space;
 use crate::position::Position;
 use crate::protocol::log::Entry;
@@ -39,6 +40,8 @@ pub(crate) enum Change {
     /// The answer of an operation that a durable store has applied: a restart cannot compute it again. Written from
     /// feature level 7 on.
     Answer(PartitionId, Position, Bytes),
+    /// Written from feature level 9 on.
+    Results(PartitionId, Results),
 }
 
 /// Where the data of a snapshot is. The log has at least the entries up to every position here.
@@ -100,7 +103,7 @@ impl Change {
             | Self::Mixed(partition, ..) => {
                 space.replaced(*partition, self.size());
             }
-            Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) => {}
+            Self::Owner(_) | Self::Quorum(..) | Self::Checkpoint(..) | Self::Results(..) => {}
         }
     }
 }

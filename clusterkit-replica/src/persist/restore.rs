@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
-use clusterkit::PartitionId;
+use clusterkit::{PartitionId, describe as describe_error};
 
 use crate::machine::adapter::AnyStore;
 use crate::machine::{DEFAULT, Machine, NamedState};
@@ -46,7 +46,7 @@ enum Source {
 }
 
 /// Restores the replicas of the WAL into `machine`, and returns them. Changes nothing if a store does not match them,
-/// or cannot decode their operations.
+/// or lacks one of their states.
 pub(crate) fn restore(
     machine: &Machine,
     disk: &Disk,
@@ -68,7 +68,7 @@ pub(crate) fn restore(
         let position = replica.index.position;
         let spool = spools.iter_mut().find(|it| it.has(partition, position));
         let reset = replica.reset(machine, spool);
-        reset.map_err(|error| unreadable(partition, &error))?;
+        reset.map_err(|error| unreadable(partition, &describe_error(&*error)))?;
     }
     spools.into_iter().for_each(Spool::delete);
 
@@ -98,7 +98,7 @@ pub(crate) fn restore(
                 }
                 Change::Data(.., pages) | Change::Again(.., pages) | Change::Mixed(.., pages) => {
                     let filled = replica.fill(machine, Source::Pages, pages.into_iter().map(Ok));
-                    filled.map_err(|error| unreadable(partition, &error))?;
+                    filled.map_err(|error| unreadable(partition, &describe_error(&*error)))?;
                 }
                 _ => {}
             }
@@ -121,7 +121,9 @@ pub(crate) fn apply_tail(
     let mut batch = Vec::new();
     for (seq, entry) in (applied.seq + 1..).zip(tail) {
         let epoch = entry.epoch();
-        batch.push(machine.prepare(Position { epoch, seq }, entry)?);
+        let mut due = machine.prepare(Position { epoch, seq }, entry)?;
+        machine.read(partition, &mut due, false)?;
+        batch.push(due);
     }
     machine.apply_batch(partition, &mut batch)?;
     for due in &batch {
@@ -162,6 +164,11 @@ impl Replay {
     /// Empties the stores that need a snapshot, and restores it if it is in a `spool`.
     fn reset(&self, machine: &Machine, spool: Option<&mut Spool>) -> Result<(), StoreError> {
         machine.forget(self.partition, self.index.layout.pages_at);
+        if machine.encodes_answers() {
+            machine
+                .halts
+                .expect_results(self.partition, self.index.results.clone());
+        }
         for (store, source) in machine.stores().zip(&self.sources) {
             if !matches!(source, Source::Itself(_)) {
                 store.clear(self.partition)?;
@@ -222,20 +229,34 @@ impl Replay {
         let (partition, pages_at) = (self.partition, self.index.layout.pages_at.seq);
         // What one store has applied is committed, or a quorum has it.
         let starts = (0..self.sources.len()).map(|it| self.start_of(it));
-        let (target, mut batch) = (
-            starts.fold(self.committed().max(pages_at), u64::max),
-            Vec::new(),
-        );
+        let newest = starts.fold(pages_at, u64::max);
+        let (target, mut batch) = (self.committed().max(newest), Vec::new());
         for entry in entries.into_iter().skip(self.index.covered(after)) {
             let (epoch, seq) = (entry.epoch(), self.log.last().seq + 1);
             if seq > last_valid {
                 break;
             }
-            if seq <= target {
-                self.applied = Position { epoch, seq };
-                let mut due = machine.prepare(self.applied, entry.clone())?;
+            // The stores must reach the same position before the replica can halt.
+            let may_halt = seq > newest;
+            let has_halted = machine.halts.lasting(partition).is_some();
+            if seq <= target && seq == self.applied.seq + 1 && !(has_halted && may_halt) {
+                let mut due = machine.prepare(Position { epoch, seq }, entry.clone())?;
                 due.was_kept = due.state.is_some_and(|it| seq <= self.start_of(it));
-                batch.push(due);
+                if has_halted
+                    && due
+                        .state
+                        .is_some_and(|state| !due.was_kept && self.sources[state] == Source::Pages)
+                {
+                    machine.halts.resume(partition, 0);
+                }
+                match machine.read(partition, &mut due, may_halt) {
+                    Ok(()) => {
+                        self.applied = due.position;
+                        batch.push(due);
+                    }
+                    Err(_) if may_halt => {}
+                    Err(error) => return Err(unreadable(partition, &error)),
+                }
             }
             self.log.push(entry);
         }

@@ -60,6 +60,8 @@ pub(crate) struct Space {
     /// Whether another compaction could have a better result than the last one.
     is_dirty: bool,
     is_requested: bool,
+    /// Whether the node is shutting down.
+    is_last: bool,
     /// The available space after the last compaction, if it failed.
     failed_with: Option<i64>,
     /// The ticks until the next compaction for lack of space.
@@ -258,6 +260,21 @@ impl Space {
     /// Requests a compaction even if it frees nothing.
     pub(super) const fn request_rewrite(&mut self) {
         (self.is_dirty, self.is_requested) = (true, true);
+    }
+
+    /// Requests the compaction before a shutdown.
+    pub(crate) const fn request_last(&mut self) {
+        self.is_last = true;
+        self.request_rewrite();
+    }
+
+    pub(crate) const fn is_last(&self) -> bool {
+        self.is_last
+    }
+
+    /// Returns whether a compaction runs, or one that was requested is about to start.
+    pub(crate) fn awaits_compaction(&self) -> bool {
+        self.compaction.is_some() || (self.is_requested && self.may_reclaim())
     }
 
     /// Starts a compaction if one is due. Returns whether it has.

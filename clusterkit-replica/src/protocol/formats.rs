@@ -11,8 +11,10 @@ use serde::de::DeserializeOwned;
 
 use super::log::Entry;
 use super::{Append, Checkpoint, NotFollowed, Quorum, Reply};
+use crate::machine::halts::Outcomes;
 use crate::machine::history::{Found, Record, Slice};
 use crate::machine::ids::Remembered;
+use crate::machine::results::Results;
 use crate::net::envelope::{Request, Response};
 use crate::net::queries::{Query, QueryReply};
 use crate::persist::record::{Change, Layout, Owner};
@@ -162,6 +164,14 @@ fn files_of_every_level_are_read() {
             vec![Bytes::from_static(b"page")],
         ),
         Change::Answer(P, AT, Bytes::from_static(b"answer")),
+        Change::Results(
+            P,
+            Results {
+                first: 1,
+                last: AT,
+                checksum: 2,
+            },
+        ),
     ];
     check("change", &changes);
 }
@@ -183,6 +193,7 @@ fn queries_and_pages_of_every_level_are_read() {
         Query::Changes(name(), vec![(P, Some(AT)), (P, None)]),
         Query::Version(name(), 9),
         Query::Write(P, [1, 2]),
+        Query::Outcomes(P, Some("op".into())),
     ];
     check("query", &queries);
     let changes = Found::Changes(AT, vec![record.clone()]);
@@ -193,6 +204,7 @@ fn queries_and_pages_of_every_level_are_read() {
         QueryReply::Version(9),
         QueryReply::Write(write.clone()),
         QueryReply::Missing,
+        QueryReply::Outcomes(Outcomes::default(), true),
     ];
     check("query-reply", &replies);
     check("ids", &[vec![write]]);

@@ -159,6 +159,10 @@ impl ReplicaState {
         self.assignment.is_assigned
     }
 
+    pub(crate) const fn is_catching_up(&self) -> bool {
+        self.assignment.is_catching_up
+    }
+
     pub(crate) fn isr_size(&self) -> u32 {
         u32::try_from(self.assignment.in_sync).unwrap_or(u32::MAX)
     }
@@ -277,6 +281,27 @@ impl ReplicaState {
     pub(crate) fn can_apply(&self) -> bool {
         let seq = self.applied.seq + 1;
         seq <= self.durable_seq() && (seq <= self.commit || self.has_quorum(seq))
+    }
+
+    /// Returns the entry after the applied one.
+    pub(crate) fn next_entry(&self) -> Option<(Position, Entry)> {
+        let seq = self.applied.seq + 1;
+        Some((self.log.position(seq)?, self.log.entry(seq)?.clone()))
+    }
+
+    /// Returns whether this follower can continue its own log after a snapshot at `position`.
+    pub(crate) fn can_skip_to(&self, position: Position) -> bool {
+        self.primary.is_none()
+            && self.log_contains(position)
+            && (self.applied.seq..=self.commit).contains(&position.seq)
+    }
+
+    /// As [`Self::reset_to`], but keeps the later entries and the commit index.
+    pub(crate) fn skip_to(&mut self, position: Position) {
+        let (entries, commit) = (self.log.slice(position.seq, usize::MAX), self.commit);
+        self.reset_to(position);
+        entries.into_iter().for_each(|entry| self.log.push(entry));
+        self.commit = commit;
     }
 
     /// Returns the next entry that may be applied, and counts it as applied.

@@ -1,5 +1,6 @@
 //! Handles the requests of other nodes: appends, catch-up and reconciliation. `snapshots` serves snapshot transfers.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -39,7 +40,10 @@ impl Replication {
                             local.refused_bytes = if has_space { 0 } else { bytes };
                         }
                         // A replica without space rejects entries, so the primary has it removed from the ISR.
-                        match has_space && !local.is_restoring {
+                        let halts = &self.machine.halts;
+                        let is_full = halts.is_full.load(Ordering::Relaxed)
+                            && halts.get(append.partition).is_some();
+                        match has_space && !local.is_restoring && !is_full {
                             true => local.replica.handle_append(append),
                             false => Reply::Later,
                         }

@@ -7,6 +7,7 @@
 //! only through `Peers`, and changes replicas and the WAL only through `Partitions`.
 
 mod catch_up;
+mod halts;
 pub(crate) mod handlers;
 mod orphans;
 mod read_index;

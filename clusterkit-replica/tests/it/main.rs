@@ -26,3 +26,4 @@ mod tally;
 mod test_cluster;
 mod timers;
 mod verify;
+mod versions;

@@ -96,8 +96,12 @@ async fn an_application_that_cannot_read_its_data_does_not_start_and_changes_not
         panic!("{refused:?}");
     };
     let reason = std::error::Error::source(&error).unwrap().to_string();
-    let expected = format!("the application cannot read its data of partition {partition}");
-    assert!(reason.starts_with(&expected), "{reason}");
+    // The shutdown has left a snapshot of each partition.
+    let expected = "the application cannot read its data of partition 0";
+    assert!(
+        reason.starts_with(expected) && reason.contains("expected unit struct Changed"),
+        "{reason}"
+    );
     let node = start(directory.path()).await;
     let read = node.read(partition, Fresh::Latest, |names| names.0.get(&1).cloned());
     assert_eq!(read.await.unwrap().as_deref(), Some("Ada"));

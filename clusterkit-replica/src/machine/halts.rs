@@ -1,0 +1,239 @@
+//! [`Halts`]: the replicas that apply no further entry, because they might otherwise differ from the others. They keep their
+//! logs. `replication::halts` tells the cluster, and lets them continue.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use clusterkit::PartitionId;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use super::due::Due;
+use super::results::{ResultLog, Results};
+use crate::position::Position;
+use crate::store::PerPartition;
+
+/// How many panics a replica remembers.
+const PANICS_MAX: usize = 1_024;
+
+/// The longest reason, in characters. That of serde may quote a whole value.
+const REASON_MAX: usize = 300;
+
+#[derive(Default)]
+pub(crate) struct Halts {
+    replicas: PerPartition<Record>,
+    /// Spares the lookup until the first halt.
+    has_had_any: AtomicBool,
+    /// Whether the logs of the halted replicas take too much memory for further entries.
+    pub(crate) is_full: AtomicBool,
+    /// The first replay that gave other results than the first time.
+    pub(crate) changed_replay: OnceLock<(PartitionId, Position)>,
+    pub(crate) changed: Notify,
+}
+
+#[derive(Clone)]
+pub(crate) struct Halt {
+    pub(crate) position: Position,
+    pub(crate) cause: Cause,
+    pub(crate) reason: String,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// This build cannot read the next entry, or only without a field.
+    Entry { bytes: Bytes, is_field: bool },
+    /// This build has ignored a field of the snapshot.
+    Snapshot,
+    /// `apply` has panicked, perhaps on all replicas.
+    Panic,
+    /// It has not panicked on another replica.
+    LocalPanic,
+    /// It has panicked before this node started.
+    EarlierPanic,
+}
+
+impl Cause {
+    pub(crate) const fn is_panic(&self) -> bool {
+        matches!(self, Self::Panic | Self::LocalPanic | Self::EarlierPanic)
+    }
+}
+
+/// How the entries have ended on one replica.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Outcomes {
+    pub(crate) applied: Position,
+    /// The entries that have panicked. It has all after `known_after`.
+    pub(crate) panics: BTreeSet<u64>,
+    pub(crate) known_after: u64,
+    pub(crate) is_halted: bool,
+}
+
+#[derive(Default)]
+struct Record {
+    halt: Option<Halt>,
+    outcomes: Outcomes,
+    results: ResultLog,
+    /// The snapshots of the states that have ignored a field. They stand in for what the stores have.
+    unread: BTreeMap<usize, Bytes>,
+    /// Unknown fields are dropped up to this entry.
+    lenient_until: u64,
+}
+
+impl Halts {
+    pub(crate) fn get(&self, partition: PartitionId) -> Option<Halt> {
+        self.has_had_any.load(Ordering::Acquire).then(|| {
+            self.replicas
+                .with_existing(partition, |record| record.halt.clone())
+        })??
+    }
+
+    /// Returns the halt of `partition`, unless it is expected to end in a moment.
+    pub(crate) fn lasting(&self, partition: PartitionId) -> Option<Halt> {
+        self.get(partition)
+            .filter(|halt| halt.cause != Cause::Panic)
+    }
+
+    pub(crate) fn all(&self) -> Vec<(PartitionId, Halt)> {
+        self.replicas
+            .partitions()
+            .into_iter()
+            .filter_map(|partition| Some((partition, self.get(partition)?)))
+            .collect()
+    }
+
+    pub(super) fn halt(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        cause: Cause,
+        reason: &str,
+    ) {
+        let reason = reason.chars().take(REASON_MAX).collect();
+        self.replicas.with(partition, |record| {
+            record.halt = Some(Halt {
+                position,
+                cause,
+                reason,
+            })
+        });
+        self.has_had_any.store(true, Ordering::Release);
+        self.changed.notify_one();
+    }
+
+    /// Halts after a panic at `position`, unless an earlier entry has halted the replica.
+    pub(crate) fn halt_after_panic(
+        &self,
+        partition: PartitionId,
+        position: Position,
+        cause: Cause,
+    ) {
+        let is_later = self
+            .get(partition)
+            .is_some_and(|halt| halt.position < position);
+        if !is_later {
+            self.halt(
+                partition,
+                position,
+                cause,
+                "apply has panicked on this replica, or was skipped",
+            );
+        }
+        self.replicas.with(partition, |Record { outcomes, .. }| {
+            outcomes.panics.insert(position.seq);
+            if outcomes.panics.len() > PANICS_MAX {
+                outcomes.known_after = outcomes
+                    .panics
+                    .pop_first()
+                    .unwrap_or(0)
+                    .max(outcomes.known_after);
+            }
+        });
+    }
+
+    pub(super) fn halt_at_snapshot(
+        &self,
+        partition: PartitionId,
+        state: usize,
+        page: Bytes,
+        reason: &str,
+    ) {
+        let position = self.replicas.with(partition, |record| {
+            record.unread.insert(state, page);
+            record.outcomes.applied
+        });
+        self.halt(partition, position, Cause::Snapshot, reason);
+    }
+
+    pub(super) fn unread(&self, partition: PartitionId, state: usize) -> Option<Bytes> {
+        self.replicas
+            .with_existing(partition, |record| record.unread.get(&state).cloned())?
+    }
+
+    /// Ends the halt of `partition`. It drops the unknown fields of its snapshot, and of the entries up to `lenient_until`.
+    pub(crate) fn resume(&self, partition: PartitionId, lenient_until: u64) {
+        self.replicas.with(partition, |record| {
+            record.halt = None;
+            record.unread.clear();
+            record.lenient_until = record.lenient_until.max(lenient_until);
+        });
+        self.changed.notify_one();
+    }
+
+    pub(super) fn is_lenient(&self, partition: PartitionId, seq: u64) -> bool {
+        self.replicas
+            .with(partition, |record| seq <= record.lenient_until)
+    }
+
+    /// Forgets all about `partition`, which continues after a snapshot at `position`.
+    pub(super) fn reset(&self, partition: PartitionId, position: Position) {
+        if self.get(partition).is_some() {
+            self.changed.notify_one();
+        }
+        self.replicas.remove(partition);
+        if position != Position::START {
+            self.replicas.with(partition, |Record { outcomes, .. }| {
+                (outcomes.applied, outcomes.known_after) = (position, position.seq)
+            });
+        }
+    }
+
+    /// Records how an entry has ended.
+    pub(super) fn record(&self, partition: PartitionId, due: &Due) {
+        // First, so that no peer sees the entry without its panic.
+        if due.result.is_none() {
+            self.halt_after_panic(partition, due.position, Cause::Panic);
+        }
+        let is_as_before = self.replicas.with(partition, |record| {
+            record.outcomes.applied = due.position;
+            if due.was_kept {
+                record.outcomes.known_after = due.position.seq;
+            }
+            due.was_kept
+                || record
+                    .results
+                    .add(due.position, due.result.unwrap_or(u64::MAX))
+        });
+        if !is_as_before && self.changed_replay.set((partition, due.position)).is_ok() {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(crate) fn outcomes(&self, partition: PartitionId) -> Outcomes {
+        self.replicas.with(partition, |record| Outcomes {
+            is_halted: record.halt.is_some(),
+            ..record.outcomes.clone()
+        })
+    }
+
+    pub(crate) fn expect_results(&self, partition: PartitionId, expected: VecDeque<Results>) {
+        self.replicas
+            .with(partition, |record| record.results.expected = expected);
+    }
+
+    pub(crate) fn take_results(&self, partition: PartitionId) -> Option<Results> {
+        self.replicas
+            .with(partition, |record| record.results.take_new())
+    }
+}

@@ -1,0 +1,343 @@
+//! Reports the replicas that have halted (`machine::halts`), and lets them continue where that is safe:
+//!
+//! - After a panic, if every other in-sync replica has had the same one.
+//! - From the snapshot of a replica that is past the entry, unless that one's build reads the entry: then this node is about
+//!   to be upgraded. So a rollback keeps the writes of the newer build.
+//! - Without an unknown field, if no member knows it. The replica that is furthest ahead goes first.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit::{Epoch, PartitionId, RaftId, View};
+use clusterkit_core::level::ALARMS;
+use clusterkit_core::text::counted;
+use futures_util::future::join_all;
+
+use crate::machine::halts::{Cause, Halt, Outcomes};
+use crate::net::queries::{Query, QueryReply};
+use crate::persist::panics::open_panics;
+use crate::persist::writer::Disk;
+use crate::position::Position;
+use crate::replication::Replication;
+use crate::store::StoreError;
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The first and the longest pause between two rounds.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+
+/// How many replicas ask their peers at the same time.
+const QUERIES_MAX: usize = 16;
+
+/// How much memory the logs of all halted replicas may take, in bytes. They then leave the ISR.
+const LOGS_MAX_BYTES: usize = 256 << 20;
+
+/// Another member of the partition that has responded.
+struct Peer {
+    node: RaftId,
+    outcomes: Outcomes,
+    is_in_sync: bool,
+    can_read: bool,
+}
+
+#[derive(PartialEq, Eq)]
+enum Retry {
+    Soon,
+    /// The primary has another build, so only a change of the primary can help.
+    InNextEpoch,
+}
+
+impl Replication {
+    pub(crate) async fn resolve_halts(self: Arc<Self>, disk: Option<Arc<Disk>>) {
+        let halts = &self.machine.halts;
+        let (mut saved, mut backoff, mut has_reported_replay) =
+            (open_panics(halts), BACKOFF.0, false);
+        let mut waiting: BTreeMap<PartitionId, (Position, Option<Epoch>)> = BTreeMap::new();
+        loop {
+            let (panics, mut halted) = (open_panics(halts), halts.all());
+            if let Some(disk) = disk.clone().filter(|_| panics != saved) {
+                match self
+                    .machine
+                    .call_store(move |machine| disk.save_panics(&machine.halts))
+                    .await
+                {
+                    Ok(()) => saved = panics,
+                    Err(error) => tracing::debug!(%error, "cannot record the panics yet"),
+                }
+            }
+            self.report_halts(&halted);
+            has_reported_replay = has_reported_replay || self.report_changed_replay();
+            if halted.is_empty() {
+                halts.changed.notified().await;
+                continue;
+            }
+            let view = self.host.node().log_view();
+            let moment = |partition, halt: &Halt| {
+                (
+                    halt.position,
+                    view.state.partition(partition).map(|record| record.epoch),
+                )
+            };
+            halted.retain(|(partition, halt)| {
+                waiting.get(partition) != Some(&moment(*partition, halt))
+            });
+            for chunk in halted.chunks(QUERIES_MAX) {
+                let results = join_all(
+                    chunk
+                        .iter()
+                        .map(|(partition, halt)| self.resolve(*partition, halt, &view)),
+                )
+                .await;
+                for ((partition, halt), result) in chunk.iter().zip(results) {
+                    match result {
+                        Ok(Retry::Soon) => {}
+                        Ok(Retry::InNextEpoch) => {
+                            waiting.insert(*partition, moment(*partition, halt));
+                        }
+                        Err(error) => tracing::debug!(%partition, %error, "a replica stays halted"),
+                    }
+                }
+            }
+            let changed = tokio::time::timeout(backoff, halts.changed.notified()).await;
+            backoff = if changed.is_ok() {
+                BACKOFF.0
+            } else {
+                BACKOFF.1.min(backoff * 2)
+            };
+        }
+    }
+
+    fn report_halts(&self, halted: &[(PartitionId, Halt)]) {
+        let sizes = halted.iter().filter_map(|(partition, _)| {
+            self.partitions
+                .peek(*partition, |local| local.replica.log_bytes())
+        });
+        self.machine
+            .halts
+            .is_full
+            .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
+        let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause != Cause::Panic));
+        let node = self.host.node();
+        node.report_halted(lasting.iter().map(|(partition, _)| *partition).collect());
+        let Some((
+            partition,
+            Halt {
+                position, reason, ..
+            },
+        )) = lasting.first()
+        else {
+            return node.clear_alarm(AlarmKind::ReplicaHalted);
+        };
+        let text = format!(
+            "{} has halted {}, first partition {partition} at {position}: {reason}",
+            node.node_id(),
+            counted(lasting.len(), "replica")
+        );
+        node.raise_alarm(AlarmKind::ReplicaHalted, &text, lasting.len());
+    }
+
+    /// Returns whether there is one.
+    fn report_changed_replay(&self) -> bool {
+        let Some((partition, position)) = self.machine.halts.changed_replay.get() else {
+            return false;
+        };
+        let node = self.host.node();
+        let text = format!(
+            "{} has replayed its WAL with other results than the first time, first partition {partition} up to {position}: `apply` has changed without a version",
+            node.node_id()
+        );
+        node.raise_alarm(AlarmKind::Divergence, &text, 1);
+        true
+    }
+
+    async fn resolve(
+        &self,
+        partition: PartitionId,
+        halt: &Halt,
+        view: &View,
+    ) -> Result<Retry, StoreError> {
+        let found = view
+            .state
+            .partition(partition)
+            .zip(self.host.member_in(view));
+        let (record, me) = found.ok_or("this process is not announced")?;
+        let is_field = matches!(
+            halt.cause,
+            Cause::Snapshot | Cause::Entry { is_field: true, .. }
+        );
+        if halt.cause == Cause::LocalPanic {
+            return Ok(Retry::InNextEpoch);
+        }
+        if view.state.feature_level() < ALARMS {
+            // The peers cannot be asked, and the cluster would not replace this primary.
+            if is_field || halt.cause.is_panic() {
+                self.resume(partition, halt);
+            }
+            return Ok(Retry::Soon);
+        }
+        let entry = match &halt.cause {
+            Cause::Entry { bytes, .. } => Some(bytes.clone()),
+            _ => None,
+        };
+        let (query, others) = (
+            &Query::Outcomes(partition, entry),
+            Vec::from_iter(record.members().filter(|node| *node != me)),
+        );
+        let asking = others
+            .iter()
+            .filter(|node| view.state.is_live(**node))
+            .map(async |&node| {
+                let QueryReply::Outcomes(outcomes, can_read) =
+                    self.peers.query(node, query, QUERY_TIMEOUT).await?
+                else {
+                    return None;
+                };
+                Some(Peer {
+                    node,
+                    outcomes,
+                    is_in_sync: record.is_in_sync(node),
+                    can_read,
+                })
+            });
+        let peers = Vec::from_iter(join_all(asking).await.into_iter().flatten());
+        let in_sync = Vec::from_iter(peers.iter().filter(|peer| peer.is_in_sync));
+        let has_all = peers.len() == others.len();
+        if halt.cause.is_panic() {
+            let has_isr = record.in_sync().filter(|node| *node != me).count() == in_sync.len();
+            // A member outside the ISR may be the one that has not panicked.
+            let has_enough = halt.cause == Cause::Panic
+                || !in_sync.is_empty()
+                || (has_all
+                    && peers.iter().all(|peer| {
+                        peer.outcomes.is_halted || peer.outcomes.applied < halt.position
+                    }));
+            if has_isr && has_enough {
+                self.resolve_panic(partition, halt, &in_sync).await?;
+            }
+            return Ok(Retry::Soon);
+        }
+        if let Some(primary) = in_sync
+            .iter()
+            .find(|peer| Some(peer.node) == record.primary && peer.is_past(halt))
+        {
+            return if primary.can_read {
+                Ok(Retry::InNextEpoch)
+            } else {
+                self.skip_to_snapshot(partition, primary.node).await
+            };
+        }
+        let applied = self.machine.halts.outcomes(partition).applied;
+        let yields = |peer: &Peer| {
+            let is_stuck = peer.outcomes.is_halted
+                || (!peer.is_in_sync && peer.outcomes.applied < halt.position);
+            is_stuck && !peer.can_read && (peer.outcomes.applied, peer.node) < (applied, me)
+        };
+        if is_field && has_all && record.is_in_sync(me) && peers.iter().all(yields) {
+            if halt.cause == Cause::Snapshot {
+                // The field may have been renamed by mistake.
+                self.partitions.set_aside(partition).await.inspect_err(|_| self.host.node().warn_in_status("a snapshot with unknown fields cannot be set aside: add space, or move the files aside-* away"))?;
+            }
+            self.resume(partition, halt);
+        }
+        Ok(Retry::Soon)
+    }
+
+    async fn resolve_panic(
+        &self,
+        partition: PartitionId,
+        halt: &Halt,
+        peers: &[&Peer],
+    ) -> Result<(), StoreError> {
+        let own = self.machine.halts.outcomes(partition);
+        let panics = || own.panics.range(halt.position.seq..).copied();
+        if peers.iter().any(|peer| {
+            !peer.outcomes.is_halted && panics().any(|seq| peer.outcomes.applied.seq < seq)
+        }) {
+            return Ok(());
+        }
+        let lacked = |peer: &Peer| {
+            panics().rfind(|seq| {
+                *seq <= peer.outcomes.applied.seq && !peer.outcomes.panics.contains(seq)
+            })
+        };
+        if halt.cause == Cause::Panic
+            && peers
+                .iter()
+                .any(|peer| lacked(peer) > Some(peer.outcomes.known_after))
+        {
+            // This build would panic again after a snapshot.
+            self.machine
+                .halts
+                .halt_after_panic(partition, halt.position, Cause::LocalPanic);
+        } else if let Some(peer) = peers
+            .iter()
+            .find(|peer| peer.is_past(halt) && lacked(peer).is_some())
+        {
+            // The cluster learns of this cause, and so replaces this replica as the primary.
+            if halt.cause == Cause::Panic {
+                self.machine
+                    .halts
+                    .halt_after_panic(partition, halt.position, Cause::EarlierPanic);
+            }
+            self.skip_to_snapshot(partition, peer.node).await?;
+        } else {
+            self.resume(partition, halt);
+        }
+        Ok(())
+    }
+
+    /// Ends `halt`, unless a snapshot has replaced the replica meanwhile.
+    fn resume(&self, partition: PartitionId, halt: &Halt) {
+        let halts = &self.machine.halts;
+        self.partitions.update(partition, |local| {
+if halts.get(partition).is_none_or(|current| current.position != halt.position) { return; }
+if halt.cause.is_panic() { return halts.resume(partition, 0); }
+tracing::warn!(%partition, position = %halt.position, reason = halt.reason, "dropping fields that this build does not know");
+self.host.node().warn_in_status("this node has dropped stored fields that its build does not know: its log output names them");
+halts.resume(partition, local.replica.last().seq);
+});
+    }
+
+    /// Replaces the data by the snapshot of `source`, if this build reads all of it. The replica stays in the ISR.
+    async fn skip_to_snapshot(
+        &self,
+        partition: PartitionId,
+        source: RaftId,
+    ) -> Result<Retry, StoreError> {
+        let _slot = self.fetch_slot().await?;
+        let mut data = self.fetch_snapshot(source, partition, None).await?;
+        let (pages, position) = (data.pages.clone(), data.position);
+        if !self
+            .machine
+            .call_store(move |machine| Ok(pages.iter().all(|page| machine.can_read_page(page))))
+            .await?
+        {
+            return Ok(Retry::InNextEpoch);
+        }
+        let committed = self.partitions.wait_for(partition, QUERY_TIMEOUT, |local| {
+            local.replica.can_skip_to(position).then_some(())
+        });
+        // A replica whose log is behind has nothing to keep after the snapshot.
+        let keeps_log = committed.await.is_some();
+        data.keeps_log = keeps_log;
+        self.partitions
+            .install_snapshot(partition, data, |replica| {
+                if keeps_log {
+                    replica.can_skip_to(position)
+                } else {
+                    replica.is_catching_up() && replica.last() < position
+                }
+            })
+            .await?;
+        Ok(Retry::Soon)
+    }
+}
+
+impl Peer {
+    fn is_past(&self, halt: &Halt) -> bool {
+        !self.outcomes.is_halted && self.outcomes.applied >= halt.position
+    }
+}

@@ -1,0 +1,367 @@
+//! Two builds of an application in one cluster, and on one directory.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use clusterkit::alarm::AlarmKind;
+use clusterkit::testing::ReservedPort;
+use clusterkit::{ClusterKit, describe};
+use clusterkit_replica::idempotency::IdempotencyKey;
+use clusterkit_replica::testing::check_upgrade;
+use clusterkit_replica::{Error, Fresh, InMemory, Options, PartitionId, Replica, State, Write};
+use serde::{Deserialize, Serialize};
+use tokio::time::{interval, timeout};
+
+const P: PartitionId = PartitionId(0);
+
+/// A sum whose deposits cost `FEE` from `VERSION` on. A fee above the deposit panics.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sum<const FEE: u64 = 0, const VERSION: u32 = 0> {
+    cents: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Op {
+    Deposit { cents: u64 },
+}
+
+const DEPOSIT: Op = Op::Deposit { cents: 100 };
+
+impl<const FEE: u64, const VERSION: u32> State for Sum<FEE, VERSION> {
+    type Op = Op;
+    type Answer = u64;
+
+    const VERSION: u32 = VERSION;
+
+    fn apply(&mut self, write: Write<Op>) -> u64 {
+        let Op::Deposit { cents } = write.op;
+        self.cents += cents
+            .checked_sub(FEE * u64::from(write.version >= VERSION))
+            .unwrap();
+        self.cents
+    }
+
+    fn needs_version(Op::Deposit { cents }: &Op) -> u32 {
+        VERSION * u32::from(*cents > 100)
+    }
+
+    fn upgrade(&mut self, _: u32, _: u32) {
+        self.cents *= 10;
+    }
+
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Tipped {
+    cents: u64,
+    #[serde(default)]
+    tips: u64,
+    #[serde(default)]
+    notes: BTreeMap<u64, Sparse>,
+}
+
+/// serde cannot read an empty one back.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sparse {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum TippedOp {
+    Deposit {
+        cents: u64,
+        #[serde(default)]
+        tip: u64,
+    },
+    Double,
+    Note(Option<Sparse>),
+}
+
+impl State for Tipped {
+    type Op = TippedOp;
+    type Answer = u64;
+
+    fn apply(&mut self, write: Write<TippedOp>) -> u64 {
+        match write.op {
+            TippedOp::Deposit { cents, tip } => {
+                (self.cents, self.tips) = (self.cents + cents + tip, self.tips + tip)
+            }
+            TippedOp::Double => self.cents *= 2,
+            TippedOp::Note(note) => drop(self.notes.insert(0, note.unwrap_or_default())),
+        }
+        self.cents
+    }
+
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
+}
+
+type Node<T> = Replica<InMemory<T>>;
+
+async fn start<T: State<Answer = u64>>(options: Options) -> Result<Node<T>, Error> {
+    Replica::builder(options, InMemory::default()).start().await
+}
+
+fn alone(directory: impl AsRef<Path>) -> Options {
+    Options::new("node-1", "127.0.0.1:0")
+        .data_dir(directory.as_ref())
+        .partitions(1)
+}
+
+async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
+    let repeating = async {
+        let mut ticks = interval(Duration::from_millis(10));
+        loop {
+            if let Some(found) = attempt().await {
+                return found;
+            }
+            ticks.tick().await;
+        }
+    };
+    timeout(Duration::from_secs(60), repeating).await.unwrap()
+}
+
+async fn latest<T: State>(node: &Node<T>) -> T {
+    eventually(async || node.read(P, Fresh::Latest, T::clone).await.ok()).await
+}
+
+async fn serving<T: State<Answer = u64>>(options: Options) -> Node<T> {
+    let node = start(options).await.unwrap();
+    latest(&node).await;
+    node
+}
+
+async fn alarm(node: &ClusterKit, kind: AlarmKind) -> String {
+    eventually(async || {
+        node.log_view()
+            .state
+            .alarms()
+            .iter()
+            .find(|alarm| alarm.kind == kind)
+            .map(|alarm| alarm.text.to_string())
+    })
+    .await
+}
+
+/// Stops `node`, and leaves its WAL as a crash would, once that has the results of its last write.
+async fn crash<T: State>(node: Node<T>, directory: &Path) {
+    let path = directory.join("replica.log");
+    let wal = eventually(async || {
+        let wal = std::fs::read(&path).unwrap();
+        let text = String::from_utf8_lossy(&wal).into_owned();
+        (text.rfind("Results") > text.rfind("Log")).then_some(wal)
+    })
+    .await;
+    node.shutdown().await;
+    std::fs::write(path, wal).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_field_is_rolled_out_and_back_under_writes() {
+    let tipped = |tip| TippedOp::Deposit { cents: 100, tip };
+    check_upgrade((start::<Sum>, |_| DEPOSIT), (start::<Tipped>, tipped))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_finds_a_new_rule_without_a_version() {
+    let checked = check_upgrade((start::<Sum>, |_| DEPOSIT), (start::<Sum<1>>, |_| DEPOSIT));
+    let error = checked.await.unwrap_err().to_string();
+    assert!(error.contains("differ"), "{error}");
+}
+
+#[tokio::test]
+async fn a_clean_stop_leaves_nothing_to_replay_and_a_changed_replay_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let old = serving::<Sum>(alone(&directory)).await;
+    old.write(P, DEPOSIT).await.unwrap();
+    old.shutdown().await;
+    let new = serving::<Sum<1>>(alone(&directory)).await;
+    assert_eq!(new.write(P, DEPOSIT).await.unwrap().answer, 199);
+    assert_eq!(new.cluster().log_view().state.alarms(), []);
+    crash(new, directory.path()).await;
+    let old = serving::<Sum>(alone(&directory)).await;
+    assert!(
+        alarm(old.cluster(), AlarmKind::Divergence)
+            .await
+            .contains("replayed")
+    );
+    old.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_unknown_operation_halts_its_replica_until_an_operator_skips_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let new = serving::<Tipped>(alone(&directory)).await;
+    let unknown = new.write(P, TippedOp::Double).await.unwrap().position;
+    new.write(P, TippedOp::Deposit { cents: 100, tip: 0 })
+        .await
+        .unwrap();
+    crash(new, directory.path()).await;
+    let old = start::<Sum>(alone(&directory)).await.unwrap();
+    let text = alarm(old.cluster(), AlarmKind::ReplicaHalted).await;
+    for part in [
+        "node-1",
+        &format!("partition 0 at {unknown}"),
+        "unknown variant `Double`",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+    eventually(async || {
+        matches!(
+            old.write(P, DEPOSIT).await.unwrap_err(),
+            Error::NotUpgraded { .. }
+        )
+        .then_some(())
+    })
+    .await;
+    old.shutdown().await;
+    // No member knows the field `tip`, so it is dropped.
+    let old = serving::<Sum>(alone(&directory).skip_entry(P, unknown.epoch, unknown.seq)).await;
+    assert_eq!(latest(&old).await.cents, 100);
+    old.shutdown().await;
+}
+
+#[tokio::test]
+async fn nothing_is_stored_that_does_not_read_back() {
+    let (directory, backup) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = serving::<Tipped>(alone(&directory)).await;
+    let refusal = node
+        .write(P, TippedOp::Note(Some(Sparse::default())))
+        .await
+        .unwrap_err();
+    assert!(
+        describe(&refusal).contains("missing field `tags`"),
+        "{refusal:?}"
+    );
+    node.write(P, TippedOp::Note(None)).await.unwrap();
+    let refusal = node
+        .cluster()
+        .admin()
+        .backups()
+        .backup(backup.path())
+        .await
+        .unwrap_err();
+    assert!(
+        describe(&refusal).contains("missing field `tags`"),
+        "{refusal:?}"
+    );
+    node.shutdown().await;
+    let node = serving::<Tipped>(alone(&directory)).await;
+    assert_eq!(latest(&node).await.notes.len(), 1);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_version_takes_effect_when_it_is_no_longer_held() {
+    let [directory, backup, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let id: IdempotencyKey = "order-17".parse().unwrap();
+    let old = serving::<Sum>(alone(&directory)).await;
+    for (client, sum) in [("ann", 100), ("bob", 200), ("ann", 100)] {
+        assert_eq!(
+            old.write_once(P, id.scoped(client), DEPOSIT)
+                .await
+                .unwrap()
+                .answer,
+            sum
+        );
+    }
+    old.shutdown().await;
+
+    let held = serving::<Sum<1, 1>>(alone(&directory).hold_version(true)).await;
+    assert_eq!(held.write(P, DEPOSIT).await.unwrap().answer, 300);
+    assert!(matches!(
+        held.write(P, Op::Deposit { cents: 101 }).await,
+        Err(Error::NotUpgraded { .. })
+    ));
+    crash(held, directory.path()).await;
+
+    let new = serving::<Sum<1, 1>>(alone(&directory)).await;
+    eventually(async || (latest(&new).await.cents == 3_000).then_some(())).await;
+    assert_eq!(new.cluster().application_version(), 1);
+    assert_eq!(
+        new.write(P, Op::Deposit { cents: 101 })
+            .await
+            .unwrap()
+            .answer,
+        3_100
+    );
+    let in_other_bytes = Op::Deposit { cents: 1 };
+    assert_eq!(
+        new.write_once(P, id.scoped("ann"), in_other_bytes)
+            .await
+            .unwrap()
+            .answer,
+        100
+    );
+    new.cluster()
+        .admin()
+        .backups()
+        .backup(backup.path())
+        .await
+        .unwrap();
+    new.shutdown().await;
+
+    let refusal = describe(&start::<Sum>(alone(&directory)).await.unwrap_err());
+    assert!(refusal.contains("`default` has version 1"), "{refusal}");
+    let old = serving::<Sum>(alone(&other)).await;
+    let refusal = describe(
+        &old.cluster()
+            .admin()
+            .backups()
+            .restore(backup.path())
+            .await
+            .unwrap_err(),
+    );
+    assert!(refusal.contains("`default` has version 1"), "{refusal}");
+    old.shutdown().await;
+    let new = serving::<Sum<1, 1>>(alone(&directory)).await;
+    assert_eq!(new.write(P, DEPOSIT).await.unwrap().answer, 3_199);
+    new.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
+    let ([first, second], port) = (
+        [(); 2].map(|()| tempfile::tempdir().unwrap()),
+        ReservedPort::any(),
+    );
+    let sound = serving::<Sum>(alone(&first)).await;
+    let options = Options::new("node-2", port.address())
+        .data_dir(second.path())
+        .join(sound.cluster().address());
+    let canary = start::<Sum<101>>(options.clone()).await.unwrap();
+    eventually(async || (sound.cluster().topology().in_sync(P).count() == 2).then_some(())).await;
+    let is_written = |result| matches!(result, Ok(_) | Err(Error::Unknown { .. }));
+    eventually(async || {
+        (is_written(sound.write(P, DEPOSIT).await) || is_written(canary.write(P, DEPOSIT).await))
+            .then_some(())
+    })
+    .await;
+    assert!(
+        alarm(sound.cluster(), AlarmKind::ReplicaHalted)
+            .await
+            .starts_with("node-2")
+    );
+    assert_eq!(latest(&sound).await.cents, 100);
+    canary.shutdown().await;
+    let healed = start::<Sum>(options).await.unwrap();
+    let fresh = Fresh::Within(Duration::ZERO);
+    eventually(async || {
+        healed
+            .read(P, fresh, |sum| sum.cents)
+            .await
+            .ok()
+            .filter(|cents| *cents == 100)
+    })
+    .await;
+    healed.shutdown().await;
+    sound.shutdown().await;
+}
