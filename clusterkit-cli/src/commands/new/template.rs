@@ -5,7 +5,7 @@
 //!
 //! A write with the header `Idempotency-Key` is applied once, however often the client repeats it.
 //!
-//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the test at the end of this file.
+//! `clusterkit dev` runs it as a local cluster, and `cargo test` runs the tests at the end of this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,6 +129,25 @@ mod tests {
     use clusterkit::client::http::{HttpClient, HttpRequest, Method};
     use clusterkit::{Options, Profile};
     use clusterkit_replica::testing::TestCluster;
+    use clusterkit_replica::{InMemory, StoreDefect, check_store};
+
+    use super::{Lists, Op};
+
+    /// Give it a sample of each new operation: serde can write values that it cannot read.
+    #[test]
+    fn the_operations_and_the_state_read_back() -> Result<(), StoreDefect> {
+        let (list, item) = (String::from("shopping"), String::from("milk"));
+        let add = |item: &str| Op::Add {
+            list: list.clone(),
+            item: item.into(),
+        };
+        let samples = [add(&item), add("tea"), Op::Remove { list, item }];
+        check_store(
+            |_| Ok(InMemory::<Lists>::default()),
+            &samples,
+            |lists| lists.items.clone(),
+        )
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_list_survives_the_loss_of_its_primary() -> Result<(), Box<dyn std::error::Error>> {
