@@ -303,6 +303,11 @@ const TABLE: &[Row] = &[
         500,
         "writes that a restored majority lacks are deleted",
     ),
+    full(
+        "skip-unreadable-entry",
+        200,
+        "a rolling upgrade of the application loses writes",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

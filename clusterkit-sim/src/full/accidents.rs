@@ -118,6 +118,19 @@ pub(super) fn draw_faults(
         }
         7 => faults.push((at * u32::from(rng.chance(500)), Fault::MixedProfiles {})),
         8 if has_store && !is_on_etcd => faults = vec![(at, Fault::RestoreMajority {})],
+        9 | 10 => {
+            faults.push((at, Fault::MixedBuilds {}));
+            for (turn, &node) in (0..).zip(victims.iter().cycle().take(7)) {
+                faults.push((
+                    at + millis(rng, 700, 800) * turn,
+                    Fault::Restart {
+                        node,
+                        older: false,
+                        lasts: lasts / 4,
+                    },
+                ));
+            }
+        }
         _ => {}
     }
     FaultSchedule::new(

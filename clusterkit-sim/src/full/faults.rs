@@ -337,7 +337,7 @@ impl World {
                     self.plan(until, Change::StepClock(index, -millis));
                 }
             }
-            Fault::MixedProfiles {} | Fault::RestoreMajority {} => {}
+            Fault::MixedProfiles {} | Fault::MixedBuilds {} | Fault::RestoreMajority {} => {}
             Fault::Damage { node, pages, .. } => self.plan_damage(*node, *pages, until),
             Fault::Reset {
                 nodes,

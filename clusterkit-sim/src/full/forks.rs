@@ -13,8 +13,8 @@ use clusterkit::alarm::AlarmKind;
 use clusterkit_http::api::v1::RecoveryRequest;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
+use super::equality::await_equal;
 use super::faults::Change;
-use super::kv::{COPIES_MAX, COPIES_PAUSE, check_equal};
 use super::scenes::millis;
 use super::volumes::is_last_holder;
 use super::world::{QUIET_MAX, World};
@@ -252,15 +252,6 @@ impl World {
                 ));
             }
         }
-        let until = self.now + COPIES_MAX;
-        loop {
-            match self.run_client(|client| async move { check_equal(&client).await })? {
-                // The scrub may compare the same partition.
-                Err(found) if found.rule == "copy-unreadable" && self.now < until => {
-                    self.wait(COPIES_PAUSE)?
-                }
-                checked => return checked,
-            }
-        }
+        self.run_client(|client| async move { await_equal(&client).await })?
     }
 }

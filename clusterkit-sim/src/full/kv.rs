@@ -8,8 +8,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use clusterkit::Hooks;
 use clusterkit::load::BalanceMode;
-use clusterkit::{Hooks, describe};
 use clusterkit_client::{Client as Router, HttpSource, HttpSourceLimits};
 use clusterkit_core::id::RaftId;
 use clusterkit_core::node::Node;
@@ -18,8 +18,9 @@ use clusterkit_http::api::v1::RebalanceDocument;
 use clusterkit_http::client::{ClientLimits, HttpClient, HttpRequest};
 
 use super::availability::check_served;
+use super::equality::{COPIES_MAX, COPIES_PAUSE, check_equal};
 use super::program::{Cast, Process, Program, ProgramError, SimClient, Verdicts};
-use super::restores::{Restores, backups};
+use super::restores::Restores;
 use super::services::{LOCK_TTL, Services};
 use super::tenants;
 use super::workload::{self, NEW_KEYS, Workload};
@@ -32,11 +33,6 @@ use crate::{Rng, Violation};
 const KV_PORT: u16 = 9_080;
 /// Maximum number of situations that the search for an order examines per key.
 const LINEAR_STEPS: u64 = 100_000;
-/// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
-/// and it finishes each within five seconds.
-pub(super) const COPIES_MAX: Duration = Duration::from_secs(15);
-/// Pause before differing replicas are compared again.
-pub(super) const COPIES_PAUSE: Duration = Duration::from_millis(250);
 /// Timeout for reading one replica.
 const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
@@ -328,20 +324,6 @@ fn check_order(client: &SimClient, history: &History) -> Result<(), Violation> {
         }
     }
     Ok(())
-}
-
-/// Checks that `verify` finds all replicas intact and equal.
-pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
-    let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
-    let compared = backups(client).verify_replicas().await;
-    let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;
-    match all
-        .iter()
-        .find(|it| !it.differing().is_empty() || !it.skipped.is_empty())
-    {
-        Some(comparison) => Err(violation("replicas-differ", format!("{comparison:?}"))),
-        None => Ok(()),
-    }
 }
 
 /// Checks that a new plan would change nothing.

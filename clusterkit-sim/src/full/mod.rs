@@ -26,11 +26,13 @@
 
 mod accidents;
 mod availability;
+mod builds;
 mod clock;
 mod damage;
 mod disks;
 mod durability;
 mod ending;
+mod equality;
 mod etcd;
 mod fabric;
 mod faults;

@@ -15,7 +15,6 @@ use clusterkit_core::event::{Event, EventKind, LeaveReason, NodeLeft};
 use clusterkit_core::id::{EventSeq, Incarnation, RaftId};
 use clusterkit_core::lease::LeaseTiming;
 
-use super::accidents;
 use super::clock::WallShift;
 use super::durability::{DESTROY_DATA, Damage, Durability};
 use super::etcd;
@@ -29,6 +28,7 @@ use super::oracle::Oracle;
 use super::owners::{Asked, Tokens};
 use super::program::{Cast, End, HTTP_PORT, Probe, Shared, SimClient};
 use super::scenes::{FAULTS_BEGIN, draw_faults};
+use super::{accidents, builds};
 use crate::disk::SimDisk;
 use crate::schedule::STORES;
 use crate::seed_lists::SeedLists;
@@ -192,7 +192,7 @@ impl World {
         });
         let zones = if count >= 3 && rng.chance(300) { 3 } else { 0 };
         let cast = cast(&mut root.split("program"), count);
-        let mut unwanted = cast.unwanted;
+        let mut unwanted = cast.unwanted.clone();
         if !cast.has_store {
             unwanted.extend(STORES.iter().chain(&[FaultKind::Damage]));
         }
@@ -214,6 +214,12 @@ impl World {
                 false => drawn,
             }
         });
+        let has_builds = cast.has_accidents && faults.has(FaultKind::MixedBuilds);
+        let cast = if has_builds {
+            builds::cast(&mut root.split("builds"), cast.is_on_etcd)
+        } else {
+            cast
+        };
         let fabric = Arc::new(Fabric::new(root.split("network")));
         let clocks_are_kept = faults.faults().iter().all(|scheduled| {
             let timing = if faults.has(FaultKind::MixedProfiles) {
@@ -674,9 +680,11 @@ impl World {
     fn check_removals(&self, known: usize) -> Result<(), Violation> {
         let timing = LeaseTiming::FAST;
         let since = self.now.saturating_sub(FaultSchedule::stable_for(timing));
-        // A previous leader may not know its successor yet.
+        // A previous leader may not know its successor yet, and one that is still starting shows no view.
         let leader = self.nodes.iter().max_by_key(|node| node.led);
-        let Some(leader) = leader.filter(|leader| leader.is_up_since(since)) else {
+        let Some(leader) =
+            leader.filter(|leader| leader.led.is_some() && leader.is_up_since(since))
+        else {
             return Ok(());
         };
         // Then no other node has to confirm it as the leader.

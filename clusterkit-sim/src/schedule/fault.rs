@@ -550,6 +550,9 @@ faults! {
     /// Most voters continue from old copies of their directories, before the other nodes return. It takes a whole run of
     /// the key-value service on Raft, and does nothing for other applications.
     RestoreMajority = "restore-majority" {}
+    /// An application with two builds runs in place of the key-value service, and each process that starts draws its build.
+    /// It does nothing for other applications.
+    MixedBuilds = "mixed-builds" {}
 }
 
 impl Fault {

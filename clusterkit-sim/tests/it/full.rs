@@ -265,3 +265,18 @@ fn the_writes_of_both_histories_are_kept_after_a_majority_was_restored() {
         );
     }
 }
+
+#[test]
+fn two_builds_of_an_application_keep_every_write() {
+    let restart = |turn: u32| {
+        format!(
+            "{}s restart node={} older=false lasts=0.1s\n",
+            2 + turn,
+            turn % 3 + 1
+        )
+    };
+    let faults = String::from_iter((0..5).map(restart)) + "2s mixed-builds";
+    for seed in seeds(3) {
+        survives(seed, 3, &faults);
+    }
+}

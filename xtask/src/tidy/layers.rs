@@ -57,6 +57,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "clusterkit",
             "clusterkit-tls",
             "clusterkit-client",
+            "clusterkit-replica",
             "clusterkit-examples",
         ],
     ),

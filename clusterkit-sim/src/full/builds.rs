@@ -1,0 +1,316 @@
+//! The application of a run with [`Fault::MixedBuilds`](crate::Fault::MixedBuilds): each process draws the old or the new
+//! build, until all take the new one at the end. Every acknowledged balance must then be there, on equal replicas.
+//!
+//! The new build has a further operation. In half of the runs it declares a version for that, with a fee and another unit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::marker::PhantomData;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use clusterkit::{Hooks, Options, PartitionId, describe};
+use clusterkit_replica::{
+    DiskState, Error, Fresh, InMemory, OnDisk, Replica, State, Store, Transaction, Write,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::equality::await_equal;
+use super::program::{Cast, Process, Program, ProgramError, SimClient};
+use crate::{Rng, Violation};
+
+const PARTITIONS: u32 = 4;
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Version 1 stores balances in a unit that is so many times smaller.
+const SCALE: u64 = 10;
+
+/// The operation of one build. Each one opens the account with its number.
+trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
+    const VERSION: u32 = 0;
+    fn of(account: u64) -> Self;
+    /// Returns the account, and whether it gets a bonus.
+    fn parts(&self) -> (u64, bool);
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Old {
+    Open(u64),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum New<const VERSION: u32> {
+    Bonus(u64),
+    Open(u64),
+}
+
+impl Build for Old {
+    fn of(account: u64) -> Self {
+        Self::Open(account)
+    }
+
+    fn parts(&self) -> (u64, bool) {
+        let Self::Open(account) = *self;
+        (account, false)
+    }
+}
+
+impl<const VERSION: u32> Build for New<VERSION> {
+    const VERSION: u32 = VERSION;
+
+    fn of(account: u64) -> Self {
+        if account.is_multiple_of(5) {
+            Self::Bonus(account)
+        } else {
+            Self::Open(account)
+        }
+    }
+
+    fn parts(&self) -> (u64, bool) {
+        match *self {
+            Self::Bonus(account) => (account, true),
+            Self::Open(account) => (account, false),
+        }
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Accounts<B>(BTreeMap<u64, u64>, PhantomData<B>);
+
+impl<B> Default for Accounts<B> {
+    fn default() -> Self {
+        Self(BTreeMap::new(), PhantomData)
+    }
+}
+
+impl<B: Build> State for Accounts<B> {
+    type Op = B;
+    type Answer = u64;
+
+    const VERSION: u32 = B::VERSION;
+
+    fn apply(&mut self, write: Write<B>) -> u64 {
+        let (account, has_bonus) = write.op.parts();
+        let balance = 100 + 5 * u64::from(has_bonus) - u64::from(write.version);
+        self.0.insert(account, balance * SCALE.pow(write.version));
+        balance
+    }
+
+    fn needs_version(op: &B) -> u32 {
+        B::VERSION * u32::from(op.parts().1)
+    }
+
+    fn upgrade(&mut self, _: u32, _: u32) {
+        self.0.values_mut().for_each(|balance| *balance *= SCALE);
+    }
+
+    fn canonical(&self) -> Option<impl Serialize> {
+        Some(self)
+    }
+}
+
+/// The same in one record.
+impl<B: Build> DiskState for Accounts<B> {
+    type Op = B;
+    type Answer = u64;
+
+    const VERSION: u32 = B::VERSION;
+
+    fn apply(data: &mut Transaction<'_>, write: Write<B>) -> u64 {
+        Self::change(data, |accounts| State::apply(accounts, write))
+    }
+
+    fn needs_version(op: &B) -> u32 {
+        <Self as State>::needs_version(op)
+    }
+
+    fn upgrade(data: &mut Transaction<'_>, from: u32, to: u32) {
+        Self::change(data, |accounts| State::upgrade(accounts, from, to));
+    }
+}
+
+impl<B> Accounts<B> {
+    fn change<T>(data: &mut Transaction<'_>, change: impl FnOnce(&mut Self) -> T) -> T {
+        let mut accounts = Self(parse(data.get("")), PhantomData);
+        let result = change(&mut accounts);
+        data.put("", serde_json::json!(accounts.0).to_string());
+        result
+    }
+}
+
+fn parse(record: Option<Vec<u8>>) -> BTreeMap<u64, u64> {
+    record
+        .and_then(|record| serde_json::from_slice(&record).ok())
+        .unwrap_or_default()
+}
+
+struct Builds {
+    has_version: bool,
+    is_on_disk: bool,
+    books: Mutex<Books>,
+}
+
+#[derive(Default)]
+struct Books {
+    accounts: u64,
+    acknowledged: BTreeMap<u64, u64>,
+    /// The partitions whose final balances are still to be read into `found`.
+    unread: BTreeSet<PartitionId>,
+    found: BTreeMap<u64, u64>,
+}
+
+pub(super) fn cast(rng: &mut Rng, is_on_etcd: bool) -> Cast {
+    let (has_version, is_on_disk) = (rng.chance(500), rng.chance(500));
+    let about = format!("two builds, version: {has_version}, on disk: {is_on_disk}");
+    Cast {
+        has_store: true,
+        is_on_etcd,
+        ..Cast::new(
+            Builds {
+                has_version,
+                is_on_disk,
+                books: Mutex::default(),
+            },
+            about,
+            1,
+        )
+    }
+}
+
+#[async_trait]
+impl Program for Builds {
+    async fn node(&self, process: Process) -> Result<(), ProgramError> {
+        let options = process
+            .options()
+            .hooks(process.watched(Hooks::new()))
+            .partitions(PARTITIONS)
+            .repair_delay(Duration::from_secs(3))
+            .expect(process.nodes() as usize);
+        let is_new = process.is_closing()
+            || (process.true_time() > Duration::from_secs(1)
+                && process.environment().entropy.id()[0] < 170);
+        process.observer().note(format_args!("new build: {is_new}"));
+        let ended = match (is_new, self.has_version) {
+            (false, _) => Box::pin(self.run::<Old>(&process, options, is_new)).await,
+            (true, false) => Box::pin(self.run::<New<0>>(&process, options, is_new)).await,
+            (true, true) => Box::pin(self.run::<New<1>>(&process, options, is_new)).await,
+        };
+        Ok(ended.map_err(|error| describe(&error))?)
+    }
+
+    /// Delays the final checks until the old builds have stopped.
+    async fn client(&self, client: SimClient) {
+        while !client.is_closing() {
+            tokio::time::sleep(PAUSE).await;
+        }
+        tokio::time::sleep(clusterkit::STOP_LIMIT * 2).await;
+    }
+
+    async fn verify(&self, client: SimClient) -> Result<(), Violation> {
+        if client.may_have_lost_data() {
+            client
+                .observer()
+                .skipped(format_args!("balances: the faults have destroyed data"));
+            return Ok(());
+        }
+        await_equal(&client).await?;
+        self.books().unread.extend((0..PARTITIONS).map(PartitionId));
+        while !self.books().unread.is_empty() {
+            tokio::time::sleep(PAUSE).await;
+        }
+        let books = self.books();
+        let wrong = books
+            .acknowledged
+            .iter()
+            .find(|(account, balance)| books.found.get(account) != Some(balance));
+        wrong.map_or(Ok(()), |(account, balance)| {
+            let detail = format!(
+                "account {account} has {:?} instead of {balance}",
+                books.found.get(account)
+            );
+            Err(Violation::new("builds-agree", detail, client.true_time()))
+        })
+    }
+}
+
+impl Builds {
+    fn books(&self) -> MutexGuard<'_, Books> {
+        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn run<B: Build>(
+        &self,
+        process: &Process,
+        options: Options,
+        is_new: bool,
+    ) -> Result<(), Error> {
+        if self.is_on_disk {
+            let store = OnDisk::<Accounts<B>>::open(&options).await?;
+            let node = Replica::builder(options, store).start().await?;
+            self.serve(process, &node, is_new, |view| view.get("").ok().map(parse))
+                .await;
+        } else {
+            let node = Replica::builder(options, InMemory::<Accounts<B>>::default())
+                .start()
+                .await?;
+            self.serve(process, &node, is_new, |accounts| Some(accounts.0.clone()))
+                .await;
+        }
+        Ok(())
+    }
+
+    async fn serve<S: Store<Op: Build, Answer = u64>>(
+        &self,
+        process: &Process,
+        node: &Replica<S>,
+        is_new: bool,
+        balances: impl Fn(&S::View) -> Option<BTreeMap<u64, u64>>,
+    ) {
+        process.started(node.cluster());
+        let work = async {
+            for partition in (0..PARTITIONS).map(PartitionId).cycle() {
+                tokio::time::sleep(PAUSE / PARTITIONS).await;
+                let (account, is_unread) = {
+                    let mut books = self.books();
+                    books.accounts += 1;
+                    (books.accounts, books.unread.contains(&partition))
+                };
+                if node.cluster().ownership(partition).is_err() {
+                    continue;
+                }
+                if !process.is_closing()
+                    && let Ok(written) = node.write(partition, S::Op::of(account)).await
+                {
+                    self.books().acknowledged.insert(account, written.answer);
+                } else if is_unread
+                    && let Ok(Some(found)) = node.read(partition, Fresh::Latest, &balances).await
+                {
+                    let (mut books, scale) = (
+                        self.books(),
+                        SCALE.pow(node.cluster().application_version()),
+                    );
+                    books.found.extend(
+                        found
+                            .into_iter()
+                            .map(|(account, balance)| (account, balance / scale)),
+                    );
+                    books.unread.remove(&partition);
+                }
+            }
+        };
+        let outdated = async {
+            while is_new || !process.is_closing() {
+                tokio::time::sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = process.stopped() => {}
+            () = node.cluster().left() => {}
+            () = outdated => {}
+            () = work => {}
+        }
+        node.shutdown().await;
+    }
+}

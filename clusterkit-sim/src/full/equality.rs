@@ -1,0 +1,39 @@
+//! The final check that the replicas of each partition are equal.
+
+use std::time::Duration;
+
+use clusterkit::describe;
+
+use super::program::SimClient;
+use super::restores::backups;
+use crate::Violation;
+
+/// Time after the last fault for which replicas may differ. Every two seconds the service looks for unfinished writes,
+/// and it finishes each within five seconds.
+pub(super) const COPIES_MAX: Duration = Duration::from_secs(15);
+/// Pause before differing replicas are compared again.
+pub(super) const COPIES_PAUSE: Duration = Duration::from_millis(250);
+/// Checks that `verify` finds all replicas intact and equal.
+pub(super) async fn check_equal(client: &SimClient) -> Result<(), Violation> {
+    let violation = |rule, detail: String| Violation::new(rule, detail, client.true_time());
+    let compared = backups(client).verify_replicas().await;
+    let all = compared.map_err(|error| violation("copy-unreadable", describe(&error)))?;
+    match all
+        .iter()
+        .find(|it| !it.differing().is_empty() || !it.skipped.is_empty())
+    {
+        Some(comparison) => Err(violation("replicas-differ", format!("{comparison:?}"))),
+        None => Ok(()),
+    }
+}
+
+/// Repeats [`check_equal`] until it passes, for at most [`COPIES_MAX`].
+pub(super) async fn await_equal(client: &SimClient) -> Result<(), Violation> {
+    let until = client.true_time() + COPIES_MAX;
+    loop {
+        match check_equal(client).await {
+            Err(_) if client.true_time() < until => tokio::time::sleep(COPIES_PAUSE).await,
+            checked => return checked,
+        }
+    }
+}
