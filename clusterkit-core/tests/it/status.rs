@@ -121,7 +121,7 @@ fn a_flapping_node_is_not_taken_for_one_that_needs_a_start() {
     assert_eq!(
         next(false, 0),
         "n3 failed repeatedly: a flapping node that runs is marked up by itself, after at most 30 s of steady \
-         heartbeats. If it does not run: start n3 again"
+         heartbeats. If it does not run: start n3 again; a node that runs says in /v1/ready what it waits for"
     );
     assert!(next(true, 59).starts_with("n3 failed repeatedly"));
     assert!(!next(true, 60).contains("flapping"));
