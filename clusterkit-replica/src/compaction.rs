@@ -165,13 +165,22 @@ impl Compactor {
         } else {
             Purpose::Compaction
         };
+        // Without the tail, a node that has stopped earlier would need a snapshot. A skipped entry must leave the log, though.
+        let keeps_tail = purpose == Purpose::Shutdown
+            && self.host.has_level()
+            && self.machine.skipped.is_empty();
         let retain = |local: &mut LocalPartition| {
             let applied = local.replica.applied();
-            local.replica.retain_log_after(Some(applied.seq));
-            (applied, local.replica.time())
+            let first = if keeps_tail {
+                local.replica.log_base()
+            } else {
+                applied
+            };
+            local.replica.retain_log_after(Some(first.seq));
+            (first, applied, local.replica.time())
         };
-        let start = |(pages_at, time)| Start {
-            position: starts.into_iter().min().unwrap_or(pages_at),
+        let start = |(first, pages_at, time)| Start {
+            position: starts.into_iter().fold(first, Position::min),
             time,
             is_all_kept: states.len() == self.machine.used().count(),
             layout: Layout { pages_at, kept },

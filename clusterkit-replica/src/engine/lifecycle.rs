@@ -124,7 +124,6 @@ impl Engine {
             tasks.spawn(Arc::clone(&compactor).compact_when_due());
             tasks.spawn(compactor.reclaim_when_full());
         }
-
         tasks.spawn(Arc::clone(self).watch_assignments());
         tasks.spawn(Arc::clone(&self.replication).tick_primaries());
         tasks.spawn(Arc::clone(&self.replication).reconcile_logs());

@@ -8,7 +8,7 @@ use crate::partitions::Partitions;
 use crate::partitions::local::LocalPartition;
 
 impl Partitions {
-    /// Does nothing unless `local` is a primary that takes writes. Call it before each write.
+    /// Does nothing unless `local` is a primary. Call it before each write.
     pub(super) fn append_upgrades(
         &self,
         partition: PartitionId,

@@ -64,7 +64,7 @@ impl Change {
         whole: fn(PartitionId, Position, UnixMillis, Vec<Bytes>) -> Self,
     ) -> Self {
         match &layout.kept[..] {
-            [] => whole(partition, position, time, pages),
+            [] if layout.pages_at == position => whole(partition, position, time, pages),
             [(name, kept)]
                 if name == DEFAULT
                     && [*kept, layout.pages_at] == [position; 2]

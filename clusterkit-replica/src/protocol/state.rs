@@ -176,6 +176,11 @@ impl ReplicaState {
         self.applied = position;
     }
 
+    /// Returns the position before the first entry in the log.
+    pub(crate) const fn log_base(&self) -> Position {
+        self.log.base()
+    }
+
     /// Returns the last position in the log.
     pub(crate) fn last(&self) -> Position {
         self.log.last()

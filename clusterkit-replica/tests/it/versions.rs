@@ -183,6 +183,11 @@ async fn a_clean_stop_leaves_nothing_to_replay_and_a_changed_replay_is_reported(
     let old = serving::<Sum>(alone(&directory)).await;
     old.write(P, DEPOSIT).await.unwrap();
     old.shutdown().await;
+    let wal = std::fs::read(directory.path().join("replica.log")).unwrap();
+    assert!(
+        String::from_utf8_lossy(&wal).contains("Deposit"),
+        "other replicas catch up from the tail"
+    );
     let new = serving::<Sum<1>>(alone(&directory)).await;
     assert_eq!(new.write(P, DEPOSIT).await.unwrap().answer, 199);
     assert_eq!(new.cluster().log_view().state.alarms(), []);
