@@ -7,29 +7,12 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use serde::{Deserialize, Serialize};
-
 use super::ClusterState;
 use super::change::Change;
 use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::ApplicationReport;
 use crate::id::{Incarnation, PartitionId, RaftId};
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Application {
-    /// The version of each state in the cluster. It never falls.
-    versions: BTreeMap<String, u32>,
-    /// The reports of the current processes, unless they are empty.
-    reports: BTreeMap<RaftId, (Incarnation, ApplicationReport)>,
-}
-
-impl Application {
-    pub(super) fn is_unused(&self) -> bool {
-        self.versions.is_empty() && self.reports.is_empty()
-    }
-}
 
 impl ClusterState {
     /// Returns the version of each state that has one.

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::change::Change;
-use super::timeline::Segment;
+use super::records::Segment;
 use super::{ClusterState, DataEntry, Partitions};
 use crate::command::{Applied, BY_MAX_BYTES, Command, Expected, Rejected};
 use crate::config::{

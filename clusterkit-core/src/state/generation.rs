@@ -6,7 +6,7 @@
 use alloc::vec::Vec;
 
 use super::change::Change;
-use super::timeline::Segment;
+use super::records::Segment;
 use super::{ClusterState, Loss};
 use crate::command::Command;
 use crate::event::LeaveReason;

@@ -58,12 +58,10 @@ use crate::time::UnixMillis;
 use crate::topology::{RowSource, Topology, TopologyParts};
 
 use alarms::Alarms;
-use application::Application;
 use data::Data;
 use home::Home;
-use records::{Absence, LoadState};
+use records::{Absence, Application, LoadState, Timeline};
 use shared::{SharedMap, SharedQueue};
-use timeline::Timeline;
 
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]

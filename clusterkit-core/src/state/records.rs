@@ -2,6 +2,7 @@
 //! write and use them.
 
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -9,7 +10,8 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{ChangeReason, PlanTrigger};
-use crate::id::{Epoch, LogIndex, PartitionId, PlanId, RaftId, StageId};
+use crate::health::ApplicationReport;
+use crate::id::{Epoch, Incarnation, LogIndex, PartitionId, PlanId, RaftId, StageId};
 use crate::load::{Balancing, TakenStep};
 use crate::time::UnixMillis;
 
@@ -163,4 +165,31 @@ impl LoadState {
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Application {
+    /// The version of each state in the cluster. It never falls.
+    pub(super) versions: BTreeMap<String, u32>,
+    /// The reports of the current processes, unless they are empty.
+    pub(super) reports: BTreeMap<RaftId, (Incarnation, ApplicationReport)>,
+}
+
+impl Application {
+    pub(super) fn is_unused(&self) -> bool {
+        self.versions.is_empty() && self.reports.is_empty()
+    }
+}
+
+/// The segments of the log by their first index.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Timeline(pub(super) BTreeMap<LogIndex, Segment>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Segment {
+    /// The entries of the leader that was elected at this time.
+    Led(UnixMillis),
+    /// The indexes that a recovery has skipped.
+    Skipped,
 }

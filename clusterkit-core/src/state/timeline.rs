@@ -3,31 +3,16 @@
 //! If most nodes are restored from copies, they use log indexes, terms and epochs a second time. They elect a leader
 //! first, and the time of that election tells the two histories apart.
 
-use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 use super::ClusterState;
+use super::records::{Segment, Timeline};
 use crate::id::LogIndex;
 use crate::level::ALARMS;
 use crate::planted;
-use crate::time::UnixMillis;
 
 /// How many segments a timeline remembers.
 const SEGMENTS_MAX: usize = 256;
-
-/// The segments of the log by their first index.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Timeline(BTreeMap<LogIndex, Segment>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Segment {
-    /// The entries of the leader that was elected at this time.
-    Led(UnixMillis),
-    /// The indexes that a recovery has skipped.
-    Skipped,
-}
 
 impl Timeline {
     pub(super) fn is_empty(&self) -> bool {
@@ -78,6 +63,7 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::time::UnixMillis;
 
     const ALL: LogIndex = LogIndex(u64::MAX);
 
