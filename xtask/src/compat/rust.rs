@@ -166,7 +166,11 @@ fn closed_members(krate: &Crate, id: Id) -> Option<Vec<&str>> {
         _ => return None,
     };
     let members = members.iter().filter_map(|id| krate.index.get(id));
-    let required = members.filter(|it| !matches!(&it.inner, ItemEnum::Function(it) if it.has_body));
+    let required = members.filter(|member| match &member.inner {
+        ItemEnum::Function(function) => !function.has_body,
+        ItemEnum::AssocConst { value, .. } => value.is_none(),
+        _ => true,
+    });
     let mut names: Vec<&str> = required.filter_map(|it| it.name.as_deref()).collect();
     names.sort_unstable();
     Some(names)
