@@ -6,7 +6,7 @@
 //! the output, so that it appears whole or not at all.
 
 mod cluster;
-#[allow(dead_code, reason = "shared with clusterkit-raft")]
+#[allow(dead_code, unused_imports, reason = "shared with clusterkit-raft")]
 #[path = "../../../clusterkit-raft/src/codec/mod.rs"]
 mod codec;
 mod format1;
