@@ -90,16 +90,31 @@ impl ClusterState {
 
     /// Describes each version that some members have, and that the cluster does not use yet.
     pub(crate) fn rollouts(&self) -> impl Iterator<Item = String> {
-        self.newest_versions().into_iter().filter_map(|(name, newest)| {
-let current = self.application.versions.get(&name).copied().unwrap_or(0);
-let older = Vec::from_iter(self.nodes().filter(|node| self.version_on(node.raft_id, &name) < newest));
-let obstacle = match older.first() {
-Some(node) => format!("upgrade {} next", node.id),
-None => format!("restart {} without CLUSTERKIT_HOLD_VERSION", self.name_of(self.version_holder()?)),
-};
-let (upgraded, all) = (self.nodes().len() - older.len(), self.nodes().len());
-(newest > current).then(|| format!("version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the cluster uses version {current}; {obstacle}"))
-})
+        self.newest_versions()
+            .into_iter()
+            .filter_map(|(name, newest)| self.rollout(&name, newest))
+    }
+
+    fn rollout(&self, name: &str, newest: u32) -> Option<String> {
+        let current = self.application.versions.get(name).copied().unwrap_or(0);
+        if newest <= current {
+            return None;
+        }
+        let older = Vec::from_iter(
+            self.nodes()
+                .filter(|node| self.version_on(node.raft_id, name) < newest),
+        );
+        let obstacle = match older.first() {
+            Some(node) => format!("upgrade {} next", node.id),
+            None => format!(
+                "restart {} without CLUSTERKIT_HOLD_VERSION",
+                self.name_of(self.version_holder()?)
+            ),
+        };
+        let (upgraded, all) = (self.nodes().len() - older.len(), self.nodes().len());
+        Some(format!(
+            "version {newest} of the state `{name}` is on {upgraded} of {all} nodes, and the cluster uses version {current}; {obstacle}"
+        ))
     }
 
     pub(super) fn report_application(
