@@ -98,6 +98,13 @@ groups:
         annotations:
           summary: The replicas of a partition differ.
           description: To see which ones, run `clusterkit verify`. To see the cluster, run `clusterkit status`.
+      - alert: ClusterKitReplicaHalted
+        expr: max by (cluster) (clusterkit_alarms{kind="replica_halted"}) > 0
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          summary: Replicas cannot apply their entries.
+          description: Finish the rollout of the application, or roll it back. To see the reason, run `clusterkit status`.
       - alert: ClusterKitTimeAhead
         expr: max by (cluster) (clusterkit_alarms{kind="time_ahead"}) > 0
         for: 1m

@@ -202,6 +202,20 @@ tests:
               summary: The replicas of a partition differ.
               description: To see which ones, run `clusterkit verify`. To see the cluster, run `clusterkit status`.
 
+  - name: replicas have been halted for 30 minutes
+    interval: 1m
+    input_series:
+      - { series: 'clusterkit_alarms{cluster="main", instance="a", kind="replica_halted"}', values: 0x5 3x40 }
+    alert_rule_test:
+      - { eval_time: 30m, alertname: ClusterKitReplicaHalted }
+      - eval_time: 40m
+        alertname: ClusterKitReplicaHalted
+        exp_alerts:
+          - exp_labels: { severity: ticket, cluster: main }
+            exp_annotations:
+              summary: Replicas cannot apply their entries.
+              description: Finish the rollout of the application, or roll it back. To see the reason, run `clusterkit status`.
+
   - name: partitions have had timestamps in the future for 1 minute
     interval: 1m
     input_series:
