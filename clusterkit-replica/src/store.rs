@@ -346,15 +346,18 @@ thread_local! {
 /// Makes a panic in `apply` name its entry. Only a hook can do that if the panic aborts the process.
 pub(crate) fn name_panicking_entries() {
     static HOOK: Once = Once::new();
+    let name_entry = |(partition, position)| {
+        tracing::error!(
+            "the application panicked in apply; if that ends every node, start them with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}"
+        );
+    };
     HOOK.call_once(|| {
-let previous = std::panic::take_hook();
-std::panic::set_hook(Box::new(move |panic| {
-if let Some((partition, position)) = APPLYING.get() {
-tracing::error!("the application panicked in apply; if that ends every node, start them with CLUSTERKIT_SKIP_ENTRIES={partition}:{position}");
-}
-previous(panic);
-}));
-});
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            APPLYING.get().into_iter().for_each(name_entry);
+            previous(panic);
+        }));
+    });
 }
 
 /// Runs the application's `apply`. Returns `None` if it panics.

@@ -21,9 +21,9 @@ pub struct Comparison {
     pub partition: PartitionId,
     /// The position at which they were compared.
     pub position: String,
-    /// The replicas that were read: the primary, and then the other live ones in the ISR.
+    /// The replicas that were compared: the primary, and then the other live ones in the ISR.
     pub replicas: Vec<ReplicaDigest>,
-    /// The members that were not read, because they are down or catching up.
+    /// The members that were not compared, because they are down, catching up, or amid an upgrade of the application.
     pub skipped: Vec<NodeId>,
 }
 

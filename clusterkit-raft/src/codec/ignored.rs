@@ -35,13 +35,7 @@ pub fn ignored_field<'a>(
     if record == again {
         return None;
     }
-    let mut missing: BTreeMap<&str, isize> = BTreeMap::new();
-    visit_fields(record, &mut |field| {
-        *missing.entry(field.name).or_default() += 1
-    })?;
-    visit_fields(again, &mut |field| {
-        *missing.entry(field.name).or_default() -= 1
-    })?;
+    let missing = count_missing(record, again)?;
     let (mut tried, mut found) = (BTreeSet::new(), None);
     visit_fields(record, &mut |Field { name, place, value }| {
         let is_suspect =
@@ -53,6 +47,28 @@ pub fn ignored_field<'a>(
         }
     })?;
     found
+}
+
+/// Returns whether `record` and `again`, its value encoded again, have other fields. Another type has then written it.
+///
+/// Unstable: only for the crates of ClusterKit.
+#[doc(hidden)]
+#[must_use]
+pub fn has_other_fields(record: &[u8], again: &[u8]) -> bool {
+    record != again
+        && count_missing(record, again)
+            .is_some_and(|missing| missing.values().any(|count| *count != 0))
+}
+
+/// Returns how much more often `record` has each field than `again`.
+fn count_missing<'a>(record: &'a [u8], again: &'a [u8]) -> Option<BTreeMap<&'a str, isize>> {
+    let mut missing = BTreeMap::new();
+    for (bytes, step) in [(record, 1), (again, -1)] {
+        visit_fields(bytes, &mut |field| {
+            *missing.entry(field.name).or_default() += step;
+        })?;
+    }
+    Some(missing)
 }
 
 fn visit_fields<'a>(record: &'a [u8], visit: &mut dyn FnMut(Field<'a>)) -> Option<()> {
@@ -122,6 +138,7 @@ mod tests {
             let again = encode("op", &decode::<Op>("op", &record).unwrap()).unwrap();
             let found = ignored_field(&record, &again, |bytes| decode::<Op>("op", bytes).is_ok());
             assert_eq!(found, is_ignored.then_some(field));
+            assert_eq!(has_other_fields(&record, &again), field != "note");
         }
     }
 }

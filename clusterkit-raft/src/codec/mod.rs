@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// Unstable: only for the crates of ClusterKit.
 #[doc(hidden)]
-pub use ignored::ignored_field;
+pub use ignored::{has_other_fields, ignored_field};
 
 /// The version byte in front of every frame.
 const FRAME: u8 = 1;

@@ -54,6 +54,9 @@ impl Backups {
                     && record.is_in_sync(it.raft_id)
                     && !view.state.is_halted(it.raft_id, partition)
             });
+        // A replica may get or lose its mark during the comparison.
+        let nodes = Vec::from_iter(followers.iter().map(|follower| follower.raft_id));
+        let mut marked = self.survey(partition, &nodes).await?.marked;
         let holding = followers
             .iter()
             .map(|it| self.request_hold(it.raft_id, partition, transfer));
@@ -67,7 +70,29 @@ impl Backups {
         let (own, mut replicas) =
             tokio::try_join!(self.hash(partition, snapshot), try_join_all(theirs))?;
         replicas.insert(0, ReplicaDigest::new(me.clone(), own));
-        let skipped = skipped.iter().map(|it| it.id.clone()).collect();
+        let mut skipped = Vec::from_iter(skipped.iter().map(|node| node.id.clone()));
+        if replicas
+            .iter()
+            .any(|replica| replica.digest != replicas[0].digest)
+        {
+            marked.extend(self.survey(partition, &nodes).await?.marked);
+            // `align` is going to replace the marked replicas that equal no unmarked one.
+            let is_marked = |replica: &ReplicaDigest| {
+                view.state
+                    .node_by_id(replica.node.as_str())
+                    .is_some_and(|node| marked.contains(&node.raft_id))
+            };
+            let unmarked = Vec::from_iter(
+                replicas
+                    .iter()
+                    .filter(|replica| !is_marked(replica))
+                    .map(|replica| replica.digest.clone()),
+            );
+            let drifted = replicas.extract_if(.., |replica| {
+                replica.digest.is_some() && !unmarked.contains(&replica.digest)
+            });
+            skipped.extend(drifted.map(|replica| replica.node));
+        }
         Ok(Comparison::new(
             partition,
             position.to_string(),
@@ -136,7 +161,7 @@ impl Backups {
     }
 
     /// Lets the hold of `transfer` pass the entries up to `seq`, or ends it.
-    fn move_hold(&self, partition: PartitionId, transfer: u64, seq: Option<u64>) {
+    pub(super) fn move_hold(&self, partition: PartitionId, transfer: u64, seq: Option<u64>) {
         self.partitions.update(partition, |local| {
             if local.hold.is_some_and(|it| it.transfer == transfer) {
                 local.hold = seq.map(|seq| Hold { transfer, seq });

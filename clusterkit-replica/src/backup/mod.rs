@@ -3,11 +3,13 @@
 //! That node relays each request to the primary of the partition. There, `download` reads snapshots and `upload`
 //! receives them, both in the encoding of `format`. `split` divides one among more partitions, and `replace` installs
 //! one on the ISR. `transfers` keeps the state
-//! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas.
+//! between two requests, and `fence` stops the application's requests meanwhile. `compare` verifies replicas, and
+//! `align` makes them equal after an upgrade of the application.
 //!
 //! [`Backups`] owns the transfers and jobs in progress, and has messages of its own. It reads and replaces replicas
 //! through `Partitions`, and uses `Replication` only to fetch a snapshot.
 
+mod align;
 mod compare;
 mod download;
 mod fence;
@@ -78,6 +80,10 @@ enum Request {
         transfer: u64,
         position: Position,
     },
+    /// Asks for the mark of a replica, and whether its build writes the entry `sample`. Sent from feature level 9 on.
+    Drift {
+        sample: Option<Bytes>,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -88,6 +94,10 @@ enum Response {
     Compared(Option<Comparison>),
     Held(Position),
     Digest(Digest),
+    Drift {
+        is_marked: bool,
+        writes_sample: bool,
+    },
 }
 
 /// Returns the problem after which a client starts the transfer of `partition` over, at the same node.
@@ -240,6 +250,10 @@ impl Backups {
                     .compare(partition, transfer)
                     .await
                     .map(Response::Compared),
+                Request::Drift { sample } => Ok(Response::Drift {
+                    is_marked: backups.machine.drift.get(partition).is_some(),
+                    writes_sample: sample.is_some_and(|entry| backups.machine.could_write(&entry)),
+                }),
                 Request::Hold { transfer } => backups.hold(partition, transfer).map(Response::Held),
                 Request::Digest { transfer, position } => {
                     let digest = backups.digest(partition, transfer, position).await?;

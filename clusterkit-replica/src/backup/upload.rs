@@ -10,7 +10,7 @@ use super::replace::no_space;
 use super::transfers::{Receiving, Upload};
 use super::{Backups, try_again};
 use crate::machine::format::{PageDecoder, decode_header};
-use crate::machine::pages::{is_tagged, lists_names};
+use crate::machine::pages::{is_preamble, is_tagged};
 use crate::partitions::fetched::FetchedSnapshot;
 
 fn malformed(partition: PartitionId, reason: &str) -> Problem {
@@ -139,7 +139,7 @@ impl Backups {
             .next_page()
             .map_err(|it| malformed(partition, &it))?
         {
-            let is_of_store = !lists_names(&page);
+            let is_of_store = !is_preamble(&page);
             self.check_page(partition, page.clone()).await?;
             match split {
                 Some(split) => drop(self.split_page(partition, split, page).await?),

@@ -34,7 +34,7 @@ impl Engine {
                 Some(_) => restore(&machine, &disk, indexed)?,
                 None => expect_empty(&machine, partitions).map(|()| BTreeMap::new())?,
             };
-            disk.load_panics(&machine.halts)?;
+            disk.load_suspects(&machine)?;
             Ok((machine, disk, replicas, unclean))
         });
         let (machine, disk, mut replicas, unclean) =
@@ -139,6 +139,7 @@ impl Engine {
         tasks.spawn(Arc::clone(&self.backups).scrub(Arc::clone(&self.monitor), self.disk.clone()));
         tasks.spawn(Arc::clone(&self.partitions).watch_time());
         tasks.spawn(Arc::clone(&self.monitor).report_sizes());
+        tasks.spawn(Arc::clone(&self.backups).align_replicas());
     }
 
     /// Writes the WAL, and tells the replicas what is durable. Stops the node when the disk fails.

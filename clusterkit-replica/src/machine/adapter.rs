@@ -19,8 +19,13 @@ use crate::store::{Snapshot, Store, StoreError, catch_apply, ignored_field};
 /// A [`Store`] without its types. Most methods are those of that trait.
 pub(crate) trait AnyStore: Any + Send + Sync {
     fn version(&self) -> u32;
-    /// Decodes an operation. If `is_strict`, it must have no field that this build ignores.
-    fn read(&self, record: &[u8], is_strict: bool) -> Result<Box<dyn Any + Send>, Unreadable>;
+    /// Decodes an operation. If `is_strict`, it must have no field that this build ignores, and the flag
+    /// tells whether this build would write it with other fields.
+    fn read(
+        &self,
+        record: &[u8],
+        is_strict: bool,
+    ) -> Result<(Box<dyn Any + Send>, bool), Unreadable>;
     fn ignored_field(&self, page: &[u8]) -> Option<String>;
     fn apply(&self, partition: PartitionId, due: &mut Due) -> Result<(), StoreError>;
     fn apply_batch(&self, partition: PartitionId, batch: Vec<&mut Due>) -> Result<(), StoreError>;
@@ -107,17 +112,31 @@ impl<S: Store> Adapter<S> {
 
     /// Returns the record of `op`, which is known to be readable.
     pub(crate) fn encode(op: &S::Op) -> Result<Vec<u8>, StoreError> {
-        let record = codec::encode("operation", op)?;
-        Self::decode(&record, true)
-            .map_err(|error| format!("serde cannot read back what it has written: {error}"))?;
+        let read_back = |record: &[u8]| {
+            Self::decode(record, true)
+                .map_err(|error| format!("serde cannot read back what it has written: {error}"))
+        };
+        let mut record = codec::encode("operation", op)?;
+        // A value such as `Some(None)` loses a field when it is read, and would seem to be from another build.
+        if let (op, true) = read_back(&record)? {
+            record = codec::encode("operation", &op)?;
+            read_back(&record)?;
+        }
         Ok(record)
     }
 
-    fn decode(record: &[u8], is_strict: bool) -> Result<S::Op, Unreadable> {
+    fn decode(record: &[u8], is_strict: bool) -> Result<(S::Op, bool), Unreadable> {
         let op = codec::decode("operation", record)
             .map_err(|error| Unreadable::Other(describe(&error)))?;
-        let ignored = is_strict.then(|| ignored_field(record, &op)).flatten();
-        ignored.map_or(Ok(op), |field| Err(Unreadable::Field(field)))
+        let has_other_fields = is_strict
+            && codec::encode("operation", &op)
+                .is_ok_and(|again| codec::has_other_fields(record, &again));
+        let ignored = has_other_fields
+            .then(|| ignored_field(record, &op))
+            .flatten();
+        ignored.map_or(Ok((op, has_other_fields)), |field| {
+            Err(Unreadable::Field(field))
+        })
     }
 
     fn take_write(due: &mut Due) -> Option<Write<S::Op>> {
@@ -205,8 +224,13 @@ impl<S: Store> AnyStore for Adapter<S> {
         S::VERSION
     }
 
-    fn read(&self, record: &[u8], is_strict: bool) -> Result<Box<dyn Any + Send>, Unreadable> {
-        Ok(Box::new(Self::decode(record, is_strict)?))
+    fn read(
+        &self,
+        record: &[u8],
+        is_strict: bool,
+    ) -> Result<(Box<dyn Any + Send>, bool), Unreadable> {
+        let (op, has_other_fields) = Self::decode(record, is_strict)?;
+        Ok((Box::new(op), has_other_fields))
     }
 
     fn ignored_field(&self, page: &[u8]) -> Option<String> {

@@ -9,6 +9,7 @@
 
 pub(crate) mod adapter;
 pub(crate) mod chunks;
+pub(crate) mod drift;
 mod due;
 pub(crate) mod format;
 pub(crate) mod halts;
@@ -29,6 +30,7 @@ use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::adapter::{AnyStore, Unreadable};
+use self::drift::Drift;
 use self::due::Action;
 pub(crate) use self::due::{AnyAnswer, Due};
 use self::halts::{Cause, Halts};
@@ -56,6 +58,7 @@ pub(crate) struct Machine {
     pub(crate) states: Vec<NamedState>,
     pub(crate) ids: Ids,
     pub(crate) halts: Halts,
+    pub(crate) drift: Drift,
     /// The entries that an operator has given up.
     pub(crate) skipped: Vec<(PartitionId, Epoch, u64)>,
     /// Whether the next start could have an operation to replay.
@@ -131,6 +134,7 @@ impl Machine {
             states,
             ids: Ids::new(limits),
             halts: Halts::default(),
+            drift: Drift::default(),
             skipped: Vec::new(),
             has_applied: AtomicBool::new(false),
             calls,
@@ -219,6 +223,15 @@ impl Machine {
         })
     }
 
+    /// Returns whether this build gives the operation with these `bytes` the same fields.
+    pub(crate) fn could_write(&self, bytes: &[u8]) -> bool {
+        let operation = Operation::decode(bytes);
+        self.index_of(operation.state).is_ok_and(|index| {
+            let read = self.states[index].store.read(operation.record, true);
+            read.is_ok_and(|(_, has_other_fields)| !has_other_fields)
+        })
+    }
+
     /// Decodes `due`, the next entry of `partition`, for its store. An error halts the replica.
     pub(crate) fn read(
         &self,
@@ -278,13 +291,17 @@ impl Machine {
             due.result = None;
             return Ok(Action::Nothing);
         }
-        let op = match state.store.read(due.record(), is_strict) {
+        let (op, has_other_fields) = match state.store.read(due.record(), is_strict) {
             Err(Unreadable::Field(_)) if self.halts.is_lenient(partition, seq) => {
-                state.store.read(due.record(), false)
+                (state.store.read(due.record(), false)?.0, true)
             }
-            read => read,
+            read => read?,
         };
-        Ok(Action::Apply(Some(op?)))
+        // A state in memory is encoded by the build that compares it.
+        if has_other_fields && state.store.may_keep() {
+            self.drift.mark(partition, Some(due.bytes.clone()));
+        }
+        Ok(Action::Apply(Some(op)))
     }
 
     /// Finds the state of `entry`. [`Self::read`] comes next.
@@ -384,6 +401,7 @@ impl Machine {
     pub(crate) fn forget(&self, partition: PartitionId, position: Position) {
         self.ids.clear(partition);
         self.halts.reset(partition, position);
+        self.drift.clear(partition);
         for state in &self.states {
             state.versions.upgrades.remove(partition);
         }

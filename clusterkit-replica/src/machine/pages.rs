@@ -24,6 +24,7 @@ const IDS: u8 = 2;
 const NEWEST_CHANGES: u8 = 3;
 const OLDER_CHANGES: u8 = 4;
 const VERSIONS: u8 = 5;
+const DRIFT: u8 = 6;
 
 /// How much of a state's change feed the snapshots in the WAL have, for all partitions together, in bytes.
 const LOGGED_CHANGES_BYTES: usize = 1 << 20;
@@ -36,6 +37,8 @@ const LAST_CHANGES_BYTES: usize = 32 << 20;
 pub(crate) enum Purpose {
     /// It has no change feed, because it is restored at another position.
     Backup,
+    /// The same for data that is about to be deleted, and so is worth keeping even if this build cannot read it.
+    Aside,
     /// It has everything.
     Transfer,
     /// It has the newest changes of the feed.
@@ -90,7 +93,7 @@ fn untag(page: &Bytes) -> Result<(u8, &str, Bytes), StoreError> {
     let Some(mut rest) = page.strip_prefix(MAGIC) else {
         return Ok((STORE, DEFAULT, page.clone()));
     };
-    let kind = rest.try_get_u8().ok().filter(|it| *it <= VERSIONS);
+    let kind = rest.try_get_u8().ok().filter(|it| *it <= DRIFT);
     let tag = kind.zip(take_name(&mut rest));
     let (kind, name) = tag.ok_or("a page of the snapshot is malformed, or from a later build")?;
     Ok((kind, name, page.slice_ref(rest)))
@@ -106,7 +109,7 @@ fn has_kind(page: &[u8], kind: u8) -> bool {
 }
 
 /// Returns whether `page` lists the states of a backup, or their versions. The first page of a store follows it.
-pub(crate) fn lists_names(page: &[u8]) -> bool {
+pub(crate) fn is_preamble(page: &[u8]) -> bool {
     has_kind(page, NAMES) || has_kind(page, VERSIONS)
 }
 
@@ -133,7 +136,8 @@ impl Machine {
     ) -> Box<dyn Snapshot> {
         let mut parts: Vec<Pages> = Vec::new();
         let names: Vec<&str> = self.used().skip(1).map(|(_, it)| &*it.name).collect();
-        if purpose == Purpose::Backup && !names.is_empty() {
+        let is_backup = matches!(purpose, Purpose::Backup | Purpose::Aside);
+        if is_backup && !names.is_empty() {
             let page = tag(NAMES, "", names.join(" ").as_bytes());
             parts.push(Box::new([Ok(page)].into_iter()));
         }
@@ -153,6 +157,9 @@ impl Machine {
                 });
             parts.push(Box::new(page.into_iter()));
         }
+        if purpose == Purpose::Transfer && self.drift.get(partition).is_some() {
+            parts.push(Box::new([Ok(tag(DRIFT, "", &[]))].into_iter()));
+        }
         for (index, state) in self.used().filter(|(index, _)| !kept.contains(index)) {
             if let Some(page) = self.halts.unread(partition, index) {
                 parts.push(Box::new([Ok(page)].into_iter()));
@@ -163,7 +170,7 @@ impl Machine {
                 move |page| {
                     let page = page?;
                     // The receiver of a transfer reads the page at once.
-                    if purpose != Purpose::Transfer {
+                    if !matches!(purpose, Purpose::Transfer | Purpose::Aside) {
                         store
                             .check_page(page.clone())
                             .map_err(|error| UnreadableSnapshot(describe(&*error)))?;
@@ -174,7 +181,7 @@ impl Machine {
         }
         let ids = self.ids.pages(partition);
         parts.push(Box::new(ids.map(|it| Ok(tag(IDS, "", &it?)))));
-        let count = count.filter(|_| purpose != Purpose::Backup);
+        let count = count.filter(|_| !is_backup);
         for (state, count) in self.states.iter().filter_map(|it| Some((it, count?))) {
             let Some(history) = &state.history else {
                 continue;
@@ -293,6 +300,10 @@ impl Machine {
                 Ok(())
             }
             (NAMES, ..) => Ok(()),
+            (DRIFT, ..) => {
+                self.drift.mark(partition, None);
+                Ok(())
+            }
             (IDS, _, body) => self.ids.restore(partition, &body),
             // This node may keep no feed of the state.
             (_, name, body) => {
@@ -317,6 +328,6 @@ mod tests {
         let plain = stored.slice(1..);
         assert_eq!(untag(&plain).unwrap(), (STORE, DEFAULT, plain.clone()));
         untag(&stored.slice(..MAGIC.len() + 3)).unwrap_err();
-        untag(&tag(VERSIONS + 1, "", &[])).unwrap_err();
+        untag(&tag(DRIFT + 1, "", &[])).unwrap_err();
     }
 }

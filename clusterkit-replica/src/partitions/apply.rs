@@ -48,7 +48,9 @@ impl LocalPartition {
 impl Partitions {
     /// Returns the next entry to apply, and counts it as applied.
     fn next_due(&self, partition: PartitionId, local: &mut LocalPartition) -> Option<Due> {
-        if !local.can_apply() || self.machine.halts.get(partition).is_some() {
+        let has_stopped =
+            self.machine.halts.get(partition).is_some() || self.machine.failure().is_some();
+        if !local.can_apply() || has_stopped {
             return None;
         }
         let (position, entry) = local.replica.next_entry()?;

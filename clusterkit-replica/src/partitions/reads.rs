@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clusterkit::{Epoch, PartitionId, UnixMillis};
+use clusterkit_core::level::ALARMS;
 use tokio::sync::OwnedRwLockReadGuard;
 
 use crate::error::Error;
@@ -122,6 +123,14 @@ impl Partitions {
         calling.await
     }
 
+    /// Clears the mark of `partition` below feature level 9. A replica without one may then have dropped fields, so
+    /// it must not replace this one.
+    pub(crate) fn clear_early_drift(&self, partition: PartitionId) {
+        if self.host.node().log_view().state.feature_level() < ALARMS {
+            self.machine.drift.clear(partition);
+        }
+    }
+
     /// See [`Machine::snapshot`].
     pub(crate) fn snapshot(
         &self,
@@ -131,6 +140,7 @@ impl Partitions {
     ) -> Box<dyn Snapshot> {
         let count = self.host.node().topology().partition_count();
         let count = self.host.has_level().then_some(count);
+        self.clear_early_drift(partition);
         self.machine.snapshot(partition, purpose, count, kept)
     }
 
@@ -188,7 +198,7 @@ impl Partitions {
             time,
             chunks,
         } = self
-            .open_snapshot((partition, Purpose::Backup), (), |_| Ok(()))
+            .open_snapshot((partition, Purpose::Aside), (), |_| Ok(()))
             .await?;
         let writing = self
             .host

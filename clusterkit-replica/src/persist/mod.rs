@@ -6,13 +6,13 @@
 pub(crate) mod aside;
 pub(crate) mod compacted;
 pub(crate) mod index;
-pub(crate) mod panics;
 pub(crate) mod record;
 pub(crate) mod restore;
 mod scrub;
 mod shutdown;
 pub(crate) mod space;
 pub(crate) mod spool;
+pub(crate) mod suspects;
 #[cfg(test)]
 mod tests;
 pub(crate) mod wal;

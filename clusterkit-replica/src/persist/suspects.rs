@@ -1,48 +1,79 @@
-//! The file that lists the replicas on which `apply` has panicked, until they are known to equal the others. A restart
-//! must not hide that, although a store or a snapshot has kept the result.
+//! [`Suspects`]: the file that lists the replicas which may differ from the others, until they are known to be equal. A
+//! restart must not hide that, although a store or a snapshot has kept the result.
+
+use std::collections::BTreeSet;
 
 use clusterkit::PartitionId;
 use clusterkit_raft::codec;
+use serde::{Deserialize, Serialize};
 
-use crate::machine::halts::{Cause, Halts};
+use crate::machine::Machine;
+use crate::machine::halts::Cause;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::store::StoreError;
 
-const FILE: &str = "replica.panics";
+const FILE: &str = "replica.suspects";
 
-/// Returns what the file should have.
-pub(crate) fn open_panics(halts: &Halts) -> Vec<(PartitionId, Position)> {
-    halts
-        .all()
-        .into_iter()
-        .filter(|(_, halt)| halt.cause.is_panic())
-        .map(|(partition, halt)| (partition, halt.position))
-        .collect()
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Suspects {
+    /// Where `apply` has panicked.
+    panics: Vec<(PartitionId, Position)>,
+    drift: BTreeSet<PartitionId>,
+}
+
+impl Suspects {
+    /// Returns what the file should have.
+    pub(crate) fn of(machine: &Machine) -> Self {
+        let panics = machine
+            .halts
+            .all()
+            .into_iter()
+            .filter(|(_, halt)| halt.cause.is_panic());
+        Self {
+            panics: panics
+                .map(|(partition, halt)| (partition, halt.position))
+                .collect(),
+            drift: machine.drift.partitions(),
+        }
+    }
 }
 
 impl Disk {
-    /// Halts the replicas in the file. Call it after the replay, whose panics count as earlier ones too.
-    pub(crate) fn load_panics(&self, halts: &Halts) -> Result<(), StoreError> {
-        let content = self.directory().read(FILE)?;
-        let listed: Option<Vec<(PartitionId, Position)>> = content
-            .map(|bytes| codec::decode_own(FILE, &bytes))
-            .transpose()?;
-        for (partition, position) in listed.into_iter().flatten().chain(open_panics(halts)) {
-            if position <= halts.outcomes(partition).applied {
-                halts.halt_after_panic(partition, position, Cause::EarlierPanic);
+    /// Halts or marks the replicas in the file. Call it after the replay, whose panics count as earlier ones too.
+    pub(crate) fn load_suspects(&self, machine: &Machine) -> Result<(), StoreError> {
+        let decode = |bytes: &[u8]| {
+            codec::decode_own(FILE, bytes).inspect_err(|error| {
+                tracing::warn!(%error, "ignoring a damaged file; run `clusterkit verify`");
+            })
+        };
+        let listed: Suspects = self
+            .directory()
+            .read(FILE)?
+            .and_then(|bytes| decode(&bytes).ok())
+            .unwrap_or_default();
+        for (partition, position) in [listed.panics, Suspects::of(machine).panics].concat() {
+            if position <= machine.halts.outcomes(partition).applied {
+                machine
+                    .halts
+                    .halt_after_panic(partition, position, Cause::EarlierPanic);
             }
         }
-        self.save_panics(halts)
+        for partition in listed.drift {
+            machine.drift.mark(partition, None);
+        }
+        self.save_suspects(machine).map(drop)
     }
 
-    pub(crate) fn save_panics(&self, halts: &Halts) -> Result<(), StoreError> {
-        let panics = open_panics(halts);
-        if panics.is_empty() {
-            return Ok(self.directory().remove(FILE).map(drop)?);
+    /// Returns what it has saved.
+    pub(crate) fn save_suspects(&self, machine: &Machine) -> Result<Suspects, StoreError> {
+        let suspects = Suspects::of(machine);
+        if suspects == Suspects::default() {
+            self.directory().remove(FILE)?;
+        } else {
+            self.directory()
+                .publish(FILE, &codec::encode(FILE, &suspects)?)?;
         }
-        Ok(self
-            .directory()
-            .publish(FILE, &codec::encode(FILE, &panics)?)?)
+        Ok(suspects)
     }
 }

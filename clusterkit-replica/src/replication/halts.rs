@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 
 use crate::machine::halts::{Cause, Halt, Outcomes};
 use crate::net::queries::{Query, QueryReply};
-use crate::persist::panics::open_panics;
+use crate::persist::suspects::Suspects;
 use crate::persist::writer::Disk;
 use crate::position::Position;
 use crate::replication::Replication;
@@ -34,6 +34,11 @@ const QUERIES_MAX: usize = 16;
 
 /// How much memory the logs of all halted replicas may take, in bytes. They then leave the ISR.
 const LOGS_MAX_BYTES: usize = 256 << 20;
+
+const HAS_DROPPED: &str =
+    "this node has dropped stored fields that its build does not know: its log output names them";
+const CANNOT_SET_ASIDE: &str =
+    "a snapshot with unknown fields cannot be set aside: add space, or move the files aside-* away";
 
 /// Another member of the partition that has responded.
 struct Peer {
@@ -54,24 +59,35 @@ impl Replication {
     pub(crate) async fn resolve_halts(self: Arc<Self>, disk: Option<Arc<Disk>>) {
         let halts = &self.machine.halts;
         let (mut saved, mut backoff, mut has_reported_replay) =
-            (open_panics(halts), BACKOFF.0, false);
+            (Suspects::default(), BACKOFF.0, false);
+        let mut drift = self.machine.drift.changed.subscribe();
+        let mut next_change = async || {
+            tokio::select! {
+                biased;
+                () = halts.changed.notified() => {}
+                _ = drift.changed() => {}
+            }
+        };
         let mut waiting: BTreeMap<PartitionId, (Position, Option<Epoch>)> = BTreeMap::new();
         loop {
-            let (panics, mut halted) = (open_panics(halts), halts.all());
-            if let Some(disk) = disk.clone().filter(|_| panics != saved) {
+            let mut halted = halts.all();
+            if let Some(disk) = disk
+                .clone()
+                .filter(|_| Suspects::of(&self.machine) != saved)
+            {
                 match self
                     .machine
-                    .call_store(move |machine| disk.save_panics(&machine.halts))
+                    .call_store(move |machine| disk.save_suspects(machine))
                     .await
                 {
-                    Ok(()) => saved = panics,
-                    Err(error) => tracing::debug!(%error, "cannot record the panics yet"),
+                    Ok(suspects) => saved = suspects,
+                    Err(error) => tracing::debug!(%error, "cannot record the suspects yet"),
                 }
             }
             self.report_halts(&halted);
             has_reported_replay = has_reported_replay || self.report_changed_replay();
             if halted.is_empty() {
-                halts.changed.notified().await;
+                next_change().await;
                 continue;
             }
             let view = self.host.node().log_view();
@@ -101,7 +117,7 @@ impl Replication {
                     }
                 }
             }
-            let changed = tokio::time::timeout(backoff, halts.changed.notified()).await;
+            let changed = tokio::time::timeout(backoff, next_change()).await;
             backoff = if changed.is_ok() {
                 BACKOFF.0
             } else {
@@ -121,7 +137,13 @@ impl Replication {
             .store(sizes.sum::<usize>() > LOGS_MAX_BYTES, Ordering::Relaxed);
         let lasting = Vec::from_iter(halted.iter().filter(|(_, halt)| halt.cause != Cause::Panic));
         let node = self.host.node();
-        node.report_halted(lasting.iter().map(|(partition, _)| *partition).collect());
+        node.report_halted(
+            lasting
+                .iter()
+                .map(|(partition, _)| *partition)
+                .chain(self.machine.drift.aligning())
+                .collect(),
+        );
         let Some((
             partition,
             Halt {
@@ -223,11 +245,13 @@ impl Replication {
             .iter()
             .find(|peer| Some(peer.node) == record.primary && peer.is_past(halt))
         {
-            return if primary.can_read {
-                Ok(Retry::InNextEpoch)
+            let has_skipped =
+                !primary.can_read && self.skip_to_snapshot(partition, primary.node).await?;
+            return Ok(if has_skipped {
+                Retry::Soon
             } else {
-                self.skip_to_snapshot(partition, primary.node).await
-            };
+                Retry::InNextEpoch
+            });
         }
         let applied = self.machine.halts.outcomes(partition).applied;
         let yields = |peer: &Peer| {
@@ -238,7 +262,10 @@ impl Replication {
         if is_field && has_all && record.is_in_sync(me) && peers.iter().all(yields) {
             if halt.cause == Cause::Snapshot {
                 // The field may have been renamed by mistake.
-                self.partitions.set_aside(partition).await.inspect_err(|_| self.host.node().warn_in_status("a snapshot with unknown fields cannot be set aside: add space, or move the files aside-* away"))?;
+                self.partitions
+                    .set_aside(partition)
+                    .await
+                    .inspect_err(|_| self.host.node().warn_in_status(CANNOT_SET_ASIDE))?;
             }
             self.resume(partition, halt);
         }
@@ -293,20 +320,31 @@ impl Replication {
     fn resume(&self, partition: PartitionId, halt: &Halt) {
         let halts = &self.machine.halts;
         self.partitions.update(partition, |local| {
-if halts.get(partition).is_none_or(|current| current.position != halt.position) { return; }
-if halt.cause.is_panic() { return halts.resume(partition, 0); }
-tracing::warn!(%partition, position = %halt.position, reason = halt.reason, "dropping fields that this build does not know");
-self.host.node().warn_in_status("this node has dropped stored fields that its build does not know: its log output names them");
-halts.resume(partition, local.replica.last().seq);
-});
+            if halts
+                .get(partition)
+                .is_none_or(|current| current.position != halt.position)
+            {
+                return;
+            }
+            if halt.cause.is_panic() {
+                return halts.resume(partition, 0);
+            }
+            let Halt {
+                position, reason, ..
+            } = halt;
+            tracing::warn!(%partition, %position, reason, "dropping unknown fields");
+            self.host.node().warn_in_status(HAS_DROPPED);
+            halts.resume(partition, local.replica.last().seq);
+        });
     }
 
-    /// Replaces the data by the snapshot of `source`, if this build reads all of it. The replica stays in the ISR.
-    async fn skip_to_snapshot(
+    /// Replaces the data by the snapshot of `source`, and stays in the ISR. Returns false, and changes nothing,
+    /// unless this build reads all of it.
+    pub(crate) async fn skip_to_snapshot(
         &self,
         partition: PartitionId,
         source: RaftId,
-    ) -> Result<Retry, StoreError> {
+    ) -> Result<bool, StoreError> {
         let _slot = self.fetch_slot().await?;
         let mut data = self.fetch_snapshot(source, partition, None).await?;
         let (pages, position) = (data.pages.clone(), data.position);
@@ -315,7 +353,7 @@ halts.resume(partition, local.replica.last().seq);
             .call_store(move |machine| Ok(pages.iter().all(|page| machine.can_read_page(page))))
             .await?
         {
-            return Ok(Retry::InNextEpoch);
+            return Ok(false);
         }
         let committed = self.partitions.wait_for(partition, QUERY_TIMEOUT, |local| {
             local.replica.can_skip_to(position).then_some(())
@@ -332,7 +370,7 @@ halts.resume(partition, local.replica.last().seq);
                 }
             })
             .await?;
-        Ok(Retry::Soon)
+        Ok(true)
     }
 }
 

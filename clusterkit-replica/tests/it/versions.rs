@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use clusterkit::alarm::AlarmKind;
 use clusterkit::testing::ReservedPort;
-use clusterkit::{ClusterKit, describe};
+use clusterkit::{ClusterKit, UnixMillis, describe};
+use clusterkit_core::status::{Status, Votes};
 use clusterkit_replica::idempotency::IdempotencyKey;
 use clusterkit_replica::testing::check_upgrade;
-use clusterkit_replica::{Error, Fresh, InMemory, Options, PartitionId, Replica, State, Write};
+use clusterkit_replica::{
+    DiskState, Error, Fresh, InMemory, OnDisk, Options, PartitionId, Replica, State, Transaction,
+    Write,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::{interval, timeout};
 
@@ -102,6 +106,30 @@ impl State for Tipped {
     }
 }
 
+/// Has one record for each write, with the fields of `T`.
+struct Records<T>(T);
+
+impl<T: State<Answer = u64>> DiskState for Records<T> {
+    type Op = T::Op;
+    type Answer = ();
+
+    fn apply(data: &mut Transaction<'_>, write: Write<T::Op>) {
+        let (key, mut record) = (write.position.to_string(), T::default());
+        record.apply(write);
+        data.put(
+            key,
+            clusterkit_raft::codec::encode("record", &record).unwrap(),
+        );
+    }
+}
+
+async fn start_on_disk<T: State<Answer = u64>>(
+    options: Options,
+) -> Result<Replica<OnDisk<Records<T>>>, Error> {
+    let store = OnDisk::open(&options).await?;
+    Replica::start(options, store).await
+}
+
 type Node<T> = Replica<InMemory<T>>;
 
 async fn start<T: State<Answer = u64>>(options: Options) -> Result<Node<T>, Error> {
@@ -168,6 +196,17 @@ async fn a_new_field_is_rolled_out_and_back_under_writes() {
     check_upgrade((start::<Sum>, |_| DEPOSIT), (start::<Tipped>, tipped))
         .await
         .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_that_two_builds_have_written_become_equal() {
+    let tipped = |tip| TippedOp::Deposit { cents: 100, tip };
+    check_upgrade(
+        (start_on_disk::<Sum>, |_| DEPOSIT),
+        (start_on_disk::<Tipped>, tipped),
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -286,6 +325,19 @@ async fn a_version_takes_effect_when_it_is_no_longer_held() {
         held.write(P, Op::Deposit { cents: 101 }).await,
         Err(Error::NotUpgraded { .. })
     ));
+    let rollout = "version 1 of the state `default` is on 1 of 1 nodes, and the cluster uses version 0; restart node-1";
+    eventually(async || {
+        Status::of(
+            &held.cluster().log_view().state,
+            &Votes::default(),
+            UnixMillis(0),
+        )
+        .warnings
+        .iter()
+        .any(|warning| warning.starts_with(rollout))
+        .then_some(())
+    })
+    .await;
     crash(held, directory.path()).await;
 
     let new = serving::<Sum<1, 1>>(alone(&directory)).await;
@@ -369,4 +421,28 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
     .await;
     healed.shutdown().await;
     sound.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_named_state_has_a_version_of_its_own() {
+    async fn with_fees<T: State<Answer = u64>>(options: Options) -> Result<Node<T>, Error> {
+        let builder = Replica::builder(options, InMemory::<Sum>::default());
+        builder
+            .state("fees", InMemory::<T>::default())
+            .start()
+            .await?
+            .state("fees")
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let old = with_fees::<Sum>(alone(&directory)).await.unwrap();
+    latest(&old).await;
+    old.write(P, DEPOSIT).await.unwrap();
+    old.shutdown().await;
+    let new = with_fees::<Sum<1, 1>>(alone(&directory)).await.unwrap();
+    eventually(async || (latest(&new).await.cents == 1_000).then_some(())).await;
+    assert_eq!(new.write(P, DEPOSIT).await.unwrap().answer, 1_099);
+    assert_eq!(new.cluster().application_version(), 0);
+    new.shutdown().await;
+    let refusal = describe(&with_fees::<Sum>(alone(&directory)).await.unwrap_err());
+    assert!(refusal.contains("`fees` has version 1"), "{refusal}");
 }

@@ -1,7 +1,7 @@
 //! The application of a run with [`Fault::MixedBuilds`](crate::Fault::MixedBuilds): each process draws the old or the new
 //! build, until all take the new one at the end. Every acknowledged balance must then be there, on equal replicas.
 //!
-//! The new build has a further operation. In half of the runs it declares a version for that, with a fee and another unit.
+//! Each run draws a [`Difference`] between the builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -26,9 +26,21 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Version 1 stores balances in a unit that is so many times smaller.
 const SCALE: u64 = 10;
 
+/// What the new build adds.
+#[derive(Clone, Copy, Debug)]
+enum Difference {
+    Operation,
+    /// The operation, a fee and another unit.
+    Version,
+    /// A field in the operation, and in the records on disk.
+    Field,
+}
+
 /// The operation of one build. Each one opens the account with its number.
 trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
     const VERSION: u32 = 0;
+    /// The record of an account on disk, beside its balance.
+    const RECORD: &str = "{}";
     fn of(account: u64) -> Self;
     /// Returns the account, and whether it gets a bonus.
     fn parts(&self) -> (u64, bool);
@@ -36,22 +48,44 @@ trait Build: Clone + Serialize + DeserializeOwned + Send + 'static {
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Old {
-    Open(u64),
+    Open { account: u64 },
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 enum New<const VERSION: u32> {
     Bonus(u64),
-    Open(u64),
+    Open { account: u64 },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum WithMemo {
+    Open {
+        account: u64,
+        #[serde(default)]
+        memo: u8,
+    },
+}
+
+impl Build for WithMemo {
+    const RECORD: &str = r#"{"memo":0}"#;
+
+    fn of(account: u64) -> Self {
+        Self::Open { account, memo: 0 }
+    }
+
+    fn parts(&self) -> (u64, bool) {
+        let Self::Open { account, .. } = *self;
+        (account, false)
+    }
 }
 
 impl Build for Old {
     fn of(account: u64) -> Self {
-        Self::Open(account)
+        Self::Open { account }
     }
 
     fn parts(&self) -> (u64, bool) {
-        let Self::Open(account) = *self;
+        let Self::Open { account } = *self;
         (account, false)
     }
 }
@@ -63,14 +97,14 @@ impl<const VERSION: u32> Build for New<VERSION> {
         if account.is_multiple_of(5) {
             Self::Bonus(account)
         } else {
-            Self::Open(account)
+            Self::Open { account }
         }
     }
 
     fn parts(&self) -> (u64, bool) {
         match *self {
             Self::Bonus(account) => (account, true),
-            Self::Open(account) => (account, false),
+            Self::Open { account } => (account, false),
         }
     }
 }
@@ -110,7 +144,7 @@ impl<B: Build> State for Accounts<B> {
     }
 }
 
-/// The same in one record.
+/// The same, with all balances in one record.
 impl<B: Build> DiskState for Accounts<B> {
     type Op = B;
     type Answer = u64;
@@ -118,6 +152,7 @@ impl<B: Build> DiskState for Accounts<B> {
     const VERSION: u32 = B::VERSION;
 
     fn apply(data: &mut Transaction<'_>, write: Write<B>) -> u64 {
+        data.put(write.op.parts().0.to_string(), B::RECORD);
         Self::change(data, |accounts| State::apply(accounts, write))
     }
 
@@ -146,7 +181,7 @@ fn parse(record: Option<Vec<u8>>) -> BTreeMap<u64, u64> {
 }
 
 struct Builds {
-    has_version: bool,
+    difference: Difference,
     is_on_disk: bool,
     books: Mutex<Books>,
 }
@@ -161,14 +196,19 @@ struct Books {
 }
 
 pub(super) fn cast(rng: &mut Rng, is_on_etcd: bool) -> Cast {
-    let (has_version, is_on_disk) = (rng.chance(500), rng.chance(500));
-    let about = format!("two builds, version: {has_version}, on disk: {is_on_disk}");
+    let difference = [
+        Difference::Operation,
+        Difference::Version,
+        Difference::Field,
+    ][rng.index(3)];
+    let is_on_disk = rng.chance(500);
+    let about = format!("two builds, new: {difference:?}, on disk: {is_on_disk}");
     Cast {
         has_store: true,
         is_on_etcd,
         ..Cast::new(
             Builds {
-                has_version,
+                difference,
                 is_on_disk,
                 books: Mutex::default(),
             },
@@ -191,10 +231,17 @@ impl Program for Builds {
             || (process.true_time() > Duration::from_secs(1)
                 && process.environment().entropy.id()[0] < 170);
         process.observer().note(format_args!("new build: {is_new}"));
-        let ended = match (is_new, self.has_version) {
+        let ended = match (is_new, self.difference) {
             (false, _) => Box::pin(self.run::<Old>(&process, options, is_new)).await,
-            (true, false) => Box::pin(self.run::<New<0>>(&process, options, is_new)).await,
-            (true, true) => Box::pin(self.run::<New<1>>(&process, options, is_new)).await,
+            (true, Difference::Operation) => {
+                Box::pin(self.run::<New<0>>(&process, options, is_new)).await
+            }
+            (true, Difference::Field) => {
+                Box::pin(self.run::<WithMemo>(&process, options, is_new)).await
+            }
+            (true, Difference::Version) => {
+                Box::pin(self.run::<New<1>>(&process, options, is_new)).await
+            }
         };
         Ok(ended.map_err(|error| describe(&error))?)
     }

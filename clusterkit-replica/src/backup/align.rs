@@ -1,0 +1,231 @@
+//! Makes the replicas equal again that two builds have written (`machine::drift`).
+//!
+//! A marked replica waits until the rollout has ended, and compares itself with the others. If it differs, it takes the
+//! snapshot of an unmarked one, on which each operation has met the build that wrote it. If all are marked, the primary
+//! counts as unmarked.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clusterkit::{PartitionId, RaftId};
+use clusterkit_core::level::ALARMS;
+use clusterkit_http::api::verify::Comparison;
+use clusterkit_http::api::{Problem, ProblemCode};
+use clusterkit_http::backend::Snapshots as _;
+
+use super::{BackupHandler, Backups, Request, Response, try_again, unexpected};
+use crate::host::WAIT_TIMEOUT;
+use crate::machine::adapter::AnyStore;
+use crate::partitions::local::Hold;
+use crate::store::StoreError;
+
+/// The time between two rounds.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// A failed attempt is followed by a rest of this many times its duration: it may have read a whole partition.
+const REST_FACTOR: u32 = 2;
+
+/// A replica gives up the snapshot once so many bytes of its log wait for it.
+const LOG_MAX_BYTES: usize = 256 << 20;
+
+/// What the members of a partition have said about their marks.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub(super) marked: BTreeSet<RaftId>,
+    has_other_build: bool,
+}
+
+impl Backups {
+    pub(crate) async fn align_replicas(self: Arc<Self>) {
+        let drift = &self.machine.drift;
+        let mut changed = drift.changed.subscribe();
+        while !drift.partitions().is_empty() || changed.changed().await.is_ok() {
+            for partition in drift.partitions() {
+                let begun = self.host.now();
+                match self.align(partition).await {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => {
+                        tracing::debug!(%partition, %error, "cannot align a replica yet");
+                        tokio::time::sleep(self.host.now().saturating_since(begun) * REST_FACTOR)
+                            .await;
+                    }
+                }
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Asks `nodes`, and this one, about their replicas of `partition`.
+    pub(super) async fn survey(
+        &self,
+        partition: PartitionId,
+        nodes: &[RaftId],
+    ) -> Result<Survey, Problem> {
+        let (drift, view, mut survey) = (
+            &self.machine.drift,
+            self.host.node().log_view(),
+            Survey::default(),
+        );
+        if view.state.feature_level() < ALARMS || !self.machine.stores().any(AnyStore::may_keep) {
+            return Ok(survey);
+        }
+        let me = self
+            .host
+            .member_in(&view)
+            .ok_or_else(|| try_again(partition, "this node is starting"))?;
+        let mark = drift.get(partition);
+        survey.marked.extend(mark.map(|_| me));
+        for &node in nodes.iter().filter(|node| **node != me) {
+            let request = Request::Drift {
+                sample: mark.and_then(|_| drift.sample()),
+            };
+            match self.send_backup_request(node, partition, request).await? {
+                Response::Drift {
+                    is_marked,
+                    writes_sample,
+                } => {
+                    survey.marked.extend(is_marked.then_some(node));
+                    survey.has_other_build |= writes_sample;
+                }
+                other => return Err(unexpected(&other)),
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Returns false if the rollout has not ended.
+    async fn align(self: &Arc<Self>, partition: PartitionId) -> Result<bool, StoreError> {
+        let (drift, view) = (&self.machine.drift, self.host.node().log_view());
+        let state = &view.state;
+        self.partitions.clear_early_drift(partition);
+        let (Some(mark), Some(record), Some(me)) = (
+            drift.get(partition),
+            state.partition(partition),
+            self.host.member_in(&view),
+        ) else {
+            return Ok(true);
+        };
+        let members = Vec::from_iter(record.members());
+        let is_ready = |node: &RaftId| {
+            state.is_live(*node) && record.is_in_sync(*node) && !state.is_halted(*node, partition)
+        };
+        if !members.contains(&me) || !members.iter().all(is_ready) {
+            return Ok(true);
+        }
+        let Survey {
+            marked,
+            has_other_build,
+        } = self
+            .survey(partition, &members)
+            .await
+            .map_err(|problem| problem.message)?;
+        if has_other_build {
+            return Ok(false);
+        }
+        let source = record
+            .primary
+            .into_iter()
+            .chain(members)
+            .find(|node| !marked.contains(node));
+        // One replica of a partition at a time.
+        let Some(source) = source.filter(|_| marked.first() == Some(&me)) else {
+            if source.is_none() && record.primary == Some(me) {
+                drift.clear_until(partition, mark);
+            }
+            return Ok(true);
+        };
+        let transfer = xxhash_rust::xxh3::xxh3_64(format!("{me} {:?}", self.host.now()).as_bytes());
+        let comparison = self.request_comparison(partition, transfer).await?;
+        // If unmarked replicas differ too, `verify` must show all of them.
+        if let Some(comparison) = comparison.filter(|comparison| comparison.differing().is_empty())
+        {
+            let is_compared = |node| {
+                comparison
+                    .replicas
+                    .iter()
+                    .any(|replica| state.node(node).is_some_and(|node| node.id == replica.node))
+            };
+            if !is_compared(source) {
+                return Err("the unmarked replica was not compared".into());
+            }
+            if !is_compared(me) {
+                return self
+                    .take_snapshot(partition, source, transfer)
+                    .await
+                    .map(|()| true);
+            }
+        }
+        drift.clear_until(partition, mark);
+        Ok(true)
+    }
+
+    /// Returns `None` if the application's data cannot be compared.
+    async fn request_comparison(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        transfer: u64,
+    ) -> Result<Option<Comparison>, StoreError> {
+        let handler = BackupHandler(Arc::downgrade(self));
+        loop {
+            match handler.compare(partition, transfer).await {
+                Ok(None) => {}
+                Ok(comparison) => return Ok(comparison),
+                Err(problem) if problem.code == ProblemCode::Rejected => return Ok(None),
+                Err(problem) => return Err(problem.message.into()),
+            }
+        }
+    }
+
+    /// Replaces the data of this replica by that of `source`. It stays in the ISR, but not the primary.
+    async fn take_snapshot(
+        &self,
+        partition: PartitionId,
+        source: RaftId,
+        transfer: u64,
+    ) -> Result<(), StoreError> {
+        let size = self.machine.call_store(move |machine| {
+            Ok(machine
+                .stores()
+                .filter_map(|store| store.partition_size(partition))
+                .sum::<u64>())
+        });
+        if !self
+            .partitions
+            .has_space_for_snapshot(partition, usize::try_from(size.await?)?)
+        {
+            return Err("the disk has no space for a snapshot".into());
+        }
+        self.machine.drift.set_aligning(Some(partition));
+        let replacing = async {
+            let following = self.partitions.wait_for(partition, WAIT_TIMEOUT, |local| {
+                local.hold = Some(Hold { transfer, seq: 0 });
+                (!local.replica.is_primary()).then_some(())
+            });
+            following.await.ok_or("this replica stays the primary")?;
+            self.replication.skip_to_snapshot(partition, source).await
+        };
+        let overflowing = async {
+            while self
+                .partitions
+                .peek(partition, |local| local.replica.log_bytes())
+                < Some(LOG_MAX_BYTES)
+            {
+                tokio::time::sleep(INTERVAL).await;
+            }
+        };
+        let replaced = tokio::select! {
+            biased;
+            replaced = replacing => replaced,
+            () = overflowing => Err("the log has outgrown its limit".into()),
+        };
+        self.move_hold(partition, transfer, None);
+        self.machine.drift.set_aligning(None);
+        replaced?
+            .then_some(())
+            .ok_or("this build cannot read the snapshot")?;
+        tracing::warn!(%partition, "replaced a replica that differed after it had applied the operations of another build");
+        Ok(())
+    }
+}
