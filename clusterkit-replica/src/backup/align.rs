@@ -152,7 +152,7 @@ impl Backups {
             }
             if !is_compared(me) {
                 return self
-                    .take_snapshot(partition, source, transfer)
+                    .copy_from(partition, source, transfer)
                     .await
                     .map(|()| true);
             }
@@ -179,21 +179,16 @@ impl Backups {
     }
 
     /// Replaces the data of this replica by that of `source`. It stays in the ISR, but not the primary.
-    async fn take_snapshot(
+    async fn copy_from(
         &self,
         partition: PartitionId,
         source: RaftId,
         transfer: u64,
     ) -> Result<(), StoreError> {
-        let size = self.machine.call_store(move |machine| {
-            Ok(machine
-                .stores()
-                .filter_map(|store| store.partition_size(partition))
-                .sum::<u64>())
-        });
+        let size = self.machine.partition_size(partition).await.unwrap_or(0);
         if !self
             .partitions
-            .has_space_for_snapshot(partition, usize::try_from(size.await?)?)
+            .has_space_for_snapshot(partition, usize::try_from(size)?)
         {
             return Err("the disk has no space for a snapshot".into());
         }

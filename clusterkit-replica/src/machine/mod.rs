@@ -429,6 +429,21 @@ impl Machine {
         Ok(true)
     }
 
+    /// Returns the size of `partition` in the stores that know it.
+    pub(crate) async fn partition_size(self: &Arc<Self>, partition: PartitionId) -> Option<u64> {
+        let size = move |machine: &Self| {
+            let sizes = machine
+                .used()
+                .filter_map(|(_, state)| state.store.partition_size(partition));
+            Ok(sizes.reduce(u64::saturating_add))
+        };
+        if self.is_blocking() {
+            self.call_store(size).await.ok()?
+        } else {
+            size(self).ok()?
+        }
+    }
+
     pub(crate) fn damaged(&self) -> BTreeSet<PartitionId> {
         self.stores().flat_map(AnyStore::damaged).collect()
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use clusterkit::PartitionId;
 
-use crate::machine::Machine;
 use crate::monitor::Monitor;
 use crate::position::Position;
 
@@ -31,7 +30,7 @@ impl Monitor {
                     .unwrap_or_default();
                 let size = match known.get(&partition) {
                     Some(&(at, size)) if at == applied => size,
-                    _ => self.size_in_stores(partition).await,
+                    _ => self.machine.partition_size(partition).await,
                 };
                 current.insert(partition, (applied, size));
             }
@@ -50,19 +49,6 @@ impl Monitor {
                 load.set_capacity(total + room);
             }
             tokio::time::sleep(load.interval()).await;
-        }
-    }
-
-    async fn size_in_stores(&self, partition: PartitionId) -> Option<u64> {
-        let size = move |machine: &Machine| {
-            let sizes = machine
-                .used()
-                .filter_map(|it| it.1.store.partition_size(partition));
-            Ok(sizes.reduce(u64::saturating_add))
-        };
-        match self.machine.is_blocking() {
-            true => self.machine.call_store(size).await.ok()?,
-            false => size(&self.machine).ok()?,
         }
     }
 }
