@@ -151,8 +151,9 @@ impl Backups {
                 return Err("the unmarked replica was not compared".into());
             }
             if !is_compared(me) {
+                // With the same id, the timeout of the comparison would end the hold of the copy.
                 return self
-                    .copy_from(partition, source, transfer)
+                    .copy_from(partition, source, transfer.wrapping_add(1))
                     .await
                     .map(|()| true);
             }
