@@ -82,12 +82,16 @@ impl Backups {
                     .node_by_id(replica.node.as_str())
                     .is_some_and(|node| marked.contains(&node.raft_id))
             };
-            let unmarked = Vec::from_iter(
+            let mut unmarked = Vec::from_iter(
                 replicas
                     .iter()
                     .filter(|replica| !is_marked(replica))
                     .map(|replica| replica.digest.clone()),
             );
+            // If all are marked, the primary counts as unmarked.
+            if unmarked.is_empty() {
+                unmarked.push(replicas[0].digest.clone());
+            }
             let drifted = replicas.extract_if(.., |replica| {
                 replica.digest.is_some() && !unmarked.contains(&replica.digest)
             });
