@@ -142,6 +142,8 @@ bugs! {
         TwoBootstraps = "two-bootstraps",
         /// A leader counts one unreachable voter as having the log: its quorum is one too small.
         QuorumOffByOne = "quorum-off-by-one",
+        /// A heartbeat that must open its connection gets the time of one round trip.
+        NoTimeToConnect = "no-time-to-connect",
         /// The entity tag of the topology never changes.
         EtagNeverChanges = "etag-never-changes",
         /// The replicas of a node whose store is missing or old are treated as current.

@@ -229,6 +229,7 @@ impl RaftControlPlane {
             log.clone(),
             piggyback.clone(),
             Arc::clone(&grace),
+            options.heartbeat,
         );
         let opened = Raft::new(
             options.raft_id.0,

@@ -59,7 +59,7 @@ pub struct RaftOptions {
     pub heartbeat: Duration,
     /// Shortest time without a heartbeat after which a voter starts an election. Default 300 ms. Must be
     /// more than `heartbeat` plus half of `election_max`. The part above half of `election_max` is the
-    /// time that a pre-vote may take; a slow disk extends elections by itself. Short values replace a failed leader
+    /// time until a pre-vote is repeated; a slow disk extends elections by itself. Short values replace a failed leader
     /// sooner, but also replace a healthy leader on a loaded machine.
     pub election_min: Duration,
     /// Longest time without a heartbeat after which a voter starts an election. Default 360 ms; must be

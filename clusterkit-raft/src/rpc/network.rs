@@ -43,6 +43,10 @@ use crate::types::{LogId, Snapshot, TypeConfig, Vote};
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 
+/// The timeout of a request that may have to open its connection, in heartbeat intervals. A round trip may take one
+/// interval, and TCP, TLS and the request need one round trip each. The fourth is for the handshake's computation.
+const CONNECT_INTERVALS: u32 = 4;
+
 /// Creates a [`Link`] to each member.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
@@ -51,6 +55,7 @@ pub(crate) struct Network {
     acks: Arc<Mutex<Acks>>,
     piggyback: Piggyback,
     grace: Arc<Grace>,
+    heartbeat: Duration,
 }
 
 /// What the members have acknowledged to the leader of `term`.
@@ -67,6 +72,7 @@ impl Network {
         log: LogStore,
         piggyback: Piggyback,
         grace: Arc<Grace>,
+        heartbeat: Duration,
     ) -> Self {
         Self {
             peers,
@@ -74,7 +80,14 @@ impl Network {
             acks: Arc::default(),
             piggyback,
             grace,
+            heartbeat,
         }
+    }
+
+    /// Returns the timeout of a request that may have to open its connection.
+    fn connect_timeout(&self) -> Duration {
+        planted!(NoTimeToConnect => return self.heartbeat);
+        self.heartbeat * CONNECT_INTERVALS
     }
 
     fn last_ack(&self, term: u64, member: u64) -> Option<(Option<LogId>, Instant)> {
@@ -110,6 +123,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             target,
             address: node.addr.clone(),
             sends_heartbeats: false,
+            is_connected: false,
         }
     }
 
@@ -128,9 +142,28 @@ pub(crate) struct Link {
     /// The address in the membership. Used until this node has applied the join of the member.
     address: String,
     sends_heartbeats: bool,
+    /// Whether the last heartbeat got a response. A timeout closes the connection.
+    is_connected: bool,
 }
 
 impl Link {
+    /// Sends a heartbeat. The next one waits for it, so it gets only one interval on a connection that is open. With so
+    /// little time for a new connection too, one late response would make every later heartbeat time out.
+    async fn send_heartbeat(
+        &mut self,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> RpcResult<AppendResponse> {
+        let timeout = if self.is_connected {
+            self.network.heartbeat
+        } else {
+            self.network.connect_timeout()
+        };
+        let timeout = self.network.grace.extend(timeout);
+        let response = self.call(RpcKind::Append, rpc, timeout).await;
+        self.is_connected = response.is_ok();
+        response
+    }
+
     /// Sends entries. Waits longer than [`REQUEST_TIMEOUT`] only while the member acknowledges heartbeats: then its
     /// disk is slow, and the connection is not lost.
     async fn replicate(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> RpcResult<AppendResponse> {
@@ -221,17 +254,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
         let (term, prev, last) = (rpc.vote.leader_id.term, rpc.prev_log_id, rpc.last_log_id());
         let acked = self.network.last_ack(term, self.target);
         let acked = acked.and_then(|(end, _)| end);
-        let response = match self.sends_heartbeats {
-            true => {
-                let timeout = self.network.grace.extend(option.hard_ttl());
-                self.call(RpcKind::Append, &rpc, timeout).await
-            }
-            false => self.replicate(&rpc).await,
+        let response = if self.sends_heartbeats {
+            self.send_heartbeat(&rpc).await
+        } else {
+            self.replicate(&rpc).await
         };
         planted!(QuorumOffByOne if response.is_err() => return Ok(Ok(last)));
         let response = response?;
@@ -279,7 +310,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if !log.backoff().may_campaign() || log.fsyncs().is_stalled() || grace.excuses_silence() {
             return Err(withheld("elections back off"));
         }
-        let timeout = grace.extend(option.hard_ttl());
+        let timeout = grace.extend(option.hard_ttl().max(self.network.connect_timeout()));
         self.call(RpcKind::PreVote, &VoteMessage::new(&rpc), timeout)
             .await
     }
