@@ -308,6 +308,11 @@ const TABLE: &[Row] = &[
         200,
         "a rolling upgrade of the application loses writes",
     ),
+    full(
+        "no-time-to-connect",
+        500,
+        "after one lost connection, no quorum confirms the leader",
+    ),
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -1,4 +1,4 @@
-//! Draws the faults of one bad disk, clock or setting: as a scene that makes them harmful, or among other faults.
+//! Draws the faults of one bad disk, clock, setting or network: as a scene that makes them harmful, or among other faults.
 
 use super::scenes::{FAULTS_BEGIN, LONG, millis};
 use crate::{Fault, FaultSchedule, Rng, ScheduledFault, Side, Unsynced};
@@ -130,6 +130,20 @@ pub(super) fn draw_faults(
                     },
                 ));
             }
+        }
+        // The round trip is within the 20 ms of the profile, but opening a connection takes longer. The reset is too short
+        // for an election, whose entries would open the connections.
+        11 if !is_on_etcd => {
+            let latency = Fault::Latency {
+                extra: millis(rng, 4, 6),
+                lasts: LONG,
+            };
+            let reset = Fault::Reset {
+                nodes: victims,
+                waits: false,
+                lasts: millis(rng, 25, 40),
+            };
+            faults = vec![(at, latency), (at + millis(rng, 100, 900), reset)];
         }
         _ => {}
     }

@@ -1,5 +1,5 @@
 //! Checks that the cluster stays available for writes during the faults that it must tolerate: a hung or slow disk, a
-//! DNS outage, a broken link, and fewer crashed nodes than the replication factor.
+//! DNS outage, a broken link, the latency that the profile allows, and fewer crashed nodes than the replication factor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -39,6 +39,27 @@ impl World {
         }
     }
 
+    /// Checks that every partition had an owner while the cluster had to take writes. A client that waits for one makes
+    /// too few calls for [`check_served`].
+    pub(super) fn check_owned(&self) -> Result<(), Violation> {
+        let claims = self.tokens.claims();
+        let state = self.oracle.newest();
+        let partitions = state.map_or(0, |state| state.config().partition_count);
+        for window in &self.shared.verdicts().must_serve {
+            let during = claims
+                .iter()
+                .filter(|claim| claim.from < window.end && window.start < claim.until);
+            let owned = BTreeSet::from_iter(during.map(|claim| claim.partition.0));
+            if let Some(partition) = (0..partitions).find(|partition| !owned.contains(partition)) {
+                let detail = format!(
+                    "partition {partition} had no owner in {window:?}, long after the faults began"
+                );
+                return Err(Violation::new("stays-unavailable", detail, window.end));
+            }
+        }
+        Ok(())
+    }
+
     /// Tells whether the faults leave a quorum, and a replica of each partition. `None` for other kinds of faults.
     fn is_tolerated(&self) -> Option<bool> {
         let mut impaired = BTreeSet::new();
@@ -57,7 +78,8 @@ impl World {
                     to: Side::Node(_),
                     ..
                 } => Some(node),
-                Fault::DnsOutage { .. } => None,
+                Fault::DnsOutage { .. } | Fault::Latency { .. } => None,
+                Fault::Reset { lasts, .. } if lasts < WINDOW => None,
                 _ => return None,
             });
         }

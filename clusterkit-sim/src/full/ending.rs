@@ -51,6 +51,7 @@ impl World {
                 .shared
                 .skip(format_args!("one owner: a clock drifts too far")),
         }
+        self.check_owned()?;
         self.recover(quiet + QUIET_MAX)?;
         if self.has_cancelled && !self.is_lost {
             // Without a new plan, the moves of the cancelled plan would stay undone.

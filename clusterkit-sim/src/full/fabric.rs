@@ -34,6 +34,8 @@ const EPHEMERAL: u16 = 32_768;
 pub(crate) struct Weather {
     /// Shortest and longest delay of a segment.
     pub(crate) latency: (Duration, Duration),
+    /// Additional delay of every segment.
+    pub(crate) distance: Duration,
     /// Longest additional delay.
     pub(crate) extra: Duration,
     /// Number of segments in a thousand that are lost and sent again.
@@ -48,6 +50,7 @@ impl Default for Weather {
     fn default() -> Self {
         Self {
             latency: (Duration::from_micros(300), Duration::from_micros(1_500)),
+            distance: Duration::ZERO,
             extra: Duration::ZERO,
             loss: 0,
             reorder: 0,

@@ -174,6 +174,7 @@ impl World {
                 }
             }
             Change::Clear(worse) => self.fabric.weather(|weather| {
+                weather.distance = weather.distance.saturating_sub(worse.distance);
                 weather.extra = weather.extra.saturating_sub(worse.extra);
                 weather.loss -= worse.loss.min(weather.loss);
                 weather.reorder -= worse.reorder.min(weather.reorder);
@@ -228,10 +229,7 @@ impl World {
     fn begin(&mut self, fault: &Fault) {
         let until = self.now + fault.lasts().unwrap_or_default();
         self.note_first_voters();
-        let fair = Weather {
-            extra: Duration::ZERO,
-            ..Weather::default()
-        };
+        let fair = Weather::default();
         match fault {
             Fault::Loss { permille, .. } => {
                 let loss = *permille;
@@ -240,6 +238,10 @@ impl World {
             Fault::Delay { extra, .. } => {
                 let extra = *extra;
                 self.worsen(Weather { extra, ..fair }, until);
+            }
+            Fault::Latency { extra, .. } => {
+                let distance = *extra;
+                self.worsen(Weather { distance, ..fair }, until);
             }
             Fault::Reorder { permille, .. } => {
                 let reorder = *permille;
@@ -612,6 +614,7 @@ impl World {
 
     fn worsen(&mut self, worse: Weather, until: Duration) {
         self.fabric.weather(|weather| {
+            weather.distance += worse.distance;
             weather.extra += worse.extra;
             weather.loss += worse.loss;
             weather.reorder += worse.reorder;

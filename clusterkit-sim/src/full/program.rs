@@ -140,6 +140,8 @@ pub(super) struct Shared {
     pub(super) verdicts: Mutex<Verdicts>,
     /// Whether the nodes announce host names instead of addresses.
     pub(super) uses_names: bool,
+    /// Whether the machines are distant from each other for a while.
+    pub(super) has_latency: bool,
     /// Whether a fault destroys the data of a node.
     pub(super) destroys_data: bool,
     /// Lines for the trace.
@@ -529,6 +531,10 @@ impl SimClient {
     pub fn may_have_lost_data(&self) -> bool {
         let verdicts = self.shared.verdicts();
         verdicts.is_cluster_lost || verdicts.excuses.partitions() > 0
+    }
+
+    pub(super) fn faults_add_latency(&self) -> bool {
+        self.shared.has_latency
     }
 
     pub(super) fn faults_destroy_data(&self) -> bool {

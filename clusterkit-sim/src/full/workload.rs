@@ -238,7 +238,8 @@ impl Worker {
                 let key = self.key();
                 self.get(&key).await;
             }
-            75..90 => self.compare_and_set().await,
+            // New entries in the Raft log would confirm the leader even if all its heartbeats timed out.
+            75..90 if !self.me.faults_add_latency() => self.compare_and_set().await,
             _ => self.read_data().await,
         }
     }

@@ -246,6 +246,7 @@ impl World {
             disks_lost: AtomicUsize::new(0),
             verdicts: Mutex::default(),
             destroys_data: DESTROY_DATA.iter().any(|&kind| faults.has(kind)),
+            has_latency: faults.has(FaultKind::Latency),
             uses_names: faults.has(FaultKind::DnsOutage),
             notes: Mutex::default(),
         });

@@ -553,6 +553,13 @@ faults! {
     /// An application with two builds runs in place of the key-value service, and each process that starts draws its build.
     /// It does nothing for other applications.
     MixedBuilds = "mixed-builds" {}
+    /// Every message takes longer by the same time, as between distant machines. Only at the level `full`.
+    Latency = "latency" {
+        /// The additional delay in each direction.
+        extra: Duration,
+        /// Duration.
+        lasts: Duration,
+    }
 }
 
 impl Fault {

@@ -81,7 +81,8 @@ const RESTORES_PERMILLE: u32 = 40;
 /// Damaged files and reset connections, each with their own source of randomness.
 const DAMAGES: &[FaultKind] = &[FaultKind::Damage];
 /// The kinds that only the scenes of the full level draw.
-const STAGED: [FaultKind; 6] = [
+const STAGED: [FaultKind; 7] = [
+    FaultKind::Latency,
     FaultKind::MixedBuilds,
     FaultKind::RestoreMajority,
     FaultKind::WrongVolume,
@@ -411,6 +412,7 @@ impl Drawing<'_> {
             | FaultKind::WrongClock
             | FaultKind::MixedProfiles
             | FaultKind::MixedBuilds
+            | FaultKind::Latency
             | FaultKind::RestoreMajority => return None,
             FaultKind::Readdress => {
                 let nodes = self.all_or_some();

@@ -118,6 +118,7 @@ impl FaultSchedule {
         let hits = |scheduled: &&ScheduledFault| match scheduled.fault {
             Fault::Loss { .. }
             | Fault::Delay { .. }
+            | Fault::Latency { .. }
             | Fault::Reorder { .. }
             | Fault::Duplicate { .. } => true,
             Fault::Cut { from, to, .. } => parts(from, to, a, b),

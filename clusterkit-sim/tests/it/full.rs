@@ -105,6 +105,15 @@ fn no_node_is_marked_down_while_all_machines_are_overloaded() {
     }
 }
 
+/// A new connection takes longer than the heartbeat interval, although a round trip does not. In seed 2, no balancer
+/// appends entries, which would open the connections.
+#[test]
+fn a_distant_leader_is_confirmed_again_after_its_connections_were_reset() {
+    let faults = "2s latency extra=0.005s lasts=13s\n\
+                  2.5s reset nodes=1,2,3 waits=false lasts=0.03s";
+    survives(2, 3, faults);
+}
+
 /// No node may wait for a successor that has already exited, and no second cluster may form.
 #[test]
 fn nodes_that_stop_together_end_in_time_and_lose_no_data() {

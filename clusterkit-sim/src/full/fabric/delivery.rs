@@ -198,7 +198,7 @@ impl State {
             found.ends[1 - side].address.ip(),
         );
         let weather = &self.weather;
-        let mut takes = self.rng.duration(weather.latency.0..=weather.latency.1);
+        let mut takes = weather.distance + self.rng.duration(weather.latency.0..=weather.latency.1);
         if !weather.extra.is_zero() {
             takes += self.rng.duration(Duration::ZERO..=weather.extra);
         }
