@@ -209,13 +209,13 @@ fn flipped_bits_are_not_served_and_the_replica_is_repaired() {
     survives(50, 3, "2.5s damage node=2 pages=false lasts=0.2s");
 }
 
-/// Seed 8 restores a backup, and both followers of a partition miss its snapshot.
+/// Seed 36 restores a backup, and finds the planted bug `stranded-replica-stays` with these faults.
 #[test]
 fn a_restore_ends_although_connections_are_reset() {
     let resets = "2.5s reset nodes=1,2,3 waits=true lasts=0.4s\n\
                   4s reset nodes=2,3 waits=true lasts=0.4s\n\
                   5.5s reset nodes=1,2,3 waits=true lasts=0.4s";
-    survives(8, 3, resets);
+    survives(36, 3, resets);
 }
 
 /// Node 2 lags, and node 3 has the only intact copy. It returns last, after its eviction.
