@@ -158,10 +158,12 @@ bugs! {
         IgnoreEtcdId = "ignore-etcd-id",
         /// A node stamps and expires by its own wall clock, whatever the others say.
         TrustOwnClock = "trust-own-clock",
-    /// A node takes another history with the same log indexes for its own.
-    IgnoreFork = "ignore-fork",
-    /// A replica skips an entry that its build cannot read.
-    SkipUnreadableEntry = "skip-unreadable-entry",
+        /// A node takes another history with the same log indexes for its own.
+        IgnoreFork = "ignore-fork",
+        /// A replica skips an entry that its build cannot read.
+        SkipUnreadableEntry = "skip-unreadable-entry",
+        /// A partition gets no new replica while its planned primary has halted.
+        HaltBlocksCopy = "halt-blocks-copy",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A voter takes the lost end of its WAL for never written.

@@ -13,6 +13,7 @@ use crate::command::Rejected;
 use crate::event::ChangeReason;
 use crate::health::ApplicationReport;
 use crate::id::{Incarnation, PartitionId, RaftId};
+use crate::planted;
 
 impl ClusterState {
     /// Returns the version of each state that has one.
@@ -49,11 +50,21 @@ impl ClusterState {
     }
 
     /// Returns whether the move of `partition` must wait: it would promote a halted replica, or might drop the only one that
-    /// has applied all entries.
+    /// has applied all entries. A move that adds a replica does not wait for its planned primary, if it keeps a member that
+    /// can be the primary instead.
     pub(crate) fn is_move_halted(&self, partition: PartitionId) -> bool {
-        let planned = self.target(partition).and_then(|row| row.first());
+        let Some((row, record)) = self.target(partition).zip(self.partition(partition)) else {
+            return false;
+        };
+        let is_halted = |node: &RaftId| self.is_halted(*node, partition);
+        let is_able =
+            |node: &RaftId| record.is_in_sync(*node) && self.is_live(*node) && !is_halted(node);
+        let adds_replica = || {
+            planted!(HaltBlocksCopy => return false);
+            row.iter().any(|node| !record.is_member(*node))
+        };
         self.has_halted_primary(partition)
-            || planned.is_some_and(|node| self.is_halted(*node, partition))
+            || (row.first().is_some_and(is_halted) && !(adds_replica() && row.iter().any(is_able)))
     }
 
     /// Returns the highest version of each state among the builds of the members.

@@ -181,11 +181,11 @@ impl ClusterState {
         if let Stage::Syncing(migration) = &partition.stage {
             let is_complete = self.is_complete(partition, migration);
             return is_complete
-                .then(|| self.primary_after(partition, &migration.target, &migration.joining))?;
+                .then(|| self.primary_after(id, &migration.target, &migration.joining))?;
         }
         let row = self.target(id)?;
         let needs_copies = row.iter().any(|&node| !partition.is_member(node));
         (!needs_copies && self.keeps_copies(partition, row, &[]))
-            .then(|| self.primary_after(partition, row, &[]))?
+            .then(|| self.primary_after(id, row, &[]))?
     }
 }

@@ -254,7 +254,7 @@ impl ClusterState {
             reason,
         };
         if migration.joining.is_empty() {
-            let primary = self.primary_after(partition, row, &[]);
+            let primary = self.primary_after(id, row, &[]);
             if primary == partition.primary && same_members(partition, row) {
                 // The move would only change the primary, and the preferred primary cannot be promoted yet.
                 self.drop_target(id);
@@ -414,15 +414,17 @@ impl ClusterState {
     }
 
     /// Returns the primary after the switch: the preferred primary, otherwise the current one, otherwise another
-    /// live in-sync member. Nodes that should not be primary are chosen last.
+    /// live in-sync member. Halted replicas and nodes that should not be primary are chosen last.
     pub(super) fn primary_after(
         &self,
-        partition: &Partition,
+        id: PartitionId,
         target: &[RaftId],
         joining: &[Joining],
     ) -> Option<RaftId> {
+        let partition = &self.partitions[id.index()];
         let rank = |node: RaftId| {
             (
+                self.is_halted(node, id),
                 !self.may_be_primary(node),
                 target.first() != Some(&node),
                 partition.primary != Some(node),
@@ -436,7 +438,7 @@ impl ClusterState {
     /// in-flight work first.
     fn complete_move(&mut self, id: PartitionId, migration: &Migration, change: &mut Change) {
         let partition = &self.partitions[id.index()];
-        let next = self.primary_after(partition, &migration.target, &migration.joining);
+        let next = self.primary_after(id, &migration.target, &migration.joining);
         match next {
             Some(next)
                 if self.lets_work_end() && partition.primary.is_some_and(|it| it != next) =>
@@ -456,7 +458,7 @@ impl ClusterState {
     ) {
         let old = self.partitions[id.index()].clone();
         let joined = |node: RaftId| has_joined(&migration.joining, node);
-        let primary = self.primary_after(&old, &migration.target, &migration.joining);
+        let primary = self.primary_after(id, &migration.target, &migration.joining);
         let Some(primary) = primary else {
             return;
         };

@@ -12,6 +12,7 @@ mod explain;
 mod feature_level;
 mod fitness;
 mod generation;
+mod halts;
 mod handovers;
 mod hashing;
 mod intents;
