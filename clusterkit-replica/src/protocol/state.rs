@@ -272,6 +272,12 @@ impl ReplicaState {
             .filter_map(|seq| Some((self.log.position(seq)?, self.log.entry(seq)?.op()?)))
     }
 
+    /// Returns whether the log still has an operation that is applied.
+    pub(crate) fn retains_applied_operation(&self) -> bool {
+        (self.log.base().seq + 1..=self.applied.seq)
+            .any(|seq| self.log.entry(seq).and_then(Entry::op).is_some())
+    }
+
     /// Returns the lower bound for the timestamp of the next entry.
     pub(crate) fn time(&self) -> UnixMillis {
         self.log.time()

@@ -1,8 +1,8 @@
 //! Catch-up, on the side of a replica outside the ISR: it follows the primary until it is admitted, and then tells the
 //! control plane. `handlers` has the primary's side.
 //!
-//! The replica continues after its own log if the primary still has the next entries. Otherwise it installs a snapshot
-//! first.
+//! The replica continues after its own log if the primary still has the next entries. Otherwise, or if its store on
+//! disk is empty, it installs a snapshot first.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,6 +10,7 @@ use clusterkit::{Answerer, Execution, RaftId};
 use clusterkit_raft::codec;
 
 use crate::host::STOPPED;
+use crate::machine::adapter::AnyStore;
 use crate::net::envelope::{Follow, PROTOCOL, Request, Response};
 use crate::net::relay;
 use crate::position::Position;
@@ -24,6 +25,15 @@ impl Replication {
     fn handle_request(&self, from: RaftId, request: Request) -> Response {
         let follow = |(partition, stage, positions): Follow| {
             let followed = self.partitions.update(partition, |local| {
+                // Another build could store other bytes for the same entries (`machine::drift`), so an empty store takes
+                // a snapshot even if the log still has all of them.
+                let (_, last) = positions;
+                if last == Position::START
+                    && self.machine.stores().any(AnyStore::may_keep)
+                    && local.replica.retains_applied_operation()
+                {
+                    return Err(NotFollowed::NeedsData);
+                }
                 local.replica.handle_follow(from, stage, positions)
             });
             followed.unwrap_or(Err(NotFollowed::NotPrimary))
