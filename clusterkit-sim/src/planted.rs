@@ -33,6 +33,15 @@ const CUT_OFF_WHILE_DECIDING: &str = "\
     3.13s cut from=n1 to=n4 both=true lasts=0.3s\n\
     3.13s cut from=n1 to=n5 both=true lasts=0.3s\n";
 
+/// A disk is lost during a rollout.
+const WIPE_DURING_ROLLOUT: &str = "\
+    2s mixed-builds\n\
+    2s restart node=1 older=false lasts=0.1s\n\
+    3s restart node=2 older=false lasts=0.1s\n\
+    4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
+    5.5s wipe node=2 lasts=0.1s\n\
+    5.5s delay extra=0.001s lasts=1s\n";
+
 const fn core(name: &'static str, limit: u64, breaks: &'static str) -> Row {
     let level = Level::Core;
     Row {
@@ -313,6 +322,14 @@ const TABLE: &[Row] = &[
         500,
         "after one lost connection, no quorum confirms the leader",
     ),
+    Row {
+        scene: Some((3, WIPE_DURING_ROLLOUT)),
+        ..full(
+            "halt-blocks-copy",
+            50,
+            "a rollout cannot end after a disk was lost",
+        )
+    },
     full("two-bootstraps", 20, "one cluster becomes two"),
     full("reuse-raft-id", 100, "two disks share one internal id"),
     full("skip-event-on-resume", 20, "a hook never receives an event"),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clusterkit::{Hooks, Options, PartitionId, describe};
+use clusterkit_core::state::ClusterState;
 use clusterkit_replica::{
     DiskState, Error, Fresh, InMemory, OnDisk, Replica, State, Store, Transaction, Write,
 };
@@ -180,6 +181,24 @@ fn parse(record: Option<Vec<u8>>) -> BTreeMap<u64, u64> {
         .unwrap_or_default()
 }
 
+/// Returns whether a copy is planned that only adds a replica to a partition whose primary serves, and has not started.
+fn awaits_copy(state: &ClusterState) -> bool {
+    state.partitions_by_id().any(|(id, partition)| {
+        let is_served = partition
+            .primary
+            .is_some_and(|primary| !state.is_halted(primary, id));
+        is_served
+            && state
+                .plan()
+                .and_then(|plan| plan.targets.get(&id))
+                .is_some_and(|row| {
+                    row.len() > partition.members().count()
+                        && partition.members().all(|member| row.contains(&member))
+                        && state.can_start_move(id, row)
+                })
+    })
+}
+
 struct Builds {
     difference: Difference,
     is_on_disk: bool,
@@ -193,6 +212,8 @@ struct Books {
     /// The partitions whose final balances are still to be read into `found`.
     unread: BTreeSet<PartitionId>,
     found: BTreeMap<u64, u64>,
+    /// The last time at which an old build has waited for a copy after the faults.
+    waited_at: Duration,
 }
 
 pub(super) fn cast(rng: &mut Rng, is_on_etcd: bool) -> Cast {
@@ -251,7 +272,12 @@ impl Program for Builds {
         while !client.is_closing() {
             tokio::time::sleep(PAUSE).await;
         }
-        tokio::time::sleep(clusterkit::STOP_LIMIT * 2).await;
+        let closed_at = client.true_time();
+        while client.true_time()
+            < closed_at.max(self.books().waited_at) + clusterkit::STOP_LIMIT * 2
+        {
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     async fn verify(&self, client: SimClient) -> Result<(), Violation> {
@@ -348,6 +374,11 @@ impl Builds {
         };
         let outdated = async {
             while is_new || !process.is_closing() {
+                tokio::time::sleep(PAUSE).await;
+            }
+            // As an operator who asks `may-stop`. The run fails if the copy never starts.
+            while awaits_copy(&node.cluster().log_view().state) {
+                self.books().waited_at = process.true_time();
                 tokio::time::sleep(PAUSE).await;
             }
         };

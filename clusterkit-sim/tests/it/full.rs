@@ -289,3 +289,18 @@ fn two_builds_of_an_application_keep_every_write() {
         survives(seed, 3, &faults);
     }
 }
+
+/// In seed 1, node 3 has halted all its replicas, and the new node must still get its own. In seed 2, the new node has the
+/// old build, and must store the same bytes as the others. The delay only keeps the rollout from ending before that.
+#[test]
+fn a_node_that_loses_its_disk_during_a_rollout_gets_equal_replicas() {
+    let faults = "2s mixed-builds\n\
+                  2s restart node=1 older=false lasts=0.1s\n\
+                  3s restart node=2 older=false lasts=0.1s\n\
+                  4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
+                  5.5s wipe node=2 lasts=0.1s\n\
+                  5.5s delay extra=0.001s lasts=1s";
+    for seed in [1, 2] {
+        survives(seed, 3, faults);
+    }
+}
