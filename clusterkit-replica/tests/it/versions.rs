@@ -423,6 +423,26 @@ async fn a_replica_that_panics_alone_halts_until_a_restart_heals_it() {
     sound.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_build_is_refused_before_it_becomes_a_member() {
+    let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let new = serving::<Sum<1, 1>>(alone(&first)).await;
+    let options = Options::new("node-2", "127.0.0.1:0")
+        .data_dir(second.path())
+        .join(new.cluster().address());
+    let refusal = describe(&start::<Sum>(options.clone()).await.unwrap_err());
+    assert!(
+        refusal.contains("state `default` is `0`, must be at least 1"),
+        "{refusal}"
+    );
+    assert_eq!(new.cluster().log_view().state.nodes().len(), 1);
+
+    let upgraded = start::<Sum<1, 1>>(options).await.unwrap();
+    assert_eq!(upgraded.cluster().application_version(), 1);
+    upgraded.shutdown().await;
+    new.shutdown().await;
+}
+
 #[tokio::test]
 async fn a_named_state_has_a_version_of_its_own() {
     async fn with_fees<T: State<Answer = u64>>(options: Options) -> Result<Node<T>, Error> {

@@ -41,6 +41,7 @@ use tracing::{Instrument as _, Span};
 use crate::member::codec::{decode, encode};
 use crate::member::handle::Message;
 use crate::member::local::Phase;
+use crate::member::versions::VersionedJoin;
 use crate::node::inner::Inner;
 use crate::rt::clock::{SLEEP_MAX, SuspendDetector};
 use crate::rt::tasks::{Ended, TaskSet};
@@ -577,7 +578,11 @@ impl Inner {
                 sent.await.map(PeerReply::Probe)
             }
             PeerRequest::Join(request) => {
-                let sent = self.send(to, RpcKind::Join, &*request, limit);
+                let request = VersionedJoin {
+                    request: &request,
+                    versions: &self.settings.application.versions,
+                };
+                let sent = self.send(to, RpcKind::Join, &request, limit);
                 sent.await.map(PeerReply::Join)
             }
             PeerRequest::Identify => {

@@ -84,6 +84,7 @@ mod tests {
     use clusterkit_raft::testing::{check_own_golden, damaged};
 
     use super::*;
+    use crate::member::versions::VersionedJoin;
     use crate::security::ca::{AboutAuthority, Replaced};
 
     fn check<T: Serialize + DeserializeOwned + Debug>(name: &str, samples: &[T]) {
@@ -131,6 +132,23 @@ mod tests {
             },
             catches_up: false,
         };
+        let versioned = |versions: &[(&str, u32)]| {
+            let versions = &versions
+                .iter()
+                .map(|&(name, version)| (name.to_owned(), version))
+                .collect();
+            encode(
+                RpcKind::Join,
+                &VersionedJoin {
+                    request: &join,
+                    versions,
+                },
+            )
+        };
+        let plain = encode(RpcKind::Join, &join);
+        assert_eq!(versioned(&[]), plain);
+        let read: JoinRequest = decode(RpcKind::Join, &versioned(&[("default", 1)])).unwrap();
+        assert_eq!(encode(RpcKind::Join, &read), plain);
         check("join", &[join]);
         let report = Report {
             node,

@@ -11,3 +11,4 @@ pub(crate) mod periods;
 pub(crate) mod raft;
 pub(crate) mod store_label;
 pub(crate) mod takeover;
+pub(crate) mod versions;

@@ -18,6 +18,7 @@ use crate::member::codec::{decode, encode, read_message, unavailable};
 use crate::member::control::Control;
 use crate::member::local::Phase;
 use crate::member::takeover;
+use crate::member::versions::{JoinVersions, check_versions};
 use crate::node::inner::Inner;
 use crate::rt::runtime::run_on;
 
@@ -83,7 +84,10 @@ impl PeerHandler for Peers {
                 self.0
                     .security
                     .check_candidate(proof, &mut request.spec, request.member)?;
-                Ok(encode(kind, &self.admit(request).await))
+                Ok(encode(
+                    kind,
+                    &self.admit(request, decode(kind, &body)?).await,
+                ))
             }
             RpcKind::Program => {
                 let (from, protocol, message) = read_message(&body)?;
@@ -122,9 +126,17 @@ impl PeerHandler for Peers {
 }
 
 impl Peers {
-    /// Lets the member decide about `request`, but invites no replaced node back whose data may be needed.
-    async fn admit(&self, request: JoinRequest) -> JoinReply {
+    /// Lets the member decide about `request`, but admits no outdated build as a new node, and invites no replaced node
+    /// back whose data may be needed.
+    async fn admit(&self, request: JoinRequest, build: JoinVersions) -> JoinReply {
         let member = request.member;
+        if member.is_none()
+            && let Some(control) = self.0.raft.try_control()
+            && let Err(error) = check_versions(&build.versions, &control.view().state)
+        {
+            let (refusal, reason) = (Refusal::Mismatch, error.to_string());
+            return JoinReply::Refused { refusal, reason };
+        }
         let reply = self.0.member.admit(request).await;
         let moves_data = self.0.settings.hooks.handles(HookKind::PartitionChange);
         if let (

@@ -18,7 +18,8 @@ use clusterkit_core::text::describe;
 use clusterkit_raft::engine::{ControlEngine, EngineContext, EngineError, ExternalLog, LocalState};
 
 use super::membership::{
-    attach_control, check_feature_level, control_error, create_ca, record_bootstrap, start_driver,
+    attach_control, check_feature_level, check_versions, control_error, create_ca,
+    record_bootstrap, start_driver,
 };
 use super::outcome::Aborted;
 use super::retries::Retries;
@@ -81,6 +82,7 @@ impl<'a> Entering<'a> {
         let identity = self.inner.local.identity();
         let state = Arc::clone(&self.state.view().state);
         check_key_hasher(self.inner, &state)?;
+        check_versions(self.inner, &state)?;
         let found = state.cluster();
         match identity.cluster.zip(identity.raft_id) {
             Some((cluster, _)) if is_unformed(self.inner) && found != Some(cluster) => {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clusterkit_core::command::{Command, Rejected};
-use clusterkit_core::config::ConfigError;
 use clusterkit_core::coordinator::Coordinator;
 use clusterkit_core::id::{ClusterId, DiskId, RaftId};
 use clusterkit_core::level::ALARMS;
@@ -33,6 +32,7 @@ use crate::member::control::Control;
 use crate::member::handle::INBOX;
 use crate::member::local::Phase;
 use crate::member::peer_addresses::Routes;
+use crate::member::versions;
 use crate::node::inner::Inner;
 use crate::rt::tasks::Task;
 use crate::service::bind::duplicate_directory_error;
@@ -115,25 +115,8 @@ pub(super) fn check_feature_level(inner: &Inner, state: &ClusterState) -> Result
 
 /// Fails if the cluster uses a version of the application that this build does not have.
 pub(super) fn check_versions(inner: &Inner, state: &ClusterState) -> Result<(), StartError> {
-    for (name, &used) in state.application_versions() {
-        let own = inner
-            .settings
-            .application
-            .versions
-            .get(name)
-            .copied()
-            .unwrap_or(0);
-        if own < used {
-            let limit =
-                format_args!("at least {used}, which the cluster uses: start a newer build");
-            return Err(StartError::Config(ConfigError::new(
-                &format!("the version of the state `{name}`"),
-                own,
-                limit,
-            )));
-        }
-    }
-    Ok(())
+    versions::check_versions(&inner.settings.application.versions, state)
+        .map_err(StartError::Config)
 }
 
 /// Starts a new generation without the lost nodes, if an operator has ordered a recovery.
