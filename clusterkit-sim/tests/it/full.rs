@@ -300,7 +300,7 @@ fn a_node_that_loses_its_disk_during_a_rollout_gets_equal_replicas() {
                   4s crash node=3 unsynced=kept operation=0 lasts=0.5s\n\
                   5.5s wipe node=2 lasts=0.1s\n\
                   5.5s delay extra=0.001s lasts=1s";
-    for seed in [1, 2] {
+    for seed in [2, 1].into_iter().take(seeds(2).count()) {
         survives(seed, 3, faults);
     }
 }
