@@ -164,6 +164,10 @@ bugs! {
         SkipUnreadableEntry = "skip-unreadable-entry",
         /// A partition gets no new replica while its planned primary has halted.
         HaltBlocksCopy = "halt-blocks-copy",
+        /// A guarded write fails when a move changes only the followers of its partition.
+        MoveFailsGuard = "move-fails-guard",
+        /// A node that leaves for its stop does not wait until its data has moved.
+        StopWhileLeaving = "stop-while-leaving",
         /// A replica takes the lost end of its WAL for never written.
         TrustReplicaWalEnd = "trust-replica-wal-end",
         /// A voter takes the lost end of its WAL for never written.

@@ -214,7 +214,17 @@ impl OwnershipManager {
         &self,
         token: &OwnershipToken,
     ) -> Result<OwnershipToken, NoToken> {
-        let try_token = |_: &View| self.renew_ownership(token);
+        let try_token = |_: &View| match self.renew_ownership(token) {
+            // The fence waits for the caller's work, so the caller must not wait for the fence.
+            Err(NoToken::NotReleased {
+                partition, epoch, ..
+            }) if epoch != token.epoch() => Err(NoToken::Superseded {
+                partition,
+                given: token.epoch(),
+                current: epoch,
+            }),
+            result => result,
+        };
         self.await_token(token.partition(), try_token, pending())
             .await
     }

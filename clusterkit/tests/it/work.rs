@@ -46,6 +46,22 @@ async fn a_node_that_stops_lets_guarded_writes_end_before_another_node_takes_ove
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guarded_write_outlasts_a_move_that_changes_only_followers() {
+    let cluster = Nodes::steady(2, 2).await;
+    let node = &cluster.nodes[0];
+    let partition = owned(node).await;
+    let write = node.guard(partition, async |token| {
+        node.admin().set_replication_factor(1).await.unwrap();
+        let has_switched = || node.topology().members(partition).count() == 1;
+        wait_until("the follower is removed", has_switched).await;
+        let nested = node.guard(partition, async |nested| nested.epoch()).await;
+        assert!(nested.unwrap() > token.epoch());
+    });
+    assert_eq!(write.await, Ok(()));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_work_waits_while_another_node_takes_over() {
     let cluster = Nodes::steady(3, 16).await;
     let node = &cluster.nodes[2];
